@@ -16,7 +16,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use cluster::Cluster;
-use cluster::PATIENCE;
+use cluster::TEST_TIMEOUT;
 use cluster::code;
 use cluster::message;
 use cluster::request;
@@ -39,15 +39,15 @@ fn apply(replica: &mut Replica, commands: impl IntoIterator<Item = Command>) -> 
     let commands = Vec::from_iter(commands);
     let begin = Instant::now();
     let replies = replica.apply(1, &commands);
-    let took = begin.elapsed();
+    let elapsed = begin.elapsed();
     let rejected = replies.iter().find(|reply| matches!(reply, CommandReply::Rejected(_)));
     assert!(rejected.is_none(), "{rejected:?}");
-    took
+    elapsed
 }
 
 /// Asserts that `operation` is less than five times slower on the large replica than on the small
 /// one. The runs alternate, so that background load affects both, and repeat to filter out noise.
-fn costs_the_same(mut replicas: [Replica; 2], operation: impl Fn(&mut Replica) -> Duration) {
+fn assert_constant_cost(mut replicas: [Replica; 2], operation: impl Fn(&mut Replica) -> Duration) {
     let mut fastest = [Duration::MAX; 2];
     for round in 1..=20 {
         for (replica, fastest) in replicas.iter_mut().zip(&mut fastest) {
@@ -62,7 +62,7 @@ fn costs_the_same(mut replicas: [Replica; 2], operation: impl Fn(&mut Replica) -
 }
 
 #[test]
-fn a_trim_costs_the_same_with_many_consumptions_of_other_topics() {
+fn trim_cost_is_independent_of_consumers_of_other_topics() {
     const QUEUES: u32 = 1000;
     const OTHER_TOPICS: u32 = 200;
     let replicas = [0, 250].map(|groups: u32| {
@@ -71,14 +71,13 @@ fn a_trim_costs_the_same_with_many_consumptions_of_other_topics() {
         apply(&mut replica, iter::once(commands::topic("t", QUEUES)).chain(others));
         for group_id in 1..=groups {
             let group = commands::group(&format!("g-{group_id}"), 1);
-            let begin = |topic_id| {
-                Command::Checkout(wire::Checkout { group_id, topic_id, ..Default::default() })
-            };
+            let begin =
+                |topic_id| Command::Pop(wire::Pop { group_id, topic_id, ..Default::default() });
             apply(&mut replica, iter::once(group).chain((2..2 + OTHER_TOPICS).map(begin)));
         }
         replica
     });
-    costs_the_same(replicas, |replica| {
+    assert_constant_cost(replicas, |replica| {
         let index = replica.next_index();
         let message = |queue_id| {
             let id = format!("{index}-{queue_id}");
@@ -110,14 +109,14 @@ fn delete_group(name: &str) -> Command {
 
 /// Asserts that the CPU time of `delete` and the following entry does not scale with the number of
 /// items that `fill` adds.
-fn deleting_costs_the_same(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
+fn assert_constant_delete_cost(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
     let measure = |count: u32| {
         let mut replica = Replica::new();
         fill(&mut replica, count);
-        let begin = time::of_thread();
+        let begin = time::thread_cpu_time();
         apply(&mut replica, [delete.clone()]);
         apply(&mut replica, [Command::Renew(wire::Renew::default())]);
-        time::of_thread().saturating_sub(begin)
+        time::thread_cpu_time().saturating_sub(begin)
     };
     // Short measurements are noisy, so allow several attempts.
     let mut times = Vec::new();
@@ -131,7 +130,7 @@ fn deleting_costs_the_same(delete: &Command, fill: impl Fn(&mut Replica, u32)) {
 
 #[test]
 fn deleting_a_topic_costs_the_same_with_many_groups() {
-    deleting_costs_the_same(&delete_topic("t"), |replica, count| {
+    assert_constant_delete_cost(&delete_topic("t"), |replica, count| {
         apply(replica, [commands::topic("t", 1)]);
         apply_each(replica, count, |id| commands::group(&format!("g-{id}"), 1));
         apply_each(replica, count, |id| subscribe(id, 1));
@@ -140,7 +139,7 @@ fn deleting_a_topic_costs_the_same_with_many_groups() {
 
 #[test]
 fn deleting_a_group_costs_the_same_with_many_topics() {
-    deleting_costs_the_same(&delete_group("g"), |replica, count| {
+    assert_constant_delete_cost(&delete_group("g"), |replica, count| {
         apply(replica, [commands::group("g", 1)]);
         apply_each(replica, count, |id| commands::topic(&format!("t-{id}"), 1));
         apply_each(replica, count, |id| subscribe(1, id));
@@ -149,7 +148,7 @@ fn deleting_a_group_costs_the_same_with_many_topics() {
 
 #[test]
 fn deleting_a_topic_costs_the_same_with_many_lite_topics_and_subscribers() {
-    deleting_costs_the_same(&delete_topic("t"), |replica, count| {
+    assert_constant_delete_cost(&delete_topic("t"), |replica, count| {
         apply(replica, [commands::lite_parent("t", 2 * count), commands::group("g", 1)]);
         apply_each(replica, 2 * count, |number| {
             Command::SubscribeLite(wire::SubscribeLite {
@@ -179,7 +178,7 @@ fn deleted_consumer_groups_do_not_slow_later_entries() {
         }
         replica
     });
-    costs_the_same(replicas, |replica| {
+    assert_constant_cost(replicas, |replica| {
         let round = |_| {
             let message = commands::message(&replica.next_index().to_string());
             apply(replica, [commands::topic("gone", 1)])
@@ -199,18 +198,18 @@ fn with_messages(count: u64) -> Replica {
 }
 
 /// Pops all messages. If `client_id` is not empty, that client owns the deliveries.
-fn check_out_all(replica: &mut Replica, client_id: &str) {
+fn pop_all(replica: &mut Replica, client_id: &str) {
     let count = replica.state.read().view(&replica.store).queues(1)[0].max;
-    let part = commands::fresh(0, count, &Vec::from_iter(0..count));
+    let part = commands::new_messages(0, count, &Vec::from_iter(0..count));
     let renew_client_id = client_id.to_owned();
-    let checkout = wire::Checkout { renew_client_id, ..commands::checkout(1000, vec![part]) };
-    apply(replica, [Command::Checkout(checkout)]);
+    let pop = wire::Pop { renew_client_id, ..commands::pop(1000, vec![part]) };
+    apply(replica, [Command::Pop(pop)]);
 }
 
 /// Returns a replica with `count` messages in flight.
 fn with_in_flight(count: u64, client_id: &str) -> Replica {
     let mut replica = with_messages(count);
-    check_out_all(&mut replica, client_id);
+    pop_all(&mut replica, client_id);
     replica
 }
 
@@ -218,15 +217,15 @@ fn with_in_flight(count: u64, client_id: &str) -> Replica {
 fn a_reset_costs_the_same_with_many_messages_in_flight() {
     // In both replicas, the reset leaves at least as many stale deliveries as one entry frees.
     let replicas = [1000, 20_000].map(with_messages);
-    costs_the_same(replicas, |replica| {
-        check_out_all(replica, "stays");
-        apply(replica, [commands::reset(0)])
+    assert_constant_cost(replicas, |replica| {
+        pop_all(replica, "stays");
+        apply(replica, [commands::reset_offset(0)])
     });
 }
 
 #[test]
-fn other_attempts_cost_the_same_with_many_messages_in_flight() {
-    costs_the_same([1, 20_000].map(|count| with_in_flight(count, "")), |replica| {
+fn changing_max_attempts_costs_the_same_with_many_messages_in_flight() {
+    assert_constant_cost([1, 20_000].map(|count| with_in_flight(count, "")), |replica| {
         let update = |number: u32| {
             let (name, max_attempts) = ("g".to_owned(), Some(1 + number % 2));
             Command::UpdateGroup(wire::UpdateGroup { name, max_attempts, ..Default::default() })
@@ -237,25 +236,25 @@ fn other_attempts_cost_the_same_with_many_messages_in_flight() {
 
 #[test]
 fn a_client_that_leaves_costs_the_same_with_many_messages_in_flight() {
-    costs_the_same([1, 20_000].map(|count| with_in_flight(count, "stays")), |replica| {
+    assert_constant_cost([1, 20_000].map(|count| with_in_flight(count, "stays")), |replica| {
         let leave = |number: u32| commands::release_client(&format!("leaves-{number}"), 1);
         apply(replica, (0..1000).map(leave))
     });
 }
 
 #[test]
-fn a_client_that_leaves_after_a_reset_costs_the_same_however_much_it_had() {
+fn client_exit_after_a_reset_costs_the_same_with_many_deliveries() {
     // In both replicas, the reset leaves more stale deliveries than one entry frees.
-    costs_the_same([2000, 20_000].map(with_messages), |replica| {
-        check_out_all(replica, "leaves");
-        apply(replica, [commands::reset(0)]);
+    assert_constant_cost([2000, 20_000].map(with_messages), |replica| {
+        pop_all(replica, "leaves");
+        apply(replica, [commands::reset_offset(0)]);
         let leave = |_: u32| commands::release_client("leaves", 1);
         apply(replica, (0..1000).map(leave))
     });
 }
 
 #[test]
-fn a_start_costs_the_same_however_many_messages_were_deleted() {
+fn startup_cost_is_independent_of_deleted_messages() {
     let replicas = [1, 64].map(|count| {
         let mut replica = Replica::new();
         apply(&mut replica, [commands::topic("t", 1)]);
@@ -267,7 +266,7 @@ fn a_start_costs_the_same_however_many_messages_were_deleted() {
         }
         replica
     });
-    costs_the_same(replicas, |replica| {
+    assert_constant_cost(replicas, |replica| {
         let begin = Instant::now();
         replica.reload();
         begin.elapsed()
@@ -282,7 +281,7 @@ struct Sender {
 
 impl Sender {
     async fn new(cluster: &Cluster) -> Self {
-        cluster.create("t", "g").await;
+        cluster.create_topic_and_group("t", "g").await;
         Self { client: cluster.client(0).await, sent: 0 }
     }
 
@@ -291,23 +290,23 @@ impl Sender {
         let (begin, before) = (Instant::now(), self.sent);
         while begin.elapsed() < Duration::from_secs(1) {
             let messages = vec![message("t", &self.sent.to_string(), "body")];
-            let answer = cluster::send(&mut self.client, messages).await;
-            assert_eq!(code(&answer.status), Code::Ok);
+            let response = cluster::send(&mut self.client, messages).await;
+            assert_eq!(code(&response.status), Code::Ok);
             self.sent += 1;
         }
         self.sent - before
     }
 
-    /// Asserts that the send rate reaches a fifth of the idle rate `alone` within 10 s.
-    async fn goes_on(&mut self, alone: u64) {
+    /// Asserts that the send rate reaches a fifth of the idle rate `baseline` within 10 s.
+    async fn assert_keeps_up(&mut self, baseline: u64) {
         let mut best = 0;
         for _ in 0..10 {
             best = self.rate().await.max(best);
-            if 5 * best >= alone {
+            if 5 * best >= baseline {
                 return;
             }
         }
-        panic!("send rate fell to {best} messages/s from a baseline of {alone}");
+        panic!("send rate fell to {best} messages/s from a baseline of {baseline}");
     }
 }
 
@@ -318,13 +317,13 @@ async fn scrape(cluster: &Cluster) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scrapes_with_many_consumptions_do_not_stop_sends() {
+async fn scrapes_with_many_subscriptions_do_not_stop_sends() {
     /// The number of topics, and of consumer groups that each consume all topics.
     const MANY: usize = 44;
     let cluster = Cluster::start(1).await;
     let mut sender = Sender::new(&cluster).await;
     for number in 0..MANY {
-        cluster.create(&format!("t-{number}"), &format!("g-{number}")).await;
+        cluster.create_topic_and_group(&format!("t-{number}"), &format!("g-{number}")).await;
     }
     for number in 0..MANY {
         let topic = format!("t-{number}");
@@ -338,10 +337,10 @@ async fn scrapes_with_many_consumptions_do_not_stop_sends() {
         let messages = (0..8).map(|id| message(&topic, &id.to_string(), "body")).collect();
         cluster::send(&mut sender.client, messages).await;
     }
-    let alone = sender.rate().await;
+    let baseline = sender.rate().await;
     let scrapes = async { while scrape(&cluster).await == MANY * MANY {} };
     tokio::select! {
-        () = sender.goes_on(alone) => (),
+        () = sender.assert_keeps_up(baseline) => (),
         () = scrapes => panic!("the scrape is missing consumer metrics"),
     }
 }
@@ -350,10 +349,10 @@ async fn scrapes_with_many_consumptions_do_not_stop_sends() {
 async fn many_pulls_of_one_group_wait_and_do_not_slow_sends() {
     let cluster = Cluster::start(1).await;
     let mut sender = Sender::new(&cluster).await;
-    let alone = sender.rate().await;
+    let baseline = sender.rate().await;
     let client = cluster.client(0).await;
     let mut waiting = JoinSet::new();
-    cluster.create("quiet", "readers").await;
+    cluster.create_topic_and_group("quiet", "readers").await;
     // A group may have any number of broadcasting consumers, and each long polls every queue.
     for _ in 0..2000 {
         let pull = v2::PullMessageRequest {
@@ -363,38 +362,38 @@ async fn many_pulls_of_one_group_wait_and_do_not_slow_sends() {
                 ..Default::default()
             }),
             batch_size: 32,
-            long_polling_timeout: prost_types::Duration::try_from(PATIENCE).ok(),
+            long_polling_timeout: prost_types::Duration::try_from(TEST_TIMEOUT).ok(),
             ..Default::default()
         };
-        let (mut client, pull) = (client.clone(), request(pull, PATIENCE));
+        let (mut client, pull) = (client.clone(), request(pull, TEST_TIMEOUT));
         waiting.spawn(async move { client.pull_message(pull).await.is_ok() });
     }
     // Wait for all pulls to reach the broker.
     tokio::time::sleep(Duration::from_secs(2)).await;
-    sender.goes_on(alone).await;
+    sender.assert_keeps_up(baseline).await;
     assert!(waiting.try_join_next().is_none(), "a pull did not wait");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expensive_conditions_do_not_stop_sends() {
+async fn expensive_sql_filters_do_not_stop_sends() {
     let cluster = Cluster::start(1).await;
     let mut sender = Sender::new(&cluster).await;
-    let alone = sender.rate().await;
-    cluster.create("long", "g-long").await;
+    let baseline = sender.rate().await;
+    cluster.create_topic_and_group("long", "g-long").await;
     for part in 0..16 {
         let long = |number: u32| v2::Message {
             user_properties: [("p".to_owned(), "a".repeat(30_000))].into(),
             ..message("long", &format!("{part}-{number}"), "body")
         };
-        let answer = cluster::send(&mut sender.client, (0..25).map(long).collect()).await;
-        assert_eq!(code(&answer.status), Code::Ok);
+        let response = cluster::send(&mut sender.client, (0..25).map(long).collect()).await;
+        assert_eq!(code(&response.status), Code::Ok);
     }
     // This filter never matches, and takes milliseconds to evaluate for each message.
     let expression = ["p CONTAINS 'aab'"; 700].join(" OR ");
     let mut waiting = JoinSet::new();
     for number in 0..4 {
         let group = format!("g-{number}");
-        cluster.create(&format!("t-{number}"), &group).await;
+        cluster.create_topic_and_group(&format!("t-{number}"), &group).await;
         let receive = v2::ReceiveMessageRequest {
             group: Some(resource(&group)),
             message_queue: Some(v2::MessageQueue {
@@ -407,15 +406,15 @@ async fn expensive_conditions_do_not_stop_sends() {
             }),
             batch_size: 32,
             auto_renew: true,
-            long_polling_timeout: prost_types::Duration::try_from(PATIENCE).ok(),
+            long_polling_timeout: prost_types::Duration::try_from(TEST_TIMEOUT).ok(),
             ..Default::default()
         };
-        let (mut client, receive) = (sender.client.clone(), request(receive, PATIENCE));
+        let (mut client, receive) = (sender.client.clone(), request(receive, TEST_TIMEOUT));
         waiting.spawn(async move {
             let mut parts = client.receive_message(receive).await.unwrap().into_inner();
             while parts.message().await.unwrap().is_some() {}
         });
     }
-    sender.goes_on(alone).await;
+    sender.assert_keeps_up(baseline).await;
     assert!(waiting.try_join_next().is_none(), "a receive ended before scanning all messages");
 }

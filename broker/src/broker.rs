@@ -12,21 +12,21 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_env::net;
 use raftmq_env::task;
 use raftmq_listener::Certificates;
+use raftmq_listener::ConnectionBudget;
 use raftmq_listener::Limits;
 use raftmq_listener::Listener;
 use raftmq_listener::Role;
-use raftmq_listener::Shares;
 use raftmq_listener::TlsError;
 use raftmq_listener::serve_http;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
 use raftmq_proto::raftmq::relay_server::RelayServer;
 use raftmq_proto::remoting::route::PORT_STEP;
-use raftmq_proto::route::BROKER_NAMES;
+use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
+use raftmq_raft_store::FatalError;
 use raftmq_raft_store::Leadership;
 use raftmq_raft_store::RaftConfig;
-use raftmq_raft_store::RaftEnd;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::FatalHandler;
@@ -36,54 +36,54 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-use crate::background::definitions;
-use crate::background::definitions::DefinitionsService;
 use crate::background::disk;
 use crate::background::first_user;
+use crate::background::metadata_sync;
+use crate::background::metadata_sync::MetadataSyncService;
+use crate::background::redelivery;
 use crate::background::registrar;
 use crate::background::retention;
 use crate::background::tiering;
 use crate::background::timers;
-use crate::background::upkeep;
 use crate::config::Config;
 use crate::console::Console;
-use crate::end::end_process;
+use crate::dispatch::Dispatchers;
+use crate::fatal::fatal_exit;
 use crate::grpc;
-use crate::grpc::Intake;
+use crate::grpc::AdmissionLayer;
 use crate::grpc::MessagingService;
 use crate::http;
-use crate::lanes::Lanes;
 use crate::log::proposer::Proposer;
 use crate::node::Node;
-use crate::node::clients::Clients;
-use crate::node::memory::Memory;
-use crate::node::peers::OnlyOwnBrokerGroup;
+use crate::node::clients::ClientRegistry;
+use crate::node::disk_budget::DiskBudget;
+use crate::node::memory::MemoryBudget;
+use crate::node::peers::BrokerGroupCheck;
 use crate::node::peers::PEER_MESSAGE_BYTES_MAX;
 use crate::node::pulls::WaitingPulls;
-use crate::node::rate::Rates;
-use crate::node::room::Room;
+use crate::node::rate::RateLimiter;
 use crate::remoting;
-use crate::service::RelayService;
+use crate::service::ForwardService;
 use crate::service::Service;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminService;
 use crate::service::members;
-use crate::service::operator::OperatorService;
-use crate::service::operator::Source;
 use crate::state::Applier;
 use crate::state::SharedState;
-use crate::state::Wake;
+use crate::state::WakeFn;
 
 /// The maximum number of concurrent HTTP/2 streams (requests) per connection.
 const STREAMS_MAX: u32 = 4096;
 /// The maximum number of streams that a client may reset before the server accepts them. Repeated
 /// resets only waste server time, so exceeding the limit closes the connection.
-const RESETS_MAX: usize = 100;
+const PENDING_RESETS_MAX: usize = 100;
 /// The maximum size of a health check or reflection request, which contains only service names.
-const QUESTION_BYTES_MAX: usize = 4 << 10;
+const INTROSPECTION_BYTES_MAX: usize = 4 << 10;
 /// The distance below a remoting port of RocketMQ's "VIP channel" port, which older clients may be
 /// configured to use.
 const VIP_PORT_DISTANCE: u32 = 2;
 /// The time that a stopping node waits for in-flight requests to complete.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
@@ -139,32 +139,32 @@ impl Broker {
         let tls = config.tls.load(&[host.to_owned()], config.plaintext)?;
         let on_fatal: FatalHandler = Arc::new(|error| {
             // The page cache cannot be trusted after a failed write. The other nodes keep serving.
-            end_process(&format!("unrecoverable storage error: {error}"));
+            fatal_exit(&format!("unrecoverable storage error: {error}"));
         });
-        let machine = |applier| Box::new(applier) as Box<dyn Apply>;
-        let (node, raft) = assemble(config.clone(), on_fatal, machine, stop.clone()).await?;
+        let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
+        let (node, raft) = assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
 
         // Bind only after the data is open. An accepted connection must be served, whereas a
         // refused client fails over to another node immediately.
         let peers = net::Listener::bind(&config.peer_listen)
             .map_err(|source| listen_error(&config.peer_listen, source))?;
-        let shares = Shares::of(config.descriptors);
-        let admin = bind(&config.admin_listen, tls.clone(), shares.operators).await?;
+        let connection_budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
+        let admin = bind(&config.admin_listen, tls.clone(), connection_budget.admin).await?;
         let admin = admin.name("admin").role(Role::Operator);
-        let http_listener = bind(&config.http_listen, tls.clone(), shares.http).await?;
+        let http_listener = bind(&config.http_listen, tls.clone(), connection_budget.http).await?;
         let http_listener = http_listener.name("http");
-        let (classic, classic_connections) = remoting::channel();
-        let client = bind(&config.client_listen, tls.clone(), shares.clients).await?;
+        let (remoting_sender, remoting_connections) = remoting::channel();
+        let client = bind(&config.client_listen, tls.clone(), connection_budget.clients).await?;
         // The client port requests a client certificate, because name servers present one when they
         // forward a request.
-        let client = client.role(Role::Stranger).classic(classic);
+        let client = client.role(Role::Anonymous).route_remoting_to(remoting_sender);
         let remoting = remoting_listeners(&config, tls, &client).await?;
         let addresses = (client.local_addr(), admin.local_addr(), http_listener.local_addr());
 
-        raft.serve_peers(peers, shares.peers, for_peers(&node))
+        raft.serve_peers(peers, connection_budget.peers, peer_routes(&node))
             .map_err(|source| listen_error(&config.peer_listen, source))?;
         let tasks = TaskTracker::new();
-        tasks.spawn(upkeep::run(node.clone(), stop.clone()));
+        tasks.spawn(redelivery::run(node.clone(), stop.clone()));
         tasks.spawn(disk::watch(node.clone(), stop.clone()));
         tasks.spawn(retention::run(node.clone(), stop.clone()));
         if config.tier_to.is_some() {
@@ -172,7 +172,7 @@ impl Broker {
         }
         tasks.spawn(timers::run(node.clone(), stop.clone()));
         tasks.spawn(first_user::run(node.clone(), stop.clone()));
-        tasks.spawn(definitions::run(node.clone(), stop.clone()));
+        tasks.spawn(metadata_sync::run(node.clone(), stop.clone()));
         for name_server in &config.name_servers {
             tasks.spawn(registrar::run(node.clone(), name_server.clone(), stop.clone()));
         }
@@ -182,24 +182,28 @@ impl Broker {
             tasks.spawn(remoting::serve(service.clone(), listener, name, stop.clone()));
         }
         let console = Console::new(service.clone());
-        tasks.spawn(console.clone().remember(stop.clone()));
-        let pages = http::router(node.clone(), metrics).merge(console.router());
-        tasks.spawn(serve_http(http_listener, pages, stop.clone()));
-        let (others, until) = (service.clone(), stop.clone());
-        tasks.spawn(remoting::serve_others(others, classic_connections, until));
+        tasks.spawn(console.clone().run_sampler(stop.clone()));
+        let http_routes = http::router(node.clone(), metrics).merge(console.router());
+        tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
+        let (remoting_service, remoting_stop) = (service.clone(), stop.clone());
+        tasks.spawn(remoting::serve_shared_port(
+            remoting_service,
+            remoting_connections,
+            remoting_stop,
+        ));
         tasks.spawn(serve_clients(service, client, stop.clone()));
-        let operators = grpc::admin::routes(node.clone());
-        tasks.spawn(serve_operators(operators, admin, stop.clone()));
+        let admin_routes = grpc::admin::routes(node.clone());
+        tasks.spawn(serve_admin(admin_routes, admin, stop.clone()));
         tasks.close();
-        let unknown = |source| listen_error(&config.client_listen, source);
+        let address_error = |source| listen_error(&config.client_listen, source);
         Ok(Self {
             node,
             raft,
             stop,
             tasks,
-            client_address: addresses.0.map_err(unknown)?,
-            admin_address: addresses.1.map_err(unknown)?,
-            http_address: addresses.2.map_err(unknown)?,
+            client_address: addresses.0.map_err(address_error)?,
+            admin_address: addresses.1.map_err(address_error)?,
+            http_address: addresses.2.map_err(address_error)?,
         })
     }
 
@@ -228,26 +232,29 @@ impl Broker {
     pub async fn ready(&self) {
         let mut leadership = self.node.leadership.clone();
         // An error means that Raft has stopped, which `failed` reports.
-        let _ = leadership.wait_for(|now| *now != Leadership::None).await;
+        let _ = leadership.wait_for(|current| *current != Leadership::None).await;
     }
 
     /// Waits for a fatal error that stops the node, and returns it. The caller must then exit the
     /// process.
-    pub async fn failed(&self) -> RaftEnd {
+    pub async fn failed(&self) -> FatalError {
         self.node.raft.failed().await
     }
 
     /// Shuts down gracefully: transfers leadership, drains in-flight requests and stops Raft.
     pub async fn shutdown(self) {
-        self.node.raft.hand_over().await;
+        self.node.raft.try_transfer_leader().await;
         self.stop().await;
     }
 
     /// Stops the node without transferring leadership. Use this when the whole broker group stops.
     pub async fn stop(self) {
         self.stop.cancel();
-        if tokio::time::timeout(DRAIN, self.tasks.wait()).await.is_err() {
-            tracing::warn!(waited_s = DRAIN.as_secs(), "timed out draining in-flight requests");
+        if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
+            tracing::warn!(
+                waited_s = DRAIN_TIMEOUT.as_secs(),
+                "timed out draining in-flight requests"
+            );
         }
         self.raft.shutdown().await;
     }
@@ -258,106 +265,113 @@ impl Broker {
 pub(crate) async fn assemble(
     config: Arc<Config>,
     on_fatal: FatalHandler,
-    machine: impl FnOnce(Applier) -> Box<dyn Apply>,
+    state_machine: impl FnOnce(Applier) -> Box<dyn Apply>,
     stop: CancellationToken,
 ) -> Result<(Node, RaftGroup), StartError> {
     let state = Arc::new(SharedState::default());
-    let (lanes, pulls) = (Arc::new(Lanes::default()), Arc::new(WaitingPulls::default()));
-    let applier = Applier::new(state.clone(), waker(state.clone(), lanes.clone(), pulls.clone()));
+    let (dispatchers, pulls) =
+        (Arc::new(Dispatchers::default()), Arc::new(WaitingPulls::default()));
+    let applier =
+        Applier::new(state.clone(), waker(state.clone(), dispatchers.clone(), pulls.clone()));
     let (metadata, next_due) = (applier.metadata(), applier.next_due());
-    let rules = applier.rules();
-    let raft = RaftGroup::start(raft_config(&config, on_fatal), machine(applier)).await?;
+    let acl = applier.acl();
+    let raft = RaftGroup::start(raft_config(&config, on_fatal), state_machine(applier)).await?;
     let proposer = Proposer::start(raft.handle(), state.clone());
-    let memory = Arc::new(Memory::default());
+    let memory = Arc::new(MemoryBudget::default());
     let node = Node {
         config,
         raft: raft.handle(),
         leadership: raft.leadership(),
         state,
         proposer,
-        clients: Arc::new(Clients::new(memory.clone())),
-        lanes,
+        clients: Arc::new(ClientRegistry::new(memory.clone())),
+        dispatchers,
         pulls,
-        commits: Arc::default(),
-        read_slowly_at: Arc::default(),
-        copies: Arc::default(),
-        rates: Arc::new(Rates::default()),
-        traffic: Arc::default(),
+        pull_commits: Arc::default(),
+        last_slow_read: Arc::default(),
+        pending_copies: Arc::default(),
+        rate_limiter: Arc::new(RateLimiter::default()),
+        throughput: Arc::default(),
         counters: Arc::default(),
-        room: Arc::new(Room::default()),
+        disk_budget: Arc::new(DiskBudget::default()),
         memory,
         peers: Arc::default(),
-        neighbours: Arc::default(),
+        cluster_view: Arc::default(),
         metadata,
         next_due,
-        rules,
-        refusals: Arc::default(),
+        acl,
+        audit_limiter: Arc::default(),
         stop,
     };
     Ok((node, raft))
 }
 
 /// Returns the callback that wakes long-polling receives and pulls when messages are stored.
-fn waker(state: Arc<SharedState>, lanes: Arc<Lanes>, pulls: Arc<WaitingPulls>) -> Wake {
-    let threads = task::Handle::current();
+fn waker(
+    state: Arc<SharedState>,
+    dispatchers: Arc<Dispatchers>,
+    pulls: Arc<WaitingPulls>,
+) -> WakeFn {
+    let runtime = task::Handle::current();
     Box::new(move |stored, lite_topics| {
         if !stored.is_empty() {
-            lanes.wake(stored);
+            dispatchers.wake(stored);
             pulls.wake(stored);
         }
         if !lite_topics.is_empty() {
             // Use a separate task, because this may block on a receive that is scanning for
             // messages.
-            let (state, lanes, lite_topics) = (state.clone(), lanes.clone(), lite_topics.to_vec());
-            threads.spawn(async move { lanes.wake_lite(&state, &lite_topics) });
+            let (state, dispatchers, lite_topics) =
+                (state.clone(), dispatchers.clone(), lite_topics.to_vec());
+            runtime.spawn(async move { dispatchers.wake_lite(&state, &lite_topics) });
         }
     })
 }
 
 /// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
 /// and metadata sync with other broker groups.
-pub(crate) fn for_peers(node: &Node) -> Routes {
-    let only_own = OnlyOwnBrokerGroup { node: node.clone(), keeps_connections: true };
-    let relay = RelayServer::new(RelayService::new(node.clone()))
+pub(crate) fn peer_routes(node: &Node) -> Routes {
+    let group_check = BrokerGroupCheck { node: node.clone(), protects_connections: true };
+    let forward = RelayServer::new(ForwardService::new(node.clone()))
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let admin = AdminServer::new(OperatorService::new(node.clone(), Source::PeerPort));
-    let definitions = DefinitionsServer::new(DefinitionsService(node.clone()));
+    let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
+    let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
     // The leader of every other broker group may connect for metadata sync. These are too many
     // connections to protect from eviction.
-    let others = OnlyOwnBrokerGroup { keeps_connections: false, ..only_own.clone() };
-    let definitions = InterceptedService::new(definitions, others);
-    Routes::new(net::of_this_node(InterceptedService::new(relay, only_own.clone())))
-        .add_service(net::of_this_node(InterceptedService::new(admin, only_own)))
-        .add_service(net::of_this_node(definitions))
+    let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
+    let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
+    Routes::new(net::bind_service_to_node(InterceptedService::new(forward, group_check.clone())))
+        .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
+        .add_service(net::bind_service_to_node(metadata_sync))
 }
 
 /// Builds a single-node broker group without listeners, for tests. The node becomes the leader
 /// shortly afterwards.
 #[cfg(test)]
-pub(crate) async fn assemble_alone() -> (Node, RaftGroup, tempfile::TempDir) {
-    assemble_alone_with(|_| ()).await
+pub(crate) async fn single_node_fixture() -> (Node, RaftGroup, tempfile::TempDir) {
+    single_node_fixture_with(|_| ()).await
 }
 
-/// Builds a single-node broker group for tests, after applying `change` to the default
+/// Builds a single-node broker group for tests, after applying `configure` to the default
 /// configuration.
 #[cfg(test)]
-pub(crate) async fn assemble_alone_with(
-    change: impl FnOnce(&mut Config),
+pub(crate) async fn single_node_fixture_with(
+    configure: impl FnOnce(&mut Config),
 ) -> (Node, RaftGroup, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
     let config = {
         let mut config = Config::single(directory.path().to_owned());
-        change(&mut config);
+        configure(&mut config);
         Arc::new(config)
     };
-    let machine = |applier| Box::new(applier) as Box<dyn Apply>;
+    let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
     let stop = CancellationToken::new();
-    let assembled = assemble(config, Arc::new(|_| ()), machine, stop).await;
+    let assembled = assemble(config, Arc::new(|_| ()), state_machine, stop).await;
     let (node, raft) = assembled.unwrap();
     (node, raft, directory)
 }
 
-/// Runs a test on a runtime with one blocking thread, which [`hold_up_blocking_thread`] can occupy.
+/// Runs a test on a runtime with one blocking thread, which [`occupy_blocking_thread`] can occupy.
 #[cfg(test)]
 pub(crate) fn with_one_blocking_thread(test: impl Future<Output = ()>) {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
@@ -367,23 +381,23 @@ pub(crate) fn with_one_blocking_thread(test: impl Future<Output = ()>) {
 
 /// Occupies the runtime's only blocking thread until the returned guard is released.
 #[cfg(test)]
-pub(crate) fn hold_up_blocking_thread() -> BusyThread {
-    let (busy, free) = std::sync::mpsc::channel();
-    BusyThread { busy, held: tokio::task::spawn_blocking(move || free.recv()) }
+pub(crate) fn occupy_blocking_thread() -> BusyThread {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    BusyThread { sender, task: tokio::task::spawn_blocking(move || receiver.recv()) }
 }
 
 /// A guard that keeps a blocking thread occupied.
 #[cfg(test)]
 pub(crate) struct BusyThread {
-    busy: std::sync::mpsc::Sender<()>,
-    held: tokio::task::JoinHandle<Result<(), std::sync::mpsc::RecvError>>,
+    sender: std::sync::mpsc::Sender<()>,
+    task: tokio::task::JoinHandle<Result<(), std::sync::mpsc::RecvError>>,
 }
 
 #[cfg(test)]
 impl BusyThread {
     pub(crate) async fn release(self) {
-        drop(self.busy);
-        assert!(self.held.await.unwrap().is_err());
+        drop(self.sender);
+        assert!(self.task.await.unwrap().is_err());
     }
 }
 
@@ -398,7 +412,7 @@ fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
         members,
         peer_listen: config.peer_listen.clone(),
         client_address: config.client_advertise.clone(),
-        remoting_port: config.remoting_advertised().into(),
+        remoting_port: config.advertised_remoting_port().into(),
         flush: config.flush,
         segment_bytes: config.segment_bytes,
         heartbeat: config.timing.heartbeat,
@@ -408,7 +422,11 @@ fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
         feature_level: config.feature_level,
         tier_to: config.tier_to.clone(),
         tier_cache_bytes: config.tier_cache_bytes,
-        settings: config.common().into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+        settings: config
+            .group_wide_settings()
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect(),
         on_fatal,
     }
 }
@@ -436,13 +454,13 @@ async fn remoting_listeners(
     let Some(address) = &config.remoting_listen else { return Ok(Vec::new()) };
     let host = address.rsplit_once(':').map_or("", |(host, _)| host);
     let mut listeners = Vec::new();
-    for name in 0..BROKER_NAMES {
+    for name in 0..BROKER_NAME_COUNT {
         let port = u32::from(config.remoting_port()) + name * PORT_STEP;
         for port in [port, port - VIP_PORT_DISTANCE] {
             let address = format!("{host}:{port}");
             let listener = Listener::bind(&address, tls.clone()).await;
             let listener = listener.map_err(|source| listen_error(&address, source))?;
-            listeners.push((name, listener.name("remoting").sharing_places(clients)));
+            listeners.push((name, listener.name("remoting").share_slots_with(clients)));
         }
     }
     Ok(listeners)
@@ -457,7 +475,7 @@ fn server() -> Server {
     Server::builder()
         .tcp_nodelay(true)
         .max_concurrent_streams(Some(STREAMS_MAX))
-        .http2_max_pending_accept_reset_streams(Some(RESETS_MAX))
+        .http2_max_pending_accept_reset_streams(Some(PENDING_RESETS_MAX))
         // Keepalives detect a client whose host has vanished, which would otherwise stay alive.
         .http2_keepalive_interval(Some(Duration::from_secs(15)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
@@ -465,18 +483,18 @@ fn server() -> Server {
 
 async fn serve_clients(service: Service, listener: Listener, stop: CancellationToken) {
     let (health, health_service) = tonic_health::server::health_reporter();
-    let messaging = Intake::new(MessagingService::new(service));
+    let messaging = AdmissionLayer::new(MessagingService::new(service));
     health.set_serving::<MessagingServiceServer<MessagingService>>().await;
     let mut server = server()
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
         .add_service(messaging)
-        .add_service(health_service.max_decoding_message_size(QUESTION_BYTES_MAX));
+        .add_service(health_service.max_decoding_message_size(INTROSPECTION_BYTES_MAX));
     if let Ok(reflection) = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(raftmq_proto::DESCRIPTORS)
         .build_v1()
     {
-        let reflection = reflection.max_decoding_message_size(QUESTION_BYTES_MAX);
+        let reflection = reflection.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
         server = server.add_service(reflection);
     }
     let served =
@@ -486,9 +504,9 @@ async fn serve_clients(service: Service, listener: Listener, stop: CancellationT
     }
 }
 
-async fn serve_operators(calls: Routes, listener: Listener, stop: CancellationToken) {
+async fn serve_admin(routes: Routes, listener: Listener, stop: CancellationToken) {
     let served = server()
-        .add_routes(calls)
+        .add_routes(routes)
         .serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned())
         .await;
     if let Err(error) = served {
@@ -519,7 +537,7 @@ fn describe_metrics() {
     metrics::describe_counter!("raftmq_leader_changes_total", "leader changes seen by this node");
     // Initialize rare counters to zero. Alerts miss the first increase of a series that does not
     // exist before its first event.
-    for rare in [
+    for name in [
         "raftmq_disk_stalls_total",
         "raftmq_log_damaged_segments_total",
         "raftmq_log_lost_total",
@@ -527,6 +545,6 @@ fn describe_metrics() {
         "raftmq_state_rebuilds_total",
         "raftmq_unreadable_messages_total",
     ] {
-        metrics::counter!(rare).increment(0);
+        metrics::counter!(name).increment(0);
     }
 }

@@ -200,22 +200,25 @@ impl Config {
 
     /// Returns the first remoting listen port, or 0 if none is configured.
     pub fn remoting_port(&self) -> u16 {
-        let port = self.remoting_listen.as_ref().and_then(|it| it.rsplit_once(':')?.1.parse().ok());
+        let port = self
+            .remoting_listen
+            .as_ref()
+            .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         port.unwrap_or(0)
     }
 
     /// Returns the first remoting port as advertised to clients.
-    pub fn remoting_advertised(&self) -> u16 {
+    pub fn advertised_remoting_port(&self) -> u16 {
         self.remoting_advertise_port.unwrap_or(self.remoting_port())
     }
 
     /// Returns the settings that should match on all nodes of a broker group, since any node may
     /// become the leader. The keys are the names in the configuration file.
-    pub fn common(&self) -> Vec<(&'static str, String)> {
+    pub fn group_wide_settings(&self) -> Vec<(&'static str, String)> {
         let ms = |duration: Duration| duration.as_millis().to_string();
         let mut name_servers = self.name_servers.clone();
         name_servers.sort_unstable();
-        let tier_to = self.tier_to.iter().map(|place| ("tier_to", place.clone()));
+        let tier_to = self.tier_to.iter().map(|url| ("tier_to", url.clone()));
         let settings = [
             ("name_servers", name_servers.join(",")),
             ("flush", self.flush.as_str().to_owned()),
@@ -238,32 +241,37 @@ impl Config {
     }
 
     /// Returns whether a peer must present a certificate signed by the configured CA.
-    pub(crate) fn knows_nodes(&self) -> bool {
+    pub(crate) fn authenticates_peers(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
         has_ca && self.plaintext != Some(Plaintext::Everybody)
     }
 
     /// Returns a warning for each non-loopback port that allows unauthenticated access.
-    pub fn open_ports(&self) -> Vec<String> {
-        let is_ours = self.knows_nodes();
-        let signs_in = self.require_auth;
-        let as_client =
+    pub fn open_port_warnings(&self) -> Vec<String> {
+        let has_peer_auth = self.authenticates_peers();
+        let has_user_auth = self.require_auth;
+        let client_risk =
             "can send and receive messages, and delete topics and create super users with mqadmin";
         let ports = [
             (
                 "peer_listen",
                 &self.peer_listen,
-                is_ours,
+                has_peer_auth,
                 "is trusted as a peer node and has full access",
             ),
-            ("admin_listen", &self.admin_listen, is_ours || signs_in, "can run admin commands"),
-            ("client_listen", &self.client_listen, signs_in, as_client),
+            (
+                "admin_listen",
+                &self.admin_listen,
+                has_peer_auth || has_user_auth,
+                "can run admin commands",
+            ),
+            ("client_listen", &self.client_listen, has_user_auth, client_risk),
         ];
-        let classic = self.remoting_listen.iter();
-        let classic = classic.map(|port| ("remoting_listen", port, signs_in, as_client));
-        let ports = ports.into_iter().chain(classic);
-        let open = ports.filter(|(_, port, is_closed, _)| !is_closed && !is_loopback(port));
-        open.map(|(key, port, _, what)| format!("any host that can reach {port} ({key}) {what}"))
+        let remoting = self.remoting_listen.iter();
+        let remoting = remoting.map(|port| ("remoting_listen", port, has_user_auth, client_risk));
+        let ports = ports.into_iter().chain(remoting);
+        let open = ports.filter(|(_, port, is_protected, _)| !is_protected && !is_loopback(port));
+        open.map(|(key, port, _, risk)| format!("any host that can reach {port} ({key}) {risk}"))
             .collect()
     }
 

@@ -9,10 +9,10 @@ use raftmq_proto::raftmq::Message;
 use raftmq_proto::raftmq::UpdatePoliciesRequest;
 use raftmq_proto::remoting::properties;
 
-use crate::call::compression;
-use crate::call::handle;
-use crate::lanes::Filter;
-use crate::state::rules;
+use crate::dispatch::Filter;
+use crate::request::compression;
+use crate::request::handle;
+use crate::state::acl;
 
 /// Parses a filter expression and evaluates it against a message with the given properties.
 pub fn filter(expression: &str, properties: &str) {
@@ -31,14 +31,14 @@ pub fn filter(expression: &str, properties: &str) {
 /// Decodes `text` as a receipt handle and as a recall handle, both as given and with a valid
 /// checksum appended.
 pub fn handle(text: &str) {
-    for text in [text.to_owned(), handle::seal(text.to_owned())] {
-        if let Some((receipt, maker)) = handle::decode_with_maker(&text) {
-            let again = handle::encode(&receipt, maker);
-            assert_eq!(handle::decode_with_maker(&again), Some((receipt, maker)));
+    for text in [text.to_owned(), handle::append_checksum(text.to_owned())] {
+        if let Some((receipt, issuer)) = handle::decode_with_issuer(&text) {
+            let encoded = handle::encode(&receipt, issuer);
+            assert_eq!(handle::decode_with_issuer(&encoded), Some((receipt, issuer)));
         }
         if let Some((topic_id, timer)) = handle::decode_recall(&text) {
-            let again = handle::encode_recall(topic_id, &timer);
-            assert_eq!(handle::decode_recall(&again), Some((topic_id, timer)));
+            let encoded = handle::encode_recall(topic_id, &timer);
+            assert_eq!(handle::decode_recall(&encoded), Some((topic_id, timer)));
         }
     }
 }
@@ -46,7 +46,7 @@ pub fn handle(text: &str) {
 /// Decompresses a message body with each supported codec.
 pub fn body(body: &[u8]) {
     for encoding in [Encoding::Gzip, Encoding::Zlib, Encoding::Lz4, Encoding::Zstd] {
-        let _ = compression::plain_bytes(encoding, body, 1 << 20);
+        let _ = compression::decompressed_len(encoding, body, 1 << 20);
     }
 }
 
@@ -73,7 +73,7 @@ pub fn relayed(bytes: &[u8]) {
 /// `UpdatePoliciesRequest`.
 pub fn policies(request: &[u8]) {
     for policy in UpdatePoliciesRequest::decode(request).unwrap_or_default().added {
-        let _ = rules::checked(policy);
+        let _ = acl::validate_policy(policy);
     }
 }
 

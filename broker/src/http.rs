@@ -16,7 +16,7 @@ use axum::response::IntoResponse;
 use axum::response::Response;
 use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raftmq_listener::Caller;
+use raftmq_listener::ConnectionInfo;
 use raftmq_listener::hold_data_until_sent;
 use raftmq_raft_store::Leadership;
 use tokio::sync::Mutex;
@@ -26,7 +26,7 @@ use crate::gauges::TimerCache;
 use crate::node::Node;
 
 #[derive(Clone)]
-struct Sources {
+struct HttpState {
     node: Node,
     metrics: PrometheusHandle,
     /// The lock serializes scrapes, because concurrent scrapes would only take CPU time from
@@ -37,48 +37,51 @@ struct Sources {
 /// Returns the router for the metrics and probe endpoints of `node`.
 pub(crate) fn router(node: Node, metrics: PrometheusHandle) -> Router {
     Router::new()
-        .route("/metrics", get(render))
-        .route("/livez", get(alive))
-        .route("/readyz", get(ready))
-        .route("/startupz", get(started))
-        .with_state(Sources { node, metrics, timers: Arc::default() })
+        .route("/metrics", get(render_metrics))
+        .route("/livez", get(liveness))
+        .route("/readyz", get(readiness))
+        .route("/startupz", get(startup))
+        .with_state(HttpState { node, metrics, timers: Arc::default() })
 }
 
-async fn render(State(sources): State<Sources>, request: Request) -> Result<Response, StatusCode> {
-    let Sources { node, metrics, timers } = sources;
-    let caller = request.extensions().get::<Caller>();
+async fn render_metrics(
+    State(state): State<HttpState>,
+    request: Request,
+) -> Result<Response, StatusCode> {
+    let HttpState { node, metrics, timers } = state;
+    let caller = request.extensions().get::<ConnectionInfo>();
     let address = caller.map_or_else(String::new, |caller| caller.address.to_string());
     // The blocking task owns the guard, so the lock stays held even if the client disconnects.
     let mut timers = timers.lock_owned().await;
-    let text = node.reading(move |node| {
-        let of_names = gauges::collect(node, &mut timers);
-        metrics.render() + &of_names
+    let text = node.spawn_blocking(move |node| {
+        let gauge_text = gauges::collect(node, &mut timers);
+        metrics.render() + &gauge_text
     });
     let text = text.await.ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
-    let held = node.memory.answer(&address, &address);
-    if !held.try_hold(text.len()) {
+    let permit = node.memory.response_permit(&address, &address);
+    if !permit.try_reserve(text.len()) {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
     // With many topics the page is several MiB, and an unauthenticated client can request it
     // without ever reading it. Charge it to the memory budget until it is sent.
-    let page = hold_data_until_sent(text.into(), held);
+    let page = hold_data_until_sent(text.into(), permit);
     Ok(([(CONTENT_TYPE, "text/plain; charset=utf-8")], page).into_response())
 }
 
-async fn alive(State(sources): State<Sources>) -> (StatusCode, String) {
-    let trouble = sources.node.raft.status();
-    if trouble.role == "stopped" {
-        return (StatusCode::SERVICE_UNAVAILABLE, trouble.trouble);
+async fn liveness(State(state): State<HttpState>) -> (StatusCode, String) {
+    let status = state.node.raft.status();
+    if status.role == "stopped" {
+        return (StatusCode::SERVICE_UNAVAILABLE, status.trouble);
     }
     (StatusCode::OK, "alive".to_owned())
 }
 
-async fn ready(State(sources): State<Sources>) -> (StatusCode, String) {
-    let not_ready = sources.node.raft.status().not_ready;
+async fn readiness(State(state): State<HttpState>) -> (StatusCode, String) {
+    let not_ready = state.node.raft.status().not_ready;
     if !not_ready.is_empty() {
         return (StatusCode::SERVICE_UNAVAILABLE, not_ready);
     }
-    match &*sources.node.leadership.borrow() {
+    match &*state.node.leadership.borrow() {
         Leadership::None => {
             (StatusCode::SERVICE_UNAVAILABLE, "the broker group has no leader".to_owned())
         }
@@ -89,10 +92,10 @@ async fn ready(State(sources): State<Sources>) -> (StatusCode, String) {
     }
 }
 
-async fn started(State(sources): State<Sources>) -> (StatusCode, String) {
-    let status = sources.node.raft.status();
-    let is_copying = status.membership == "learner" && status.is_fetching;
-    if status.term > 0 && status.membership != "none" && !is_copying {
+async fn startup(State(state): State<HttpState>) -> (StatusCode, String) {
+    let status = state.node.raft.status();
+    let is_catching_up = status.membership == "learner" && status.is_fetching;
+    if status.term > 0 && status.membership != "none" && !is_catching_up {
         (StatusCode::OK, format!("a {} of the broker group", status.membership))
     } else {
         let text = format!("not a member of the broker group yet: {}", status.trouble);
@@ -107,22 +110,22 @@ mod tests {
     use tonic::codegen::Service;
 
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
 
     #[tokio::test]
-    async fn metrics_that_nobody_reads_are_limited_in_bytes() {
-        let (node, _raft, _directory) = assemble_alone().await;
-        let mut pages = router(node.clone(), PrometheusBuilder::new().build_recorder().handle());
+    async fn unread_metrics_responses_count_against_the_memory_budget() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let mut app = router(node.clone(), PrometheusBuilder::new().build_recorder().handle());
         let request = || axum::http::Request::get("/metrics").body(Body::empty()).unwrap();
-        let unread = pages.call(request()).await.unwrap();
+        let unread = app.call(request()).await.unwrap();
         assert_eq!(unread.status(), StatusCode::OK);
-        assert!(node.memory.answer_bytes() > 0);
+        assert!(node.memory.response_bytes() > 0);
         drop(unread);
-        assert_eq!(node.memory.answer_bytes(), 0);
+        assert_eq!(node.memory.response_bytes(), 0);
 
-        let lazy = node.memory.answer("", "");
-        lazy.hold(1 << 30);
-        let refused = pages.call(request()).await.unwrap();
-        assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let stalled = node.memory.response_permit("", "");
+        stalled.resize(1 << 30);
+        let rejected = app.call(request()).await.unwrap();
+        assert_eq!(rejected.status(), StatusCode::SERVICE_UNAVAILABLE);
     }
 }

@@ -24,48 +24,53 @@ fn code(source: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the top-level modules that `source` references through `crate::` paths.
-fn used(source: &str) -> impl Iterator<Item = &str> {
+fn used_modules(source: &str) -> impl Iterator<Item = &str> {
     let names = code(source).flat_map(|line| line.split("crate::").skip(1));
     names.filter_map(|name| name.split(|c: char| !c.is_alphanumeric() && c != '_').next())
 }
 
 #[test]
-fn modules_use_only_what_is_below_them() {
+fn modules_depend_only_on_lower_layers() {
     let (layers, root) = (layers(), Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
-    let place = |module: &str| layers.iter().position(|it| *it == module);
-    let mut wrong = Vec::new();
+    let position = |module: &str| layers.iter().position(|layer| *layer == module);
+    let mut violations = Vec::new();
     for path in files(&root) {
         let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
         let module = name.split(['/', '.']).next().unwrap();
         if module == "lib" || module.ends_with("_test") {
             continue;
         }
-        assert!(place(module).is_some(), "module {module} is missing from the table in lib.rs");
+        assert!(position(module).is_some(), "module {module} is missing from the table in lib.rs");
         let source = fs::read_to_string(&path).unwrap();
-        let above = used(&source).filter(|it| *it != module && place(it) <= place(module));
-        wrong.extend(above.map(|it| format!("{name} uses {it}")));
+        let above = used_modules(&source)
+            .filter(|dependency| *dependency != module && position(dependency) <= position(module));
+        violations.extend(above.map(|dependency| format!("{name} uses {dependency}")));
     }
-    assert!(wrong.is_empty(), "layering violations:\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "layering violations:\n{}", violations.join("\n"));
 }
 
 #[test]
-fn only_protocols_name_the_wire_types_of_clients() {
+fn only_protocol_modules_use_client_wire_types() {
     // The protocol modules and the modules that assemble a node.
-    const MAY: [&str; 5] = ["grpc", "remoting", "broker", "simulation", "fuzzing"];
+    const ALLOWED: [&str; 5] = ["grpc", "remoting", "broker", "simulation", "fuzzing"];
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for path in files(&root) {
         let name = path.strip_prefix(&root).unwrap().to_str().unwrap();
         let module = name.split(['/', '.']).next().unwrap();
-        if MAY.contains(&module) || module.ends_with("_test") {
+        if ALLOWED.contains(&module) || module.ends_with("_test") {
             continue;
         }
         let source = fs::read_to_string(&path).unwrap();
         for line in code(&source) {
             if line.contains("raftmq_proto::v2") || line.contains("raftmq_proto::remoting") {
-                wrong.push(format!("{name}: {line}"));
+                violations.push(format!("{name}: {line}"));
             }
         }
     }
-    assert!(wrong.is_empty(), "wire types used outside grpc/ and remoting/:\n{}", wrong.join("\n"));
+    assert!(
+        violations.is_empty(),
+        "wire types used outside grpc/ and remoting/:\n{}",
+        violations.join("\n")
+    );
 }

@@ -12,11 +12,11 @@
 //!
 //! | layer | modules | responsibility |
 //! |---|---|---|
-//! | process | `simulation`, `fuzzing`, `broker`, `end` | assembles, starts and stops a node |
+//! | process | `simulation`, `fuzzing`, `broker`, `fatal` | assembles, starts and stops a node |
 //! | protocols | `http`, `console`, `remoting`, `grpc` | decodes requests and encodes responses |
 //! | service | [`service`] | authorizes requests and routes them to the leader |
 //! | handlers | `admin`, `background`, `produce`, `consume` | messaging and admin logic |
-//! | node | `call`, `gauges`, `node`, `lanes`, `metrics`, `refusal`, `config` | shared context |
+//! | node | `request`, `gauges`, `node`, `dispatch`, `metrics`, `error`, `config` | shared context |
 //! | log | [`log`] | batches commands into log entries |
 //! | state | [`state`] | applies commands deterministically on every replica |
 //!
@@ -26,25 +26,25 @@
 mod admin;
 mod background;
 mod broker;
-mod call;
 mod config;
 mod console;
 mod consume;
-mod end;
+mod dispatch;
+mod error;
+mod fatal;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzzing;
 mod gauges;
 mod grpc;
 mod http;
-mod lanes;
 #[cfg(test)]
 mod layers_test;
 pub mod log;
 mod metrics;
 mod node;
 mod produce;
-mod refusal;
 mod remoting;
+mod request;
 #[cfg(test)]
 mod scale_test;
 mod service;
@@ -61,10 +61,10 @@ pub use config::Plaintext;
 pub use config::Settings;
 pub use config::Timing;
 pub use config::Tls;
-pub use end::end_process;
-pub use end::flush_log_at_end;
-pub use raftmq_env::DamagedTables;
-pub use raftmq_raft_store::RaftEnd;
+pub use fatal::fatal_exit;
+pub use fatal::set_fatal_exit_hook;
+pub use raftmq_env::CorruptStateStore;
+pub use raftmq_raft_store::FatalError;
 pub use state::Applier;
+pub use state::acl::may_send;
 pub use state::command;
-pub use state::rules::may_send;

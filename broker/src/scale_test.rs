@@ -9,24 +9,24 @@ use raftmq_proto::raftmq::MessageType;
 use tokio_util::sync::CancellationToken;
 use tonic::Request;
 
-use crate::background::upkeep;
-use crate::background::upkeep::tests::hand_out;
-use crate::broker::assemble_alone;
+use crate::background::redelivery;
+use crate::background::redelivery::tests::deliver;
+use crate::broker::single_node_fixture;
 use crate::consume::lite_topics;
 use crate::gauges;
 use crate::gauges::TimerCache;
 use crate::log::clock;
 use crate::node::Node;
-use crate::service::operator::OperatorService;
-use crate::service::operator::Source;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminService;
 use crate::state::CommandReply;
 use crate::state::LONG_READS;
 use crate::state::command::Command;
 
 /// The number of lite subscriptions of one client, and of messages in flight to another client.
-const MANY: u32 = 100_000;
+const ITEM_COUNT: u32 = 100_000;
 /// The number of subscriptions or deliveries added per command.
-const PART: u32 = 1000;
+const BATCH_SIZE: u32 = 1000;
 
 async fn propose(node: &Node, command: Command) {
     let reply = node.proposer.propose(&command).await.unwrap();
@@ -41,47 +41,48 @@ async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a benchmark: make bench SUITE=limits PARTS=complexity"]
-async fn nobody_holds_the_state_lock_for_long() {
-    let (node, raft, _directory) = assemble_alone().await;
-    node.until_leading().await;
+async fn state_lock_is_never_held_for_long() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    node.wait_for_leadership().await;
     create_topic(&node, "t", MessageType::Normal).await;
     create_topic(&node, "lite", MessageType::Lite).await;
-    let (name, lite_subscriptions_max) = ("g".to_owned(), MANY);
+    let (name, lite_subscriptions_max) = ("g".to_owned(), ITEM_COUNT);
     // With a single attempt, a slow machine would dead-letter messages before the assertions run.
     let max_attempts = 16;
-    let consumers =
+    let create_group =
         wire::CreateGroup { name, max_attempts, lite_subscriptions_max, ..Default::default() };
-    propose(&node, Command::CreateGroup(consumers)).await;
-    for begin in (0..MANY).step_by(PART as usize) {
+    propose(&node, Command::CreateGroup(create_group)).await;
+    for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
         let subscribe = wire::SubscribeLite {
             group_id: 1,
             topic_id: 2,
             client_id: "c".to_owned(),
-            added: (begin..begin + PART).map(|number| number.to_string()).collect(),
+            added: (begin..begin + BATCH_SIZE).map(|number| number.to_string()).collect(),
             ..Default::default()
         };
         propose(&node, Command::SubscribeLite(subscribe)).await;
     }
     // The deliveries are not renewed because their client is gone, but they have not expired yet.
     let visible_at_ms = clock::now_ms() + 9_000;
-    for begin in (0..MANY).step_by(PART as usize) {
-        hand_out(&node, u64::from(begin)..u64::from(begin + PART), "gone", visible_at_ms).await;
+    for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
+        deliver(&node, u64::from(begin)..u64::from(begin + BATCH_SIZE), "gone", visible_at_ms)
+            .await;
     }
 
     let stop = CancellationToken::new();
-    let upkeep = tokio::spawn(upkeep::run(node.clone(), stop.clone()));
+    let redelivery_task = tokio::spawn(redelivery::run(node.clone(), stop.clone()));
     gauges::collect(&node, &mut TimerCache::default());
     lite_topics::sweep(&node, Duration::ZERO).await;
     let describe = wire::DescribeGroupRequest { name: "g".to_owned(), ..Default::default() };
-    let described = OperatorService::new(node.clone(), Source::ThisNode)
+    let described = AdminService::new(node.clone(), AdminOrigin::ThisNode)
         .describe_group(Request::new(describe))
         .await;
     let progress = described.unwrap().into_inner().progress;
-    let counts = progress.iter().map(|it| (it.lite_topic_count, it.inflight_count));
-    assert_eq!(Vec::from_iter(counts), [(0, u64::from(MANY)), (u64::from(MANY), 0)]);
+    let counts = progress.iter().map(|topic| (topic.lite_topic_count, topic.inflight_count));
+    assert_eq!(Vec::from_iter(counts), [(0, u64::from(ITEM_COUNT)), (u64::from(ITEM_COUNT), 0)]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.cancel();
-    upkeep.await.unwrap();
+    redelivery_task.await.unwrap();
     let (topic, group) = ("lite".to_owned(), "g".to_owned());
     propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
     propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;

@@ -30,15 +30,15 @@ use tonic::Streaming;
 use tonic::codec::Codec as _;
 
 use crate::admin::losses;
+use crate::background::redelivery;
 use crate::background::retention;
 use crate::background::tiering;
 use crate::background::timers;
-use crate::background::upkeep;
 use crate::broker;
 use crate::broker::StartError;
 use crate::config::Config;
 use crate::grpc::MessagingService;
-use crate::log::proposer::Outcome;
+use crate::log::proposer::ProposeResult;
 use crate::node::Node;
 use crate::service::Service;
 use crate::state;
@@ -52,7 +52,7 @@ pub struct SimulatedBroker {
 }
 
 /// A server-streaming gRPC response.
-type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// A client that calls the messaging service of a node directly, without a connection.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ impl Client {
     pub async fn receive_message(
         &self,
         request: Request<v2::ReceiveMessageRequest>,
-    ) -> Result<Response<Parts<v2::ReceiveMessageResponse>>, Status> {
+    ) -> Result<Response<ResponseStream<v2::ReceiveMessageResponse>>, Status> {
         Messaging::receive_message(&self.0, request).await
     }
 
@@ -110,14 +110,14 @@ impl Client {
     pub async fn telemetry(
         &self,
         request: Request<v2::TelemetryCommand>,
-    ) -> Result<Response<Parts<v2::TelemetryCommand>>, Status> {
+    ) -> Result<Response<ResponseStream<v2::TelemetryCommand>>, Status> {
         let request = request.map(|command| {
             // A gRPC frame starts with the compression flag (0) and the message length.
             let mut frame = vec![0];
             frame.extend_from_slice(&(command.encoded_len() as u32).to_be_bytes());
             frame.extend_from_slice(&command.encode_to_vec());
-            let said = futures::stream::iter([Ok::<_, Infallible>(frame)]);
-            let body = axum::body::Body::from_stream(said.chain(futures::stream::pending()));
+            let frames = futures::stream::iter([Ok::<_, Infallible>(frame)]);
+            let body = axum::body::Body::from_stream(frames.chain(futures::stream::pending()));
             let decoder = Codec::<v2::TelemetryCommand, v2::TelemetryCommand>::default().decoder();
             Streaming::new_request(decoder, body, None, None)
         });
@@ -127,7 +127,7 @@ impl Client {
 
 /// A message as stored on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stored {
+pub struct StoredMessage {
     /// The topic name.
     pub topic: String,
     /// The queue ID within the topic.
@@ -141,24 +141,24 @@ pub struct Stored {
 }
 
 impl SimulatedBroker {
-    /// Starts the node. `machine` can wrap the state machine to observe the applied entries.
+    /// Starts the node. `state_machine` can wrap the state machine to observe the applied entries.
     ///
     /// # Errors
     /// Returns a [`StartError`] if the Raft group fails to start or the peer port cannot be bound.
     pub async fn start(
         config: Config,
         on_fatal: FatalHandler,
-        machine: impl FnOnce(Box<dyn Apply>) -> Box<dyn Apply>,
+        state_machine: impl FnOnce(Box<dyn Apply>) -> Box<dyn Apply>,
     ) -> Result<Self, StartError> {
         let stop = CancellationToken::new();
         let config = Arc::new(config);
-        let machine = |applier| machine(Box::new(applier));
+        let state_machine = |applier| state_machine(Box::new(applier));
         let (node, raft) =
-            broker::assemble(config.clone(), on_fatal, machine, stop.clone()).await?;
+            broker::assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
         net::Listener::bind(&config.peer_listen)
-            .and_then(|peers| raft.serve_peers(peers, usize::MAX, broker::for_peers(&node)))
+            .and_then(|peers| raft.serve_peers(peers, usize::MAX, broker::peer_routes(&node)))
             .map_err(raftmq_raft_store::StartError::from)?;
-        task::spawn(upkeep::run(node.clone(), stop.clone()));
+        task::spawn(redelivery::run(node.clone(), stop.clone()));
         task::spawn(retention::run(node.clone(), stop.clone()));
         task::spawn(tiering::run(node.clone(), stop.clone()));
         task::spawn(timers::run(node.clone(), stop));
@@ -182,7 +182,7 @@ impl SimulatedBroker {
     }
 
     /// Creates a topic. Succeeds only on the leader.
-    pub async fn create_topic(&self, topic: wire::CreateTopic) -> Outcome {
+    pub async fn create_topic(&self, topic: wire::CreateTopic) -> ProposeResult {
         self.node.proposer.propose(&Command::CreateTopic(topic)).await
     }
 
@@ -197,7 +197,7 @@ impl SimulatedBroker {
 
     /// Creates a consumer group. Succeeds only on the leader. With `fifo`, the messages of each
     /// message group are delivered in order.
-    pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> Outcome {
+    pub async fn create_group(&self, name: &str, max_attempts: u32, fifo: bool) -> ProposeResult {
         let command = Command::CreateGroup(wire::CreateGroup {
             name: name.to_owned(),
             max_attempts,
@@ -218,7 +218,7 @@ impl SimulatedBroker {
     }
 
     /// Returns all messages in the queues of this node.
-    pub fn contents(&self) -> Vec<Stored> {
+    pub fn contents(&self) -> Vec<StoredMessage> {
         let topics: Vec<_> = self.node.state.read().topics.values().cloned().collect();
         let store = self.node.raft.store();
         let mut contents = Vec::new();
@@ -230,7 +230,7 @@ impl SimulatedBroker {
                         Err(error) => (String::new(), Err(error.to_string())),
                     };
                     let topic = topic.record.name.clone();
-                    contents.push(Stored { topic, queue_id, offset, message_id, body });
+                    contents.push(StoredMessage { topic, queue_id, offset, message_id, body });
                     true
                 };
                 state::index_entries(store, topic.record.id, queue_id, queue.min, queue.max, visit);

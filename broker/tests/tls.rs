@@ -28,7 +28,11 @@ use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
 /// Sends a remoting request, asserts that it succeeds, and returns the response body.
-async fn ask(client: &mut (impl AsyncRead + AsyncWrite + Unpin), code: i32, body: Value) -> String {
+async fn invoke(
+    client: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    code: i32,
+    body: Value,
+) -> String {
     let request = Frame::request(code).with_body(body.to_string());
     client.write_all(&request.encode()).await.unwrap();
     loop {
@@ -42,12 +46,12 @@ async fn ask(client: &mut (impl AsyncRead + AsyncWrite + Unpin), code: i32, body
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
+async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let authority = Authority::new().unwrap();
-    let node = authority.node(&[]).unwrap();
-    std::fs::write(path("ca.crt"), authority.own().unwrap().certificate).unwrap();
+    let node = authority.issue_node(&[]).unwrap();
+    std::fs::write(path("ca.crt"), authority.root_certificate().unwrap().certificate).unwrap();
     std::fs::write(path("tls.crt"), node.certificate).unwrap();
     std::fs::write(path("tls.key"), node.key).unwrap();
     let (certificate, key, ca) = (path("tls.crt"), path("tls.key"), Some(path("ca.crt")));
@@ -64,8 +68,8 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
     let cluster = cluster.await;
 
     let endpoint = |address: &str| Endpoint::from_shared(format!("http://{address}")).unwrap();
-    let [admin, peer] =
-        [&cluster.configs[0].admin_listen, &cluster.configs[0].peer_listen].map(|it| endpoint(it));
+    let [admin, peer] = [&cluster.configs[0].admin_listen, &cluster.configs[0].peer_listen]
+        .map(|address| endpoint(address));
     for admin in [&admin, &endpoint(&other.configs[0].admin_listen)] {
         let mut node = AdminClient::new(raftmq_listener::channel(admin));
         let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
@@ -74,35 +78,35 @@ async fn nodes_with_certificates_are_a_group_and_strangers_stay_outside() {
         node.create_group(group).await.unwrap();
     }
     // Clients need no certificate at any node. The two followers forward their sends to the leader.
-    for number in 0..3 {
-        let message = message("t", &number.to_string(), "x");
-        let sent = cluster::send(&mut cluster.client(number).await, vec![message]).await;
+    for index in 0..3 {
+        let message = message("t", &index.to_string(), "x");
+        let sent = cluster::send(&mut cluster.client(index).await, vec![message]).await;
         assert_eq!(code(&sent.status), Code::Ok);
     }
 
     // A remoting pop consumer is assigned the broker names of both broker groups.
     let mut client = TcpStream::connect(cluster.address(0)).await.unwrap();
     let consumer = json!({ "clientID": "c", "consumerDataSet": [{ "groupName": "g" }] });
-    ask(&mut client, codes::HEART_BEAT, consumer).await;
+    invoke(&mut client, codes::HEART_BEAT, consumer).await;
     let assign = json!({ "topic": "t", "consumerGroup": "g", "clientId": "c" });
-    let assigned = ask(&mut client, codes::QUERY_ASSIGNMENT, assign).await;
-    assert!(["broker-a.0", "broker-b.2"].iter().all(|it| assigned.contains(it)), "{assigned}");
+    let assigned = invoke(&mut client, codes::QUERY_ASSIGNMENT, assign).await;
+    assert!(["broker-a.0", "broker-b.2"].iter().all(|name| assigned.contains(name)), "{assigned}");
 
     // CLI commands that use the remoting protocol also connect over TLS.
     let mut command = raftmq_listener::stream(other.address(0).to_owned()).await.unwrap();
-    ask(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
+    invoke(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
 
     // With plaintext disabled, only metrics and probes are served without TLS.
     for (path, status) in [("/", 403), ("/v1/session", 403), ("/livez", 200), ("/metrics", 200)] {
-        let answer = other.http_get(0, path).await;
-        assert!(answer.starts_with(&format!("HTTP/1.0 {status}")), "{path}: {answer}");
+        let response = other.http_get(0, path).await;
+        assert!(response.starts_with(&format!("HTTP/1.0 {status}")), "{path}: {response}");
     }
     assert!(cluster.http_get(0, "/").await.starts_with("HTTP/1.0 200"));
 
-    let mut stranger = AdminClient::new(admin.connect_lazy());
-    stranger.cluster_status(wire::ClusterStatusRequest {}).await.unwrap_err();
-    let mut stranger = PeerClient::new(peer.connect_lazy());
-    stranger.node_status(wire::NodeStatusRequest {}).await.unwrap_err();
+    let mut anonymous = AdminClient::new(admin.connect_lazy());
+    anonymous.cluster_status(wire::ClusterStatusRequest {}).await.unwrap_err();
+    let mut anonymous = PeerClient::new(peer.connect_lazy());
+    anonymous.node_status(wire::NodeStatusRequest {}).await.unwrap_err();
     let mut node = PeerClient::new(raftmq_listener::channel(&peer));
     node.node_status(wire::NodeStatusRequest {}).await.unwrap();
 }

@@ -22,21 +22,21 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::paths;
-use crate::place::ServerSite;
 use crate::process::Process;
-use crate::{Unmet, must, until};
+use crate::site::ServerSite;
+use crate::{ClusterFailure, must, wait_for};
 
 /// The timeout for operations that take a healthy cluster a second or two, with a margin for a busy
 /// machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-const REQUEST_LIMIT: Duration = Duration::from_secs(10);
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const PEEK_COUNT: u32 = 100;
 
 /// The environment variable that pins the broker group to a lower feature level. Servers inherit
 /// it.
-pub(crate) const PINNED_LEVEL: &str = "RAFTMQ_FEATURE_LEVEL";
+pub(crate) const FEATURE_LEVEL_ENV: &str = "RAFTMQ_FEATURE_LEVEL";
 
 // All servers use these ports. They differ from the defaults, which another program may have bound
 // on all addresses of the machine.
@@ -49,14 +49,14 @@ const REMOTING_PORT: u16 = 28_911;
 
 /// The number of servers of each kind in a cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct ClusterSize {
     /// The number of name servers, at least 1.
     pub name_servers: usize,
     /// The number of members of the broker group.
     pub brokers: usize,
 }
 
-impl Default for Size {
+impl Default for ClusterSize {
     fn default() -> Self {
         Self { name_servers: 1, brokers: 3 }
     }
@@ -64,7 +64,7 @@ impl Default for Size {
 
 /// A message that was read from a queue.
 #[derive(Clone, Debug)]
-pub struct Stored {
+pub struct StoredMessage {
     /// The message ID.
     pub id: String,
     /// The message body.
@@ -83,14 +83,14 @@ struct Node {
     name: String,
     args: Vec<String>,
     directory: PathBuf,
-    place: ServerSite,
+    site: ServerSite,
     client_port: u16,
     /// The peer port, or 0 for a name server.
     peer_port: u16,
     admin_port: u16,
     /// The binary to run instead of [`paths::binary`].
     binary: Option<PathBuf>,
-    /// The feature level that replaces the inherited value of [`PINNED_LEVEL`].
+    /// The feature level that replaces the inherited value of [`FEATURE_LEVEL_ENV`].
     feature_level: Option<u32>,
     process: Option<Process>,
 }
@@ -98,7 +98,7 @@ struct Node {
 impl Cluster {
     /// Starts a cluster on loopback addresses, with data and logs in `directory`, and waits until
     /// every server is ready.
-    pub async fn start(directory: &Path, size: Size) -> anyhow::Result<Self> {
+    pub async fn start(directory: &Path, size: ClusterSize) -> anyhow::Result<Self> {
         Self::start_at(directory, size, &[], |name| ServerSite::loopback(directory, name)).await
     }
 
@@ -108,26 +108,26 @@ impl Cluster {
     /// `broker_options` are appended to the command line of each broker.
     pub async fn start_at(
         directory: &Path,
-        size: Size,
+        size: ClusterSize,
         broker_options: &[&str],
-        place: impl Fn(&str) -> ServerSite,
+        site_for: impl Fn(&str) -> ServerSite,
     ) -> anyhow::Result<Self> {
         let name_servers: Vec<Node> = (1..=size.name_servers)
             .map(|number| format!("namesrv-{number}"))
-            .map(|name| name_server(directory, &name, place(&name)))
+            .map(|name| name_server(directory, &name, site_for(&name)))
             .collect::<anyhow::Result<_>>()?;
-        let places: Vec<Member> = (1..=size.brokers)
-            .map(|node_id| Member::new(place(&broker_name(node_id))))
+        let members: Vec<Member> = (1..=size.brokers)
+            .map(|node_id| Member::new(site_for(&broker_name(node_id))))
             .collect::<anyhow::Result<_>>()?;
         let brokers = (1..=size.brokers)
-            .map(|node_id| broker(directory, node_id, &places, &name_servers, broker_options))
+            .map(|node_id| broker(directory, node_id, &members, &name_servers, broker_options))
             .collect::<anyhow::Result<_>>()?;
         let mut cluster = Self { name_servers, brokers };
         for node in cluster.name_servers.iter_mut().chain(&mut cluster.brokers) {
             node.start()?;
         }
         for node in cluster.name_servers.iter().chain(&cluster.brokers) {
-            node.ready().await?;
+            node.wait_for_ready().await?;
         }
         Ok(cluster)
     }
@@ -186,7 +186,7 @@ impl Cluster {
 
     /// Returns a broker's data directory.
     pub fn data_directory(&self, broker: usize) -> &Path {
-        &self.brokers[broker].place.data_directory
+        &self.brokers[broker].site.data_directory
     }
 
     /// Returns whether a broker was started and is not known to have exited. A paused broker counts
@@ -212,7 +212,11 @@ impl Cluster {
 
     /// Sends a signal to a name server's process.
     pub fn signal_name_server(&self, number: usize, signal: &str) -> anyhow::Result<()> {
-        self.name_servers[number].process.as_ref().context("the name server is down")?.signal(signal)
+        self.name_servers[number]
+            .process
+            .as_ref()
+            .context("the name server is down")?
+            .signal(signal)
     }
 
     /// Returns whether a name server was started and has not been killed.
@@ -221,7 +225,7 @@ impl Cluster {
     }
 
     /// Returns a broker's complete log, across restarts.
-    pub fn log_of(&self, broker: usize) -> anyhow::Result<String> {
+    pub fn broker_log(&self, broker: usize) -> anyhow::Result<String> {
         let node = &self.brokers[broker];
         Ok(std::fs::read_to_string(node.directory.join(format!("{}.err", node.name)))?)
     }
@@ -233,7 +237,7 @@ impl Cluster {
 
     /// Returns the exit status of a broker that has exited, and marks the broker as down. Returns
     /// `None` if it is still running or already marked as down.
-    pub fn ended(&mut self, broker: usize) -> anyhow::Result<Option<std::process::ExitStatus>> {
+    pub fn try_reap(&mut self, broker: usize) -> anyhow::Result<Option<std::process::ExitStatus>> {
         let Some(process) = &mut self.brokers[broker].process else { return Ok(None) };
         let status = process.exit_status()?;
         if status.is_some() {
@@ -242,20 +246,20 @@ impl Cluster {
         Ok(status)
     }
 
-    /// Waits up to `limit` for a broker to exit, and marks it as down if it does. Returns its exit
+    /// Waits up to `timeout` for a broker to exit, and marks it as down if it does. Returns its exit
     /// status, or `None` on timeout.
-    pub async fn ended_within(
+    pub async fn wait_for_exit(
         &mut self,
         broker: usize,
-        limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Option<std::process::ExitStatus>> {
         let begin = Instant::now();
-        let mut ended = self.ended(broker)?;
-        while ended.is_none() && begin.elapsed() < limit {
+        let mut status = self.try_reap(broker)?;
+        while status.is_none() && begin.elapsed() < timeout {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            ended = self.ended(broker)?;
+            status = self.try_reap(broker)?;
         }
-        Ok(ended)
+        Ok(status)
     }
 
     /// Returns the number of brokers, including any that are down.
@@ -300,7 +304,7 @@ impl Cluster {
         node.binary = Some(binary);
         node.start()?;
         let node = &self.name_servers[number];
-        until(&format!("{} to have a route", node.name), PATIENCE, async || {
+        wait_for(&format!("{} to have a route", node.name), CLUSTER_TIMEOUT, async || {
             ensure!(!node.routes().await?.is_empty(), "the name server has no routes");
             Ok(())
         })
@@ -321,7 +325,7 @@ impl Cluster {
         Ok(self.admin().await?.cluster_status(request).await?.into_inner().feature_level)
     }
 
-    /// Fails with [`Unmet::Wrong`] if a server has exited unexpectedly, for example after a panic.
+    /// Fails with [`ClusterFailure::Assertion`] if a server has exited unexpectedly, for example after a panic.
     pub fn ensure_alive(&mut self) -> anyhow::Result<()> {
         for node in self.name_servers.iter_mut().chain(&mut self.brokers) {
             if let Some(process) = &mut node.process
@@ -329,15 +333,15 @@ impl Cluster {
             {
                 let (name, log) = (&node.name, process.log_tail());
                 let text = format!("{name} exited unexpectedly: {status}\n{log}");
-                return Err(Unmet::Wrong(text).into());
+                return Err(ClusterFailure::Assertion(text).into());
             }
         }
         Ok(())
     }
 
     /// Waits until a broker's `/readyz` endpoint reports that it is ready for clients.
-    pub async fn ready(&self, broker: usize) -> anyhow::Result<()> {
-        self.brokers[broker].ready().await
+    pub async fn wait_for_ready(&self, broker: usize) -> anyhow::Result<()> {
+        self.brokers[broker].wait_for_ready().await
     }
 
     /// Sends a signal to a broker's process.
@@ -353,10 +357,11 @@ impl Cluster {
     }
 
     /// Returns the status of one broker.
-    pub async fn status_of(&self, broker: usize) -> anyhow::Result<wire::NodeStatusResponse> {
+    pub async fn broker_status(&self, broker: usize) -> anyhow::Result<wire::NodeStatusResponse> {
         let node_id = broker as u64 + 1;
-        let own = self.status().await?.into_iter().find(|status| status.node_id == node_id);
-        own.with_context(|| format!("broker {node_id} is unreachable"))
+        let broker_status =
+            self.status().await?.into_iter().find(|status| status.node_id == node_id);
+        broker_status.with_context(|| format!("broker {node_id} is unreachable"))
     }
 
     /// Returns the highest term among the reachable brokers.
@@ -369,8 +374,8 @@ impl Cluster {
     ///
     /// Queries each running broker until one confirms a leader, because a broker behind a throttled
     /// link may time out when it requests the status of a healthy leader.
-    pub async fn leader(&self) -> anyhow::Result<usize> {
-        until("a leader", PATIENCE, async || {
+    pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
+        wait_for("a leader", CLUSTER_TIMEOUT, async || {
             let mut found = Err(anyhow::anyhow!("no broker is running"));
             for node in self.brokers.iter().filter(|node| node.process.is_some()) {
                 found = self.leader_seen_by(node).await;
@@ -388,75 +393,93 @@ impl Cluster {
         let members =
             admin.cluster_status(wire::ClusterStatusRequest {}).await?.into_inner().members;
         let statuses = Vec::from_iter(members.into_iter().filter_map(|member| member.status));
-        let leader = leading(&statuses).context("there is no leader")?;
-        let same = |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;
-        let followers = statuses.iter().filter(same).count();
+        let leader = find_leader(&statuses).context("there is no leader")?;
+        let follows_leader =
+            |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;
+        let followers = statuses.iter().filter(follows_leader).count();
         ensure!(followers * 2 > self.size(), "only {followers} nodes recognize the leader");
         Ok(leader.node_id as usize - 1)
     }
 
     /// Transfers leadership to a broker, and waits until it is the leader.
-    pub async fn lead(&self, broker: usize) -> anyhow::Result<()> {
+    pub async fn transfer_leadership(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
-        until(&format!("broker {node_id} to become leader"), PATIENCE, async || {
+        wait_for(&format!("broker {node_id} to become leader"), CLUSTER_TIMEOUT, async || {
             let request = wire::TransferLeaderCommand { to_node_id: node_id, ..Default::default() };
             self.admin().await?.transfer_leader(request).await?;
-            ensure!(self.leader().await? == broker, "another broker is the leader");
+            ensure!(self.wait_for_leader().await? == broker, "another broker is the leader");
             Ok(())
         })
         .await
     }
 
     /// Fails unless a broker has applied the log up to the leader's commit index.
-    pub async fn caught_up_now(&self, broker: usize) -> anyhow::Result<()> {
+    pub async fn ensure_caught_up(&self, broker: usize) -> anyhow::Result<()> {
         let statuses = self.status().await?;
-        let goal = leading(&statuses).context("there is no leader")?.commit_index;
-        let own = statuses.iter().find(|status| status.node_id == broker as u64 + 1);
-        let applied = own.context("the broker is unreachable")?.applied_index;
-        ensure!(applied >= goal, "applied index {applied} is below {goal}");
+        let target_index = find_leader(&statuses).context("there is no leader")?.commit_index;
+        let broker_status = statuses.iter().find(|status| status.node_id == broker as u64 + 1);
+        let applied = broker_status.context("the broker is unreachable")?.applied_index;
+        ensure!(applied >= target_index, "applied index {applied} is below {target_index}");
         Ok(())
     }
 
     /// Waits until a broker is a voter, has applied the entries that are committed now, and is
     /// ready.
-    pub async fn caught_up(&self, broker: usize) -> anyhow::Result<()> {
+    pub async fn wait_for_catch_up(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
-        let mut goal = None;
-        until(&format!("broker {node_id} to catch up"), PATIENCE, async || {
+        let mut target_index = None;
+        wait_for(&format!("broker {node_id} to catch up"), CLUSTER_TIMEOUT, async || {
             let statuses = self.status().await?;
-            let leader = leading(&statuses).context("there is no leader")?;
-            let goal = *goal.get_or_insert(leader.commit_index);
-            let own = statuses.iter().find(|status| status.node_id == node_id);
-            let own = own.context("the broker is unreachable")?;
-            ensure!(own.membership == "voter", "the broker is a {}, not a voter", own.membership);
-            ensure!(own.applied_index >= goal, "applied index {} is below {goal}", own.applied_index);
+            let leader = find_leader(&statuses).context("there is no leader")?;
+            let target_index = *target_index.get_or_insert(leader.commit_index);
+            let broker_status = statuses.iter().find(|status| status.node_id == node_id);
+            let broker_status = broker_status.context("the broker is unreachable")?;
+            ensure!(
+                broker_status.membership == "voter",
+                "the broker is a {}, not a voter",
+                broker_status.membership
+            );
+            ensure!(
+                broker_status.applied_index >= target_index,
+                "applied index {} is below {target_index}",
+                broker_status.applied_index
+            );
             Ok(())
         })
         .await?;
-        self.ready(broker).await
+        self.wait_for_ready(broker).await
     }
 
     /// Waits until every broker is a voter, has caught up with the leader, and is ready.
-    pub async fn all_caught_up(&self) -> anyhow::Result<()> {
+    pub async fn wait_for_all_caught_up(&self) -> anyhow::Result<()> {
         for broker in 0..self.size() {
-            self.caught_up(broker).await?;
+            self.wait_for_catch_up(broker).await?;
         }
         Ok(())
     }
 
     /// Waits until all brokers have the same applied index, and returns that index. Fails with
-    /// [`Unmet::Wrong`] if their state hashes differ.
-    pub async fn agree(&self) -> anyhow::Result<u64> {
-        let verdict = until("all brokers to reach the same index", PATIENCE, async || {
-            let statuses = self.status().await?;
-            ensure!(statuses.len() == self.size(), "only {} brokers are reachable", statuses.len());
-            let index = statuses[0].applied_index;
-            let applied: Vec<u64> = statuses.iter().map(|status| status.applied_index).collect();
-            ensure!(applied.iter().all(|applied| *applied == index), "applied indexes: {applied:?}");
-            let hashes: Vec<u64> = statuses.iter().map(|status| status.state_hash).collect();
-            Ok((index, hashes))
-        });
-        let (index, hashes) = verdict.await?;
+    /// [`ClusterFailure::Assertion`] if their state hashes differ.
+    pub async fn wait_for_convergence(&self) -> anyhow::Result<u64> {
+        let converged =
+            wait_for("all brokers to reach the same index", CLUSTER_TIMEOUT, async || {
+                let statuses = self.status().await?;
+                ensure!(
+                    statuses.len() == self.size(),
+                    "only {} brokers are reachable",
+                    statuses.len()
+                );
+                let index = statuses[0].applied_index;
+                let applied: Vec<u64> =
+                    statuses.iter().map(|status| status.applied_index).collect();
+                ensure!(
+                    applied.iter().all(|applied| *applied == index),
+                    "applied indexes: {applied:?}"
+                );
+                let hashes: Vec<u64> = statuses.iter().map(|status| status.state_hash).collect();
+                Ok((index, hashes))
+            });
+        let (index, hashes) = converged.await?;
         let same = hashes.iter().all(|hash| *hash == hashes[0]);
         must!(same, "replicas differ at index {index}: state hashes {hashes:x?}");
         Ok(index)
@@ -471,12 +494,12 @@ impl Cluster {
             |name: &String| wire::CreateGroupRequest { name: name.clone(), ..Default::default() };
         let topics: Vec<_> = topics.iter().map(topic).collect();
         let groups: Vec<_> = groups.iter().map(group).collect();
-        self.create_as(&topics, &groups).await.map(drop)
+        self.create_with(&topics, &groups).await.map(drop)
     }
 
     /// Creates topics and consumer groups from full requests, and waits until every name server has
     /// routes for the topics. Returns the created groups.
-    pub async fn create_as(
+    pub async fn create_with(
         &self,
         topics: &[wire::CreateTopicRequest],
         groups: &[wire::CreateGroupRequest],
@@ -485,13 +508,13 @@ impl Cluster {
         for request in topics {
             admin.create_topic(request.clone()).await.with_context(|| request.name.clone())?;
         }
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         for request in groups {
             let group = admin.create_group(request.clone()).await;
-            made.push(group.with_context(|| request.name.clone())?.into_inner());
+            created.push(group.with_context(|| request.name.clone())?.into_inner());
         }
         for server in &self.name_servers {
-            until("routes of the new topics", PATIENCE, async || {
+            wait_for("routes of the new topics", CLUSTER_TIMEOUT, async || {
                 let routes = server.routes().await?.into_iter();
                 let known: Vec<String> =
                     routes.flat_map(|route| route.topics).map(|topic| topic.name).collect();
@@ -501,7 +524,7 @@ impl Cluster {
             })
             .await?;
         }
-        Ok(made)
+        Ok(created)
     }
 
     /// Returns one sorted line for each topic, each consumer group, and each broker group route on
@@ -511,10 +534,11 @@ impl Cluster {
         let mut admin = self.admin().await?;
         let topics = admin.list_topics(wire::ListTopicsRequest { this_node: false }).await?;
         let groups = admin.list_groups(wire::ListGroupsRequest { this_node: false }).await?;
-        let topics = topics.into_inner().topics.into_iter().map(|it| it.name);
+        let topics = topics.into_inner().topics.into_iter().map(|topic| topic.name);
         let topics = topics.filter(|name| !name.starts_with(DEAD_LETTER_PREFIX));
         let topics = topics.map(|name| format!("topic {name}"));
-        let groups = groups.into_inner().groups.into_iter().map(|it| format!("group {}", it.name));
+        let groups =
+            groups.into_inner().groups.into_iter().map(|group| format!("group {}", group.name));
         let mut lines: Vec<String> = topics.chain(groups).collect();
         for server in self.name_servers.iter().filter(|server| server.process.is_some()) {
             for route in server.routes().await? {
@@ -535,8 +559,8 @@ impl Cluster {
     }
 
     /// Returns the ID and body of every message in a topic, without consuming them.
-    pub async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>> {
-        self.messages(topic).await?.into_iter().map(as_stored).collect()
+    pub async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
+        self.messages(topic).await?.into_iter().map(to_stored_message).collect()
     }
 
     /// Returns every message in a topic with all its properties, without consuming them. Fails if
@@ -563,12 +587,12 @@ impl Cluster {
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
         let described = self.admin().await?.describe_group(request).await?.into_inner();
-        let left = |queue: &wire::QueueProgress| match queue.lite_topic_count {
+        let backlog = |queue: &wire::QueueProgress| match queue.lite_topic_count {
             0 => queue.max_offset - queue.commit_offset,
             // The progress of lite topics is aggregated and has no offsets.
             _ => queue.ready_count + queue.inflight_count + queue.held_count,
         };
-        Ok(described.progress.iter().map(left).sum())
+        Ok(described.progress.iter().map(backlog).sum())
     }
 
     /// Returns the last log lines of every running server, for failure reports.
@@ -579,20 +603,20 @@ impl Cluster {
 
     /// Connects to the admin service of any running broker.
     async fn admin(&self) -> anyhow::Result<AdminClient<Channel>> {
-        let mut failed = anyhow::anyhow!("no broker is running");
+        let mut last_error = anyhow::anyhow!("no broker is running");
         for node in self.brokers.iter().filter(|node| node.process.is_some()) {
             match connect(&node.address(node.admin_port)).await {
                 Ok(channel) => return Ok(AdminClient::new(channel)),
-                Err(error) => failed = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 }
 
 impl Node {
     fn address(&self, port: u16) -> String {
-        format!("{}:{port}", self.place.host)
+        format!("{}:{port}", self.site.host)
     }
 
     fn client_address(&self) -> String {
@@ -613,16 +637,16 @@ impl Node {
             None => paths::binary()?,
         };
         let mut command = Command::new(binary);
-        command.args(&self.args).envs(self.place.environment.iter().cloned());
+        command.args(&self.args).envs(self.site.environment.iter().cloned());
         if let Some(level) = self.feature_level {
-            command.env(PINNED_LEVEL, level.to_string());
+            command.env(FEATURE_LEVEL_ENV, level.to_string());
         }
         if std::env::var_os("RUST_LOG").is_none() {
             command.env("RUST_LOG", "info,raftmq_broker=debug");
         }
         let process = Process::start(&self.name, &self.directory, command)?;
-        if let Some(front) = &self.place.front {
-            front.moved_in(process.pid());
+        if let Some(proxy) = &self.site.proxy {
+            proxy.register_process(process.pid());
         }
         self.process = Some(process);
         Ok(())
@@ -631,15 +655,15 @@ impl Node {
     async fn stop(&mut self) -> anyhow::Result<()> {
         let mut process = self.process.take().context("the server is already down")?;
         process.terminate()?;
-        let status = process.ended(STOP_LIMIT).await?;
+        let status = process.wait_for_exit(STOP_TIMEOUT).await?;
         must!(status.success(), "graceful shutdown failed with {status}\n{}", process.log_tail());
         Ok(())
     }
 
-    async fn ready(&self) -> anyhow::Result<()> {
-        let ready = until(&format!("{} to be ready", self.name), PATIENCE, async || {
-            let answer = http_get(&self.address(HTTP_PORT), "/readyz").await?;
-            ensure!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    async fn wait_for_ready(&self) -> anyhow::Result<()> {
+        let ready = wait_for(&format!("{} to be ready", self.name), CLUSTER_TIMEOUT, async || {
+            let response = http_get(&self.address(HTTP_PORT), "/readyz").await?;
+            ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
             Ok(())
         })
         .await;
@@ -653,29 +677,29 @@ fn broker_name(node_id: usize) -> String {
 
 /// The site of a broker, and the port that its peers connect to.
 struct Member {
-    place: ServerSite,
+    site: ServerSite,
     peer_port: u16,
 }
 
 impl Member {
-    fn new(place: ServerSite) -> anyhow::Result<Self> {
-        let peer_port = place.public_port(PEER_PORT)?;
-        Ok(Self { place, peer_port })
+    fn new(site: ServerSite) -> anyhow::Result<Self> {
+        let peer_port = site.public_port(PEER_PORT)?;
+        Ok(Self { site, peer_port })
     }
 }
 
-fn name_server(directory: &Path, name: &str, place: ServerSite) -> anyhow::Result<Node> {
-    let client_port = place.public_port(CLIENT_PORT)?;
+fn name_server(directory: &Path, name: &str, site: ServerSite) -> anyhow::Result<Node> {
+    let client_port = site.public_port(CLIENT_PORT)?;
     let args = [
         "namesrv".to_owned(),
-        format!("--listen={}:{CLIENT_PORT}", place.host),
-        format!("--http-listen={}:{HTTP_PORT}", place.host),
+        format!("--listen={}:{CLIENT_PORT}", site.host),
+        format!("--http-listen={}:{HTTP_PORT}", site.host),
     ];
     Ok(Node {
         name: name.to_owned(),
         args: args.into(),
         directory: directory.to_owned(),
-        place,
+        site,
         client_port,
         peer_port: 0,
         admin_port: client_port,
@@ -692,18 +716,18 @@ fn broker(
     name_servers: &[Node],
     options: &[&str],
 ) -> anyhow::Result<Node> {
-    let Member { place, peer_port } = &members[node_id - 1];
-    let client_port = place.public_port(CLIENT_PORT)?;
-    let admin_port = place.public_port(ADMIN_PORT)?;
+    let Member { site, peer_port } = &members[node_id - 1];
+    let client_port = site.public_port(CLIENT_PORT)?;
+    let admin_port = site.public_port(ADMIN_PORT)?;
     let members = (1..)
         .zip(members)
-        .map(|(id, member)| format!("{id}={}:{}", member.place.host, member.peer_port));
+        .map(|(id, member)| format!("{id}={}:{}", member.site.host, member.peer_port));
     let name_servers = name_servers.iter().map(Node::client_address);
-    let host = place.host;
+    let host = site.host;
     let mut args = vec![
         "broker".to_owned(),
         format!("--node-id={node_id}"),
-        format!("--data-dir={}", place.data_directory.display()),
+        format!("--data-dir={}", site.data_directory.display()),
         format!("--members={}", members.collect::<Vec<_>>().join(",")),
         format!("--client-listen={host}:{CLIENT_PORT}"),
         format!("--client-advertise={host}:{client_port}"),
@@ -718,7 +742,7 @@ fn broker(
         name: broker_name(node_id),
         args,
         directory: directory.to_owned(),
-        place: place.clone(),
+        site: site.clone(),
         client_port,
         peer_port: *peer_port,
         admin_port,
@@ -728,7 +752,7 @@ fn broker(
     })
 }
 
-fn leading(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatusResponse> {
+fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatusResponse> {
     // Just after an election, the previous leader may still report itself as leader.
     statuses.iter().filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
@@ -747,7 +771,8 @@ pub(crate) async fn read_queue(
         let messages = node.peek_messages(request.clone()).await?.into_inner().messages;
         ensure!(!messages.is_empty(), "a queue of {} has a gap at offset {next}", request.topic);
         for message in messages {
-            let offset = message.system_properties.as_ref().and_then(|it| it.queue_offset);
+            let offset =
+                message.system_properties.as_ref().and_then(|properties| properties.queue_offset);
             ensure!(offset == i64::try_from(next).ok(), "expected offset {next}, got {offset:?}");
             stored.push(message);
             next += 1;
@@ -756,21 +781,24 @@ pub(crate) async fn read_queue(
     Ok(stored)
 }
 
-fn as_stored(message: raftmq_proto::v2::Message) -> anyhow::Result<Stored> {
+fn to_stored_message(message: raftmq_proto::v2::Message) -> anyhow::Result<StoredMessage> {
     let properties = message.system_properties.context("no system properties")?;
-    Ok(Stored { id: properties.message_id, value: String::from_utf8(message.body.to_vec())? })
+    Ok(StoredMessage {
+        id: properties.message_id,
+        value: String::from_utf8(message.body.to_vec())?,
+    })
 }
 
 async fn connect(address: &str) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    let endpoint = endpoint.connect_timeout(CONNECT_LIMIT).timeout(REQUEST_LIMIT);
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
     Ok(endpoint.connect().await?)
 }
 
 /// Returns a lazily connecting gRPC channel with this request timeout.
 pub(crate) fn channel(address: &str, timeout: Duration) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-    Ok(endpoint.connect_timeout(CONNECT_LIMIT).timeout(timeout).connect_lazy())
+    Ok(endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout).connect_lazy())
 }
 
 /// Sends an HTTP GET request and returns the raw response, including the status line and headers.
@@ -778,12 +806,12 @@ pub(crate) async fn http_get(address: &str, path: &str) -> anyhow::Result<String
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        anyhow::Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        anyhow::Ok(response)
     };
-    let answer = tokio::time::timeout(REQUEST_LIMIT, exchange).await;
-    answer.with_context(|| format!("HTTP request to {address} timed out"))?
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
+    response.with_context(|| format!("HTTP request to {address} timed out"))?
 }
 
 /// Returns the current Unix time in milliseconds.

@@ -8,10 +8,10 @@ use anyhow::{Context, bail, ensure};
 use clap::{Parser, Subcommand};
 use futures::{StreamExt as _, stream};
 use raftmq_chaos_tests::check::{self, Finding, Verdict};
-use raftmq_chaos_tests::drill::{self, Drill, Need, Options};
+use raftmq_chaos_tests::drill::{self, Drill, Options, Requirement};
 use raftmq_chaos_tests::report::Run;
 use raftmq_chaos_tests::rocketmq::Cluster;
-use raftmq_chaos_tests::rocketmq::config::Setting;
+use raftmq_chaos_tests::rocketmq::config::Durability;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
 use raftmq_chaos_tests::{Shard, compare, history, probe, selftest};
 
@@ -43,7 +43,7 @@ If a fault had no effect, a suite repeats the drill with the next seed.";
 #[command(name = "chaos", version, after_help = AFTER_HELP, max_term_width = 100)]
 pub struct Cli {
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 
     /// Directory for the histories and reports of runs
     #[arg(long, global = true, default_value = "chaos-runs", value_name = "DIRECTORY")]
@@ -55,7 +55,7 @@ pub struct Cli {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum Command {
     /// Show which drill requirements this machine meets
     Probe,
     /// List the fault plans and the workloads
@@ -141,60 +141,60 @@ pub fn exit_code(verdict: Verdict) -> u8 {
 }
 
 pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
-    let book = Book { runs: cli.runs, benchmark: cli.benchmark };
-    match cli.verb {
-        Verb::Probe => Ok(show_probe()),
-        Verb::List => {
+    let runner = Runner { runs: cli.runs, benchmark: cli.benchmark };
+    match cli.command {
+        Command::Probe => Ok(show_probe()),
+        Command::List => {
             list();
             Ok(Verdict::Pass)
         }
-        Verb::Drill { name, load, seed } => {
-            let mut drill = find(&name)?;
+        Command::Drill { name, load, seed } => {
+            let mut drill = find_drill(&name)?;
             if let Some(name) = load {
                 let load = drill::loads().find(|load| load.name == name);
-                drill = drill.under(
+                drill = drill.with_load(
                     load.with_context(|| format!("unknown workload {name}; see `chaos list`"))?,
                 );
             }
-            book.drill(&drill, seed).await
+            runner.drill(&drill, seed).await
         }
-        Verb::Suite { name, budget, shard, allow_missing, seed, jobs } => {
+        Command::Suite { name, budget, shard, allow_missing, seed, jobs } => {
             let budget = Duration::from_secs(60 * budget);
-            let suite = Suite { budget, shard, allow_missing, seed, jobs: jobs.into() };
-            book.suite(&name, &suite).await
+            let suite = SuiteOptions { budget, shard, allow_missing, seed, jobs: jobs.into() };
+            runner.suite(&name, &suite).await
         }
-        Verb::Check { history } => {
+        Command::Check { history } => {
             let events = history::read(&history)?;
             let report = std::fs::read(history.with_file_name("report.json"))?;
             let report: serde_json::Value = serde_json::from_slice(&report)?;
-            let drill = find(report["drill"].as_str().unwrap_or_default())?;
+            let drill = find_drill(report["drill"].as_str().unwrap_or_default())?;
             let findings =
-                check::all(&events, &Drill { benchmark: book.benchmark, ..drill }.expectations());
+                check::all(&events, &Drill { benchmark: runner.benchmark, ..drill }.expectations());
             show_findings(&findings);
-            let passed = findings.iter().filter(|it| it.verdict == Verdict::Pass).count();
+            let passed = findings.iter().filter(|finding| finding.verdict == Verdict::Pass).count();
             say!("{passed} of {} checkers pass", findings.len());
             Ok(Verdict::worst(findings.iter().map(|finding| finding.verdict)))
         }
-        Verb::Selftest { bugs, shard, seed, jobs } => {
+        Command::Selftest { bugs, shard, seed, jobs } => {
             let results =
-                selftest::run(&book.runs, &bugs, shard, ATTEMPTS_MAX, seed, jobs.into()).await?;
+                selftest::run(&runner.runs, &bugs, shard, ATTEMPTS_MAX, seed, jobs.into()).await?;
             ensure!(!results.is_empty(), "no injected bug matches the selection");
             let caught = results.iter().filter(|is_caught| **is_caught).count();
             say!("{caught} of {} injected bugs were caught", results.len());
             Ok(if caught == results.len() { Verdict::Pass } else { Verdict::Fail })
         }
-        Verb::Compare { seed } => {
-            let (verdict, table) = compare::compare(&book.runs, seed).await?;
+        Command::Compare { seed } => {
+            let (verdict, table) = compare::compare(&runner.runs, seed).await?;
             say!("{table}");
             Ok(verdict)
         }
-        Verb::Rocketmq { replicas: false } => {
-            let (_servers, endpoint) = RocketMq::with_proxy(&book.runs, "bench").await?;
+        Command::Rocketmq { replicas: false } => {
+            let (_servers, endpoint) = RocketMq::with_proxy(&runner.runs, "bench").await?;
             say!("{endpoint}");
             std::future::pending().await
         }
-        Verb::Rocketmq { replicas: true } => {
-            let cluster = Cluster::start(&book.runs, Setting::Strict).await?;
+        Command::Rocketmq { replicas: true } => {
+            let cluster = Cluster::start(&runner.runs, Durability::Strict).await?;
             cluster.create("bench").await?;
             say!("{}", cluster.endpoint());
             std::future::pending().await
@@ -202,9 +202,8 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
     }
 }
 
-fn find(name: &str) -> anyhow::Result<Drill> {
-    drill::find(name)
-        .with_context(|| format!("unknown drill {name}; see `chaos list`"))
+fn find_drill(name: &str) -> anyhow::Result<Drill> {
+    drill::find(name).with_context(|| format!("unknown drill {name}; see `chaos list`"))
 }
 
 /// The maximum number of seeds tried for an injected bug, or for a suite's drill whose verdict is
@@ -212,7 +211,7 @@ fn find(name: &str) -> anyhow::Result<Drill> {
 const ATTEMPTS_MAX: u64 = 3;
 
 /// The options of `chaos suite`.
-struct Suite {
+struct SuiteOptions {
     budget: Duration,
     shard: Shard,
     allow_missing: bool,
@@ -221,12 +220,12 @@ struct Suite {
 }
 
 /// Runs drills and suites, and prints their results.
-struct Book {
+struct Runner {
     runs: PathBuf,
     benchmark: bool,
 }
 
-impl Book {
+impl Runner {
     /// Runs one drill and prints its result.
     ///
     /// # Errors
@@ -242,13 +241,13 @@ impl Book {
         let directory = drill::directory(&self.runs, drill.name, seed);
         let options = Options { seed, directory: directory.clone(), environment: Vec::new() };
         let run = drill::run(drill, &options).await?;
-        show(&run, &directory);
+        show_run(&run, &directory);
         let harness_failed = run.findings.iter().any(|finding| finding.checker == "harness");
         ensure!(run.verdict == Verdict::Fail || !harness_failed, "the harness failed");
         Ok(run.verdict)
     }
 
-    async fn suite(&self, name: &str, suite: &Suite) -> anyhow::Result<Verdict> {
+    async fn suite(&self, name: &str, suite: &SuiteOptions) -> anyhow::Result<Verdict> {
         let drills = drill::suite(name).context("unknown suite; expected smoke, ci or messages")?;
         let begin = Instant::now();
         let verdicts = stream::iter(suite.shard.select(&drills))
@@ -303,11 +302,11 @@ fn show_not_run(drill: &Drill, seed: u64, reason: &str) {
     say!("{:<30} seed {seed:<6} UNKNOWN  {reason}", drill.name);
 }
 
-fn show(run: &Run, directory: &Path) {
+fn show_run(run: &Run, directory: &Path) {
     let verdict = format!("{:?}", run.verdict).to_uppercase();
-    let bit = run.faults.iter().filter(|fault| fault.bit).count();
+    let effective = run.faults.iter().filter(|fault| fault.bit).count();
     say!(
-        "{:<30} seed {:<6} {verdict:<8} {:>4} s, {bit} of {} faults had an effect; {}",
+        "{:<30} seed {:<6} {verdict:<8} {:>4} s, {effective} of {} faults had an effect; {}",
         run.drill,
         run.seed,
         run.duration_ms / 1000,
@@ -325,8 +324,8 @@ fn show_probe() -> Verdict {
     let mut rows = vec![["what", "here", "for"].map(str::to_owned).to_vec()];
     for probed in probed {
         let missing = probed.missing.map(|missing| format!("no: {missing}"));
-        let here = missing.unwrap_or_else(|| "yes".to_owned());
-        rows.push(vec![probed.name.to_owned(), here, probed.about.to_owned()]);
+        let availability = missing.unwrap_or_else(|| "yes".to_owned());
+        rows.push(vec![probed.name.to_owned(), availability, probed.about.to_owned()]);
     }
     print_table("this machine", &rows);
     if missing { Verdict::Unknown } else { Verdict::Pass }
@@ -334,15 +333,21 @@ fn show_probe() -> Verdict {
 
 fn list() {
     let mut rows = vec![["plan", "brokers", "needs", "what"].map(str::to_owned).to_vec()];
-    let names = |needs: &[Need]| Vec::from_iter(needs.iter().map(|need| need.name())).join(" ");
+    let names =
+        |needs: &[Requirement]| Vec::from_iter(needs.iter().map(|need| need.name())).join(" ");
     for plan in drill::PLANS {
         let brokers = plan.size.brokers.to_string();
-        rows.push(vec![plan.name.to_owned(), brokers, names(plan.needs), plan.about.to_owned()]);
+        rows.push(vec![
+            plan.name.to_owned(),
+            brokers,
+            names(plan.needs),
+            plan.description.to_owned(),
+        ]);
     }
     print_table("plans: chaos drill PLAN", &rows);
     let mut rows = vec![["load", "needs", "what"].map(str::to_owned).to_vec()];
     for load in drill::loads() {
-        rows.push(vec![load.name.to_owned(), names(load.needs), load.about.to_owned()]);
+        rows.push(vec![load.name.to_owned(), names(load.needs), load.description.to_owned()]);
     }
     print_table("workloads: chaos drill PLAN --load LOAD", &rows);
 }

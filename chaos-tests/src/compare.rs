@@ -14,16 +14,16 @@ use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::check::Verdict;
-use crate::cluster::{Cluster, Size, Stored};
+use crate::cluster::{Cluster, ClusterSize, StoredMessage};
 use crate::driver::Client;
-use crate::driver_load::{Consumer, Producer};
-use crate::figures::{Figures, by_fault, undelivered};
-use crate::history::{Foreign, monotonic_ns};
-use crate::rocketmq::config::Setting;
+use crate::driver_workload::{Consumer, Producer};
+use crate::fault_stats::{FaultStats, by_fault, undelivered};
+use crate::history::{ExternalOperation, monotonic_ns};
+use crate::rocketmq::config::Durability;
 use crate::rocketmq::{self, BROKERS};
-use crate::until;
+use crate::wait_for;
 
-const SIZE: Size = Size { name_servers: 3, brokers: BROKERS };
+const SIZE: ClusterSize = ClusterSize { name_servers: 3, brokers: BROKERS };
 /// The name of the topic and of its consumer group. RocketMQ does not allow a topic with the name
 /// of its cluster.
 const TOPIC: &str = "side-by-side";
@@ -35,16 +35,16 @@ const ROUNDS: usize = 3;
 /// JVM.
 const WARM_UP: Duration = Duration::from_secs(20);
 /// The pause before the next fault, after the cluster has recovered and sends succeed again.
-const REST: Duration = Duration::from_secs(6);
+const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_secs(6);
 /// The timeout for the replicas to catch up, and again for sends to succeed.
-const SETTLE_LIMIT: Duration = Duration::from_secs(180);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Sends have recovered when 80% of the sends expected in a window of this length are acknowledged.
-const FLOWING_OVER: Duration = Duration::from_secs(3);
+const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
 /// The drain ends after this long without progress. It exceeds every invisible time.
-const QUIET: Duration = Duration::from_secs(90);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster into which process faults can be injected. Brokers are indexed from 0.
-pub(crate) trait Subject {
+pub(crate) trait SystemUnderTest {
     /// Returns the endpoint for clients.
     fn endpoint(&self) -> String;
     /// Creates a topic and a consumer group with the same name.
@@ -52,7 +52,7 @@ pub(crate) trait Subject {
     /// Waits for a leader and returns its index.
     async fn leader(&self) -> anyhow::Result<usize>;
     /// Fails unless every broker has caught up, or nearly caught up, with the leader.
-    async fn whole(&self) -> anyhow::Result<()>;
+    async fn ensure_caught_up(&self) -> anyhow::Result<()>;
     /// Kills several brokers at once with SIGKILL.
     fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()>;
     /// Sends SIGTERM to a broker and waits for it to exit.
@@ -62,10 +62,10 @@ pub(crate) trait Subject {
     /// Sends a signal to a broker.
     fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()>;
     /// Returns every message in a topic.
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>>;
+    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>>;
 }
 
-impl Subject for Cluster {
+impl SystemUnderTest for Cluster {
     fn endpoint(&self) -> String {
         Self::endpoint(self)
     }
@@ -75,11 +75,11 @@ impl Subject for Cluster {
     }
 
     async fn leader(&self) -> anyhow::Result<usize> {
-        Self::leader(self).await
+        Self::wait_for_leader(self).await
     }
 
-    async fn whole(&self) -> anyhow::Result<()> {
-        self.all_caught_up().await
+    async fn ensure_caught_up(&self) -> anyhow::Result<()> {
+        self.wait_for_all_caught_up().await
     }
 
     fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()> {
@@ -98,8 +98,8 @@ impl Subject for Cluster {
         Self::signal(self, broker, signal)
     }
 
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>> {
-        self.agree().await?;
+    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
+        self.wait_for_convergence().await?;
         Self::stored(self, topic).await
     }
 }
@@ -127,7 +127,7 @@ impl Fault {
     }
 
     /// Returns the time until the processes are resumed or restarted.
-    fn hold(self) -> Duration {
+    fn duration(self) -> Duration {
         let seconds = match self {
             // This exceeds the failure detection time of every cluster, so the write gap measures
             // the failover and not the restart of the killed broker.
@@ -139,25 +139,25 @@ impl Fault {
         Duration::from_secs(seconds)
     }
 
-    async fn make(self, subject: &mut impl Subject) -> anyhow::Result<()> {
-        let leader = subject.leader().await?;
+    async fn inject(self, system: &mut impl SystemUnderTest) -> anyhow::Result<()> {
+        let leader = system.leader().await?;
         let all: Vec<usize> = (0..BROKERS).collect();
         let brokers = if self == Self::KillAll { all } else { vec![leader] };
         match self {
-            Self::KillLeader | Self::KillAll => subject.kill(&brokers)?,
-            Self::PauseLeader => subject.signal(leader, "STOP")?,
-            Self::RestartLeader => subject.stop(leader).await?,
+            Self::KillLeader | Self::KillAll => system.kill(&brokers)?,
+            Self::PauseLeader => system.signal(leader, "STOP")?,
+            Self::RestartLeader => system.stop(leader).await?,
         }
-        tokio::time::sleep(self.hold()).await;
+        tokio::time::sleep(self.duration()).await;
         if self == Self::PauseLeader {
-            return subject.signal(leader, "CONT");
+            return system.signal(leader, "CONT");
         }
-        brokers.into_iter().try_for_each(|broker| subject.restart(broker))
+        brokers.into_iter().try_for_each(|broker| system.restart(broker))
     }
 }
 
 /// The statistics of one cluster, keyed by fault name.
-type Rows = BTreeMap<&'static str, Figures>;
+type Rows = BTreeMap<&'static str, FaultStats>;
 
 /// Runs RaftMQ and both RocketMQ configurations, and writes the comparison table to `compare.md` in
 /// `directory`. Returns the verdict for RaftMQ and the table.
@@ -169,74 +169,87 @@ pub async fn compare(directory: &Path, seed: u64) -> anyhow::Result<(Verdict, St
         round.shuffle(&mut random);
         faults.extend(round);
     }
-    let own = directory.join("raftmq");
-    std::fs::create_dir_all(&own)?;
-    let rows = run(&mut Cluster::start(&own, SIZE).await?, &faults, &own).await?;
+    let cluster_directory = directory.join("raftmq");
+    std::fs::create_dir_all(&cluster_directory)?;
+    let rows =
+        run(&mut Cluster::start(&cluster_directory, SIZE).await?, &faults, &cluster_directory)
+            .await?;
     let passes = rows.values().all(|row| row.lost.is_empty() && row.stored_twice.is_empty());
-    let mut sides = vec![("RaftMQ", rows)];
+    let mut results = vec![("RaftMQ", rows)];
     for (name, setting) in
-        [("RocketMQ, strict", Setting::Strict), ("RocketMQ, defaults", Setting::Defaults)]
+        [("RocketMQ, strict", Durability::Strict), ("RocketMQ, defaults", Durability::Defaults)]
     {
-        let own = directory.join(name.replace(", ", "-"));
-        std::fs::create_dir_all(&own)?;
-        let mut cluster = rocketmq::Cluster::start(&own, setting).await?;
-        sides.push((name, run(&mut cluster, &faults, &own).await?));
+        let cluster_directory = directory.join(name.replace(", ", "-"));
+        std::fs::create_dir_all(&cluster_directory)?;
+        let mut cluster = rocketmq::Cluster::start(&cluster_directory, setting).await?;
+        results.push((name, run(&mut cluster, &faults, &cluster_directory).await?));
     }
-    let table = table(&sides);
+    let table = table(&results);
     std::fs::write(directory.join("compare.md"), &table)?;
     Ok((if passes { Verdict::Pass } else { Verdict::Fail }, table))
 }
 
 async fn run(
-    subject: &mut impl Subject,
+    system: &mut impl SystemUnderTest,
     faults: &[Fault],
     directory: &Path,
 ) -> anyhow::Result<Rows> {
-    subject.create(TOPIC).await?;
-    let (client, endpoint) = (Client::Java, subject.endpoint());
+    system.create(TOPIC).await?;
+    let (client, endpoint) = (Client::Java, system.endpoint());
     client.build()?;
     // The consumer must be running before the first message is sent.
     let consumer = Consumer::start(client, "push", directory, &endpoint, TOPIC, TOPIC).await?;
     let producer = Producer::start(client, directory, &endpoint, TOPIC, RATE).await?;
-    let mut begun = vec![("none", monotonic_ns())];
+    let mut fault_starts = vec![("none", monotonic_ns())];
     tokio::time::sleep(WARM_UP).await;
     for fault in faults {
-        begun.push((fault.name(), monotonic_ns()));
-        fault.make(subject).await.context(fault.name())?;
-        settle(subject, &producer).await.with_context(|| format!("after {}", fault.name()))?;
+        fault_starts.push((fault.name(), monotonic_ns()));
+        fault.inject(system).await.context(fault.name())?;
+        wait_for_recovery(system, &producer)
+            .await
+            .with_context(|| format!("after {}", fault.name()))?;
     }
     let end_ns = monotonic_ns();
     let sends = producer.finish().await;
     drain(&sends, &consumer).await?;
-    let stored = subject.stored(TOPIC).await?;
-    Ok(by_fault(&begun, end_ns, &sends, &consumer.operations(), &stored))
+    let stored = system.stored(TOPIC).await?;
+    Ok(by_fault(&fault_starts, end_ns, &sends, &consumer.operations(), &stored))
 }
 
-/// Waits until the replicas have caught up and sends succeed again, and then pauses for `REST`.
-async fn settle(subject: &impl Subject, producer: &Producer) -> anyhow::Result<()> {
-    until("the replicas to catch up", SETTLE_LIMIT, async || subject.whole().await).await?;
-    let due = RATE as usize * FLOWING_OVER.as_secs() as usize;
-    until("sends to succeed", SETTLE_LIMIT, async || {
-        let acknowledged = producer.acknowledged_within(FLOWING_OVER);
-        ensure!(acknowledged * 5 >= due * 4, "only {acknowledged} of {due} sends were acknowledged");
+/// Waits until the replicas have caught up and sends succeed again, and then pauses for `PAUSE_BETWEEN_FAULTS`.
+async fn wait_for_recovery(
+    system: &impl SystemUnderTest,
+    producer: &Producer,
+) -> anyhow::Result<()> {
+    wait_for("the replicas to catch up", RECOVERY_TIMEOUT, async || {
+        system.ensure_caught_up().await
+    })
+    .await?;
+    let expected = RATE as usize * THROUGHPUT_WINDOW.as_secs() as usize;
+    wait_for("sends to succeed", RECOVERY_TIMEOUT, async || {
+        let acknowledged = producer.acknowledged_within(THROUGHPUT_WINDOW);
+        ensure!(
+            acknowledged * 5 >= expected * 4,
+            "only {acknowledged} of {expected} sends were acknowledged"
+        );
         Ok(())
     })
     .await?;
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(PAUSE_BETWEEN_FAULTS).await;
     Ok(())
 }
 
 /// Waits until every acknowledged message is delivered, or deliveries stop making progress.
-async fn drain(sends: &[Foreign], consumer: &Consumer) -> anyhow::Result<()> {
-    let (mut fewest, mut latest) = (usize::MAX, Instant::now());
-    while latest.elapsed() < QUIET {
+async fn drain(sends: &[ExternalOperation], consumer: &Consumer) -> anyhow::Result<()> {
+    let (mut fewest, mut last_progress) = (usize::MAX, Instant::now());
+    while last_progress.elapsed() < DRAIN_IDLE_TIMEOUT {
         consumer.ensure_alive()?;
-        let left = undelivered(sends, &consumer.values()).len();
-        if left == 0 {
+        let remaining = undelivered(sends, &consumer.values()).len();
+        if remaining == 0 {
             break;
         }
-        if left < fewest {
-            (fewest, latest) = (left, Instant::now());
+        if remaining < fewest {
+            (fewest, last_progress) = (remaining, Instant::now());
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -244,16 +257,16 @@ async fn drain(sends: &[Foreign], consumer: &Consumer) -> anyhow::Result<()> {
 }
 
 /// Renders the results as a Markdown table, grouped by fault.
-fn table(sides: &[(&str, Rows)]) -> String {
-    const HEAD: &str = "\
+fn table(results: &[(&str, Rows)]) -> String {
+    const HEADER: &str = "\
 | fault | cluster | gap ms | acknowledged | lost | failed | stored twice | again |
 |---|---|--:|--:|--:|--:|--:|--:|
 ";
-    let mut table = HEAD.to_owned();
+    let mut table = HEADER.to_owned();
     for fault in ["none"].into_iter().chain(Fault::ALL.map(Fault::name)) {
-        for (cluster, rows) in sides {
+        for (cluster, rows) in results {
             let Some(row) = rows.get(fault) else { continue };
-            let Figures { acknowledged, failed, delivered_again, .. } = row;
+            let FaultStats { acknowledged, failed, redelivered: delivered_again, .. } = row;
             let (lost, stored_twice) = (row.lost.len(), row.stored_twice.len());
             let gaps = row.gaps_ms.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
             table += &format!(

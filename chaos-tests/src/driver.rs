@@ -4,7 +4,7 @@
 //! `clients/README.md`). A reader thread per driver matches responses to commands by sequence
 //! number and collects all other lines as events.
 //!
-//! The workloads in `driver_load` and the scenarios in `tests/clients` build on this module.
+//! The workloads in `driver_workload` and the scenarios in `tests/clients` build on this module.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -27,16 +27,16 @@ use crate::history::monotonic_ns;
 use crate::paths;
 
 /// The timeout of a command, which allows for all client retries on a busy machine.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for messages to arrive, including redeliveries.
-pub const EVENT_LIMIT: Duration = Duration::from_secs(90);
-const PAUSE: Duration = Duration::from_millis(50);
+pub const EVENT_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The invisible time of messages that a simple consumer receives.
-const INVISIBLE: Duration = Duration::from_secs(30);
+const INVISIBLE_TIME: Duration = Duration::from_secs(30);
 /// The maximum number of messages that a simple consumer requests per receive.
-const BATCH: usize = 16;
+const RECEIVE_BATCH_SIZE: usize = 16;
 /// The number of bodies or log lines that an error shows.
-const SHOWN: usize = 30;
+const ERROR_ITEMS_MAX: usize = 30;
 
 /// An official RocketMQ client library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -52,18 +52,18 @@ pub enum Client {
     /// The `rocketmq` crate.
     Rust,
     /// The Java remoting client `rocketmq-client`, version 5.
-    ClassicJava,
+    RemotingJava,
     /// The Java remoting client `rocketmq-client`, version 4.
-    ClassicJava4,
+    RemotingJava4,
     /// The Go remoting client `rocketmq-client-go`.
-    ClassicGo,
+    RemotingGo,
 }
 
 impl Client {
     /// All clients that use the gRPC API.
     pub const GRPC: [Self; 5] = [Self::Java, Self::Go, Self::Python, Self::Node, Self::Rust];
     /// All clients that use the remoting protocol.
-    pub const CLASSIC: [Self; 3] = [Self::ClassicJava, Self::ClassicJava4, Self::ClassicGo];
+    pub const REMOTING: [Self; 3] = [Self::RemotingJava, Self::RemotingJava4, Self::RemotingGo];
 
     /// Returns the name used in tests, topics and logs.
     pub fn name(self) -> &'static str {
@@ -73,21 +73,21 @@ impl Client {
             Self::Python => "python",
             Self::Node => "node",
             Self::Rust => "rust",
-            Self::ClassicJava => "classic-java",
-            Self::ClassicJava4 => "classic-java-4",
-            Self::ClassicGo => "classic-go",
+            Self::RemotingJava => "classic-java",
+            Self::RemotingJava4 => "classic-java-4",
+            Self::RemotingGo => "classic-go",
         }
     }
 
     /// Returns whether the client uses the remoting protocol.
-    pub fn is_classic(self) -> bool {
-        Self::CLASSIC.contains(&self)
+    pub fn is_remoting(self) -> bool {
+        Self::REMOTING.contains(&self)
     }
 
     /// Returns the directory of the client's driver in `clients/`.
     fn folder(self) -> &'static str {
         match self {
-            Self::ClassicJava4 => Self::ClassicJava.name(),
+            Self::RemotingJava4 => Self::RemotingJava.name(),
             _ => self.name(),
         }
     }
@@ -95,26 +95,26 @@ impl Client {
     /// Returns the library version if the driver is built against several versions.
     fn version(self) -> Option<&'static str> {
         match self {
-            Self::ClassicJava => Some("5.3.3"),
-            Self::ClassicJava4 => Some("4.9.8"),
+            Self::RemotingJava => Some("5.3.3"),
+            Self::RemotingJava4 => Some("4.9.8"),
             _ => None,
         }
     }
 
     /// Returns the `driver.sh` command that builds or runs the driver.
-    fn script(self, verb: &str) -> anyhow::Result<Command> {
+    fn script(self, action: &str) -> anyhow::Result<Command> {
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/driver.sh"));
-        command.args([verb, self.folder()]).args(self.version());
+        command.args([action, self.folder()]).args(self.version());
         command.env("DRIVER_OUT", paths::client_output(self.folder())?);
         Ok(command)
     }
 
     /// Returns the consumer types that an application would use for normal messages, the most
     /// common type first.
-    pub fn consumers(self) -> &'static [&'static str] {
+    pub fn consumer_kinds(self) -> &'static [&'static str] {
         match self {
             Self::Rust => &["simple"],
-            _ if self.is_classic() => &["push", "orderly"],
+            _ if self.is_remoting() => &["push", "orderly"],
             _ => &["push", "simple"],
         }
     }
@@ -141,8 +141,8 @@ impl Client {
     /// tool.
     pub fn supported(self) -> Result<(), String> {
         let tools: &[&str] = match self {
-            Self::Java | Self::ClassicJava | Self::ClassicJava4 => &["java", "mvn"],
-            Self::Go | Self::ClassicGo => &["go"],
+            Self::Java | Self::RemotingJava | Self::RemotingJava4 => &["java", "mvn"],
+            Self::Go | Self::RemotingGo => &["go"],
             Self::Python => &["python3"],
             Self::Node => &["node", "npm"],
             Self::Rust => &["cargo"],
@@ -159,7 +159,7 @@ impl Client {
     fn is_built(self) -> bool {
         let built = match self {
             Self::Java => "raftmq-java-driver.jar",
-            Self::ClassicJava => "5.3.3/raftmq-classic-java-driver.jar",
+            Self::RemotingJava => "5.3.3/raftmq-classic-java-driver.jar",
             Self::Python => "venv/installed-requirements.txt",
             // The other builds are fast, or detect on their own that they are up to date.
             _ => return false,
@@ -180,7 +180,7 @@ pub struct Driver {
     process: Child,
     commands: Mutex<ChildStdin>,
     output: Arc<Mutex<Output>>,
-    next: AtomicU64,
+    next_seq: AtomicU64,
     name_server: String,
     /// The file that receives the standard error of the process.
     error_log: PathBuf,
@@ -190,18 +190,18 @@ pub struct Driver {
 #[derive(Default)]
 struct Output {
     /// The response channels of pending commands, keyed by sequence number.
-    awaited: HashMap<u64, oneshot::Sender<Value>>,
+    pending: HashMap<u64, oneshot::Sender<Value>>,
     /// The events, keyed by producer or consumer ID.
     events: HashMap<String, Vec<Value>>,
     event_count: u64,
     /// The running producers and consumers, and whether each must be polled for messages.
     running: HashMap<String, bool>,
-    has_ended: bool,
+    has_exited: bool,
 }
 
 impl Output {
     /// Records an event of the client `id`, and returns its index among that client's events.
-    fn note(&mut self, id: &str, mut event: Value) -> usize {
+    fn record_event(&mut self, id: &str, mut event: Value) -> usize {
         event["order"] = self.event_count.into();
         event["at_ns"] = monotonic_ns().into();
         self.event_count += 1;
@@ -225,129 +225,131 @@ impl Driver {
             .stderr(errors)
             .spawn()?;
         let commands = process.stdin.take().context("no standard input")?;
-        let written = process.stdout.take().context("no standard output")?;
+        let stdout = process.stdout.take().context("no standard output")?;
         let output = Arc::<Mutex<Output>>::default();
-        let told = output.clone();
-        std::thread::spawn(move || listen(written, &told));
-        let (name_server, next) = (name_server.to_owned(), AtomicU64::new(1));
+        let reader_output = output.clone();
+        std::thread::spawn(move || read_output(stdout, &reader_output));
+        let (name_server, next_seq) = (name_server.to_owned(), AtomicU64::new(1));
         Ok(Self {
             client,
             process,
             commands: commands.into(),
             output,
-            next,
+            next_seq,
             name_server,
             error_log,
         })
     }
 
-    /// Executes a command on the client `id` and returns the response. `more` holds the command's
+    /// Executes a command on the client `id` and returns the response. `params` holds the command's
     /// parameters.
     ///
     /// # Errors
     /// Returns an error if the command times out, the driver exits, or the client reports an error.
     /// The client's error is the root cause.
-    pub async fn ask(&self, what: &str, id: &str, more: Value) -> anyhow::Result<Value> {
-        let (sender, answer) = oneshot::channel();
-        self.tell(what, id, more, Some(sender))?;
-        let answer = timeout(ANSWER_LIMIT, answer).await;
-        let answer = answer.with_context(|| format!("command {what} of {id} timed out"))?;
-        let answer = answer.with_context(|| format!("the driver exited during {what} of {id}"))?;
-        match answer["error"].as_str() {
+    pub async fn request(&self, operation: &str, id: &str, params: Value) -> anyhow::Result<Value> {
+        let (sender, response) = oneshot::channel();
+        self.write_command(operation, id, params, Some(sender))?;
+        let response = timeout(RESPONSE_TIMEOUT, response).await;
+        let response =
+            response.with_context(|| format!("command {operation} of {id} timed out"))?;
+        let response =
+            response.with_context(|| format!("the driver exited during {operation} of {id}"))?;
+        match response["error"].as_str() {
             Some(error) => {
-                Err(anyhow::Error::msg(error.to_owned()).context(format!("{what} {id}")))
+                Err(anyhow::Error::msg(error.to_owned()).context(format!("{operation} {id}")))
             }
-            None => Ok(answer),
+            None => Ok(response),
         }
     }
 
-    fn tell(
+    fn write_command(
         &self,
-        what: &str,
+        operation: &str,
         id: &str,
-        more: Value,
-        answer: Option<oneshot::Sender<Value>>,
+        params: Value,
+        response: Option<oneshot::Sender<Value>>,
     ) -> anyhow::Result<()> {
         self.ensure_alive()?;
-        let seq = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut command = more;
+        let seq = self.next_seq.fetch_add(1, Ordering::Relaxed);
+        let mut command = params;
         command["seq"] = seq.into();
-        command["do"] = what.into();
+        command["do"] = operation.into();
         command["id"] = id.into();
         command["name_server"] = self.name_server.clone().into();
-        if let Some(answer) = answer {
-            self.output.lock().awaited.insert(seq, answer);
+        if let Some(response) = response {
+            self.output.lock().pending.insert(seq, response);
         }
         // Format the line first, so that it is written with a single system call.
         Ok(self.commands.lock().write_all(format!("{command}\n").as_bytes())?)
     }
 
-    /// Stops all clients whose IDs start with `beginning`, and discards their events. Does not
+    /// Stops all clients whose IDs start with `prefix`, and discards their events. Does not
     /// wait, because some clients take 30 s to stop.
-    pub fn stop_all(&self, beginning: &str) {
-        let begins = |id: &String| id.starts_with(beginning);
-        let ended: Vec<String> = {
+    pub fn stop_all(&self, prefix: &str) {
+        let has_prefix = |id: &String| id.starts_with(prefix);
+        let stopped: Vec<String> = {
             let mut output = self.output.lock();
-            output.events.retain(|id, _| !begins(id));
-            output.running.extract_if(|id, _| begins(id)).map(|(id, _)| id).collect()
+            output.events.retain(|id, _| !has_prefix(id));
+            output.running.extract_if(|id, _| has_prefix(id)).map(|(id, _)| id).collect()
         };
-        for id in ended {
+        for id in stopped {
             // An error means that the driver has already exited.
-            let _ = self.tell("stop", &id, json!({}), None);
+            let _ = self.write_command("stop", &id, json!({}), None);
         }
     }
 
     /// Fails if the process has exited. The error quotes the start of its standard error.
     pub fn ensure_alive(&self) -> anyhow::Result<()> {
-        if !self.output.lock().has_ended {
+        if !self.output.lock().has_exited {
             return Ok(());
         }
         let errors = std::fs::read_to_string(&self.error_log).unwrap_or_default();
-        let start: Vec<&str> = errors.lines().take(SHOWN).collect();
+        let start: Vec<&str> = errors.lines().take(ERROR_ITEMS_MAX).collect();
         bail!("the {} driver has exited: {}", self.client.name(), start.join("\n"))
     }
 
     /// Starts a producer for a topic.
-    pub async fn producer(&self, id: &str, topic: &str, more: Value) -> anyhow::Result<()> {
-        let mut command = more;
+    pub async fn producer(&self, id: &str, topic: &str, params: Value) -> anyhow::Result<()> {
+        let mut command = params;
         command["group"] = format!("{id}-producers").into();
         command["topic"] = topic.into();
         self.output.lock().running.insert(id.to_owned(), false);
-        self.ask("producer", id, command).await.map(drop)
+        self.request("producer", id, command).await.map(drop)
     }
 
-    /// Starts a consumer of one topic. The consumer has the client's most common type unless `more`
+    /// Starts a consumer of one topic. The consumer has the client's most common type unless `params`
     /// sets `kind`.
     pub async fn consumer(
         &self,
         id: &str,
         group: &str,
         topic: &str,
-        more: Value,
+        params: Value,
     ) -> anyhow::Result<()> {
-        let mut command = more;
+        let mut command = params;
         if command["kind"].is_null() {
-            command["kind"] = self.client.consumers()[0].into();
+            command["kind"] = self.client.consumer_kinds()[0].into();
         }
-        let asks = command["kind"].as_str().is_some_and(|kind| kind.ends_with("simple"));
-        self.output.lock().running.insert(id.to_owned(), asks);
+        let needs_polling = command["kind"].as_str().is_some_and(|kind| kind.ends_with("simple"));
+        self.output.lock().running.insert(id.to_owned(), needs_polling);
         command["group"] = group.into();
         command["topic"] = topic.into();
-        self.ask("consumer", id, command).await.map(drop)
+        self.request("consumer", id, command).await.map(drop)
     }
 
-    /// Sends messages. Several bodies are sent as a batch if `more` requests it.
+    /// Sends messages. Several bodies are sent as a batch if `params` requests it.
     pub async fn send(
         &self,
         producer: &str,
         topic: &str,
         bodies: &[&str],
-        more: Value,
+        params: Value,
     ) -> anyhow::Result<Value> {
-        let mut command = more;
+        let mut command = params;
         command["topic"] = topic.into();
         command["bodies"] = json!(bodies);
-        self.ask("send", producer, command).await
+        self.request("send", producer, command).await
     }
 
     /// Performs one receive with a simple consumer and returns the messages.
@@ -357,20 +359,20 @@ impl Driver {
         count: usize,
         invisible: Duration,
     ) -> anyhow::Result<Vec<Value>> {
-        let how = json!({ "count": count, "invisible_ms": invisible.as_millis() as u64 });
-        let mut answer = self.ask("receive", id, how).await?;
-        let Value::Array(messages) = answer["messages"].take() else { bail!("{answer}") };
+        let params = json!({ "count": count, "invisible_ms": invisible.as_millis() as u64 });
+        let mut response = self.request("receive", id, params).await?;
+        let Value::Array(messages) = response["messages"].take() else { bail!("{response}") };
         Ok(messages)
     }
 
     /// Performs one receive with a simple consumer, records each message as an event, and
     /// acknowledges it.
-    pub async fn take(&self, id: &str, count: usize) -> anyhow::Result<()> {
+    pub async fn receive_and_ack(&self, id: &str, count: usize) -> anyhow::Result<()> {
         let begin_ns = monotonic_ns();
-        let messages = self.receive(id, count, INVISIBLE).await?;
+        let messages = self.receive(id, count, INVISIBLE_TIME).await?;
         let acks = messages.into_iter().map(|mut message| {
             message["begin_ns"] = begin_ns.into();
-            message["invisible_ms"] = (INVISIBLE.as_millis() as u64).into();
+            message["invisible_ms"] = (INVISIBLE_TIME.as_millis() as u64).into();
             message["acked"] = false.into();
             self.ack(id, message)
         });
@@ -380,23 +382,25 @@ impl Driver {
 
     async fn ack(&self, id: &str, message: Value) -> anyhow::Result<()> {
         let handle = message["handle"].clone();
-        let place = self.output.lock().note(id, message);
+        let event_index = self.output.lock().record_event(id, message);
         let (begin, begin_ns) = (Instant::now(), monotonic_ns());
         let acked = loop {
-            let acked = self.ask("ack", id, json!({ "handle": handle })).await;
+            let acked = self.request("ack", id, json!({ "handle": handle })).await;
             // The request or its response may have been lost, so retry while the receipt handle can
             // still be valid.
             let is_final = match &acked {
                 Ok(_) => true,
                 Err(error) => is_code(error, Code::InvalidReceiptHandle),
             };
-            if is_final || begin.elapsed() > INVISIBLE || self.ensure_alive().is_err() {
+            if is_final || begin.elapsed() > INVISIBLE_TIME || self.ensure_alive().is_err() {
                 break acked;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         let mut output = self.output.lock();
-        if let Some(event) = output.events.get_mut(id).and_then(|events| events.get_mut(place)) {
+        if let Some(event) =
+            output.events.get_mut(id).and_then(|events| events.get_mut(event_index))
+        {
             event["acked"] = acked.is_ok().into();
             event["ack_begin_ns"] = begin_ns.into();
             event["ack_end_ns"] = monotonic_ns().into();
@@ -413,26 +417,29 @@ impl Driver {
 
     /// Waits until the client `id` has at least `count` events, and returns them. A simple consumer
     /// is polled while waiting.
-    pub async fn until_events(&self, id: &str, count: usize) -> anyhow::Result<Vec<Value>> {
+    pub async fn wait_for_events(&self, id: &str, count: usize) -> anyhow::Result<Vec<Value>> {
         let begin = Instant::now();
         loop {
-            let (seen, asks) = {
+            let (seen, needs_polling) = {
                 let output = self.output.lock();
-                let asks = output.running.get(id).is_some_and(|asks| *asks);
-                (output.events.get(id).map_or(0, Vec::len), asks)
+                let needs_polling =
+                    output.running.get(id).is_some_and(|needs_polling| *needs_polling);
+                (output.events.get(id).map_or(0, Vec::len), needs_polling)
             };
             if seen >= count {
                 return Ok(self.events(id));
             }
-            if begin.elapsed() > EVENT_LIMIT {
+            if begin.elapsed() > EVENT_TIMEOUT {
                 let events = self.events(id);
-                let some = bodies(&events[..events.len().min(SHOWN)]);
-                bail!("got only {seen} of {count} events from {id} in {EVENT_LIMIT:?}: {some:?}");
+                let sample = sorted_bodies(&events[..events.len().min(ERROR_ITEMS_MAX)]);
+                bail!(
+                    "got only {seen} of {count} events from {id} in {EVENT_TIMEOUT:?}: {sample:?}"
+                );
             }
-            if asks {
-                self.take(id, BATCH).await?;
+            if needs_polling {
+                self.receive_and_ack(id, RECEIVE_BATCH_SIZE).await?;
             } else {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -447,34 +454,34 @@ impl Drop for Driver {
     }
 }
 
-fn listen(written: ChildStdout, output: &Mutex<Output>) {
-    for line in BufReader::new(written).lines().map_while(Result::ok) {
+fn read_output(stdout: ChildStdout, output: &Mutex<Output>) {
+    for line in BufReader::new(stdout).lines().map_while(Result::ok) {
         // Skip lines that are not JSON, because client libraries also print to standard output.
         let Ok(line) = serde_json::from_str::<Value>(&line) else { continue };
         let mut output = output.lock();
         if let Some(seq) = line["seq"].as_u64() {
-            if let Some(sender) = output.awaited.remove(&seq) {
+            if let Some(sender) = output.pending.remove(&seq) {
                 // An error means that the caller is no longer waiting.
                 let _ = sender.send(line);
             }
         } else if let Some(id) = line["id"].as_str().map(str::to_owned) {
-            output.note(&id, line);
+            output.record_event(&id, line);
         }
     }
     let mut output = output.lock();
-    output.has_ended = true;
-    output.awaited.clear();
+    output.has_exited = true;
+    output.pending.clear();
 }
 
 /// Returns the message bodies, sorted.
-pub fn bodies(messages: &[Value]) -> Vec<&str> {
-    let mut bodies = in_turn(messages);
+pub fn sorted_bodies(messages: &[Value]) -> Vec<&str> {
+    let mut bodies = bodies_in_order(messages);
     bodies.sort_unstable();
     bodies
 }
 
 /// Returns the message bodies in arrival order.
-pub fn in_turn(messages: &[Value]) -> Vec<&str> {
+pub fn bodies_in_order(messages: &[Value]) -> Vec<&str> {
     messages.iter().filter_map(|message| message["body"].as_str()).collect()
 }
 

@@ -15,7 +15,7 @@
 //! - [`probe`] detects which drill requirements the machine meets.
 //! - [`compare`] runs the same workload and faults against RaftMQ and [`rocketmq`].
 //! - [`driver`] controls the official clients through the driver programs in `clients/`.
-//!   [`driver_load`] runs workloads with them, and [`figures`] computes per-fault statistics.
+//!   [`driver_workload`] runs workloads with them, and [`fault_stats`] computes per-fault statistics.
 //!
 //! # Invariants
 //!
@@ -30,23 +30,23 @@ pub mod compare;
 pub mod disk;
 pub mod drill;
 pub mod driver;
-pub mod driver_load;
+pub mod driver_workload;
 pub mod fault;
-pub mod figures;
+pub mod fault_stats;
 pub mod history;
 pub mod load;
 pub mod net;
 mod owner;
 pub mod paths;
-pub mod place;
 pub mod probe;
 pub mod process;
 pub mod report;
 pub mod rocketmq;
 pub mod selftest;
 mod shard;
+pub mod site;
 mod wait;
 
 pub use shard::Shard;
 use wait::must;
-pub use wait::{Unmet, report_measurement, until};
+pub use wait::{ClusterFailure, report_measurement, wait_for};

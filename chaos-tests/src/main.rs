@@ -16,7 +16,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let outcome = runtime
         .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(until_stopped(cli)));
+        .and_then(|runtime| runtime.block_on(run_until_signal(cli)));
     match outcome {
         Ok(verdict) => ExitCode::from(command::exit_code(verdict)),
         Err(error) => {
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
 
 /// Runs the command until it completes or SIGINT or SIGTERM arrives. On a signal, dropping the
 /// future kills all child processes and removes the run's networks and file systems.
-async fn until_stopped(cli: command::Cli) -> anyhow::Result<Verdict> {
+async fn run_until_signal(cli: command::Cli) -> anyhow::Result<Verdict> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {

@@ -10,10 +10,10 @@ use anyhow::Context;
 
 /// The index of the start time (field 22 of `/proc/<pid>/stat`) among the fields that follow the
 /// program name.
-const START_AFTER_NAME: usize = 19;
+const START_TIME_FIELD_INDEX: usize = 19;
 
 /// Returns the owner ID of this process.
-pub(crate) fn mark() -> anyhow::Result<String> {
+pub(crate) fn current_id() -> anyhow::Result<String> {
     let pid = std::process::id().to_string();
     let start = start_ticks(&pid).context("failed to read the start time of this process")?;
     Ok(format!("{pid}-{start}"))
@@ -21,8 +21,8 @@ pub(crate) fn mark() -> anyhow::Result<String> {
 
 /// Returns whether the process with this owner ID is running. A malformed ID counts as alive, so
 /// that unrelated resources are never removed.
-pub(crate) fn is_alive(mark: &str) -> bool {
-    match mark.split_once('-') {
+pub(crate) fn is_alive(owner_id: &str) -> bool {
+    match owner_id.split_once('-') {
         Some((pid, start)) if is_number(pid) && is_number(start) => {
             start_ticks(pid).as_deref() == Some(start)
         }
@@ -31,11 +31,11 @@ pub(crate) fn is_alive(mark: &str) -> bool {
 }
 
 /// Extracts the owner ID from a file name of the form `<anything>.<owner ID>.<extension>`.
-pub(crate) fn mark_in<'a>(file_name: &'a str, extension: &str) -> Option<&'a str> {
+pub(crate) fn id_in_file_name<'a>(file_name: &'a str, extension: &str) -> Option<&'a str> {
     let stem = file_name.strip_suffix(extension)?.strip_suffix('.')?;
-    let (_, mark) = stem.rsplit_once('.')?;
-    let (pid, start) = mark.split_once('-')?;
-    (is_number(pid) && is_number(start)).then_some(mark)
+    let (_, owner_id) = stem.rsplit_once('.')?;
+    let (pid, start) = owner_id.split_once('-')?;
+    (is_number(pid) && is_number(start)).then_some(owner_id)
 }
 
 fn is_number(text: &str) -> bool {
@@ -44,12 +44,13 @@ fn is_number(text: &str) -> bool {
 
 /// Removes the files in `directory` that have this extension and whose owner has exited.
 pub(crate) fn remove_orphans(directory: &Path, extension: &str) {
-    for item in std::fs::read_dir(directory).into_iter().flatten().flatten() {
-        let name = item.file_name().to_string_lossy().into_owned();
-        let is_orphan = mark_in(&name, extension).is_some_and(|mark| !is_alive(mark));
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let is_orphan =
+            id_in_file_name(&name, extension).is_some_and(|owner_id| !is_alive(owner_id));
         if is_orphan {
             // A concurrent run may have removed the file already.
-            let _removed = std::fs::remove_file(item.path());
+            let _removed = std::fs::remove_file(entry.path());
         }
     }
 }
@@ -60,11 +61,11 @@ fn start_ticks(pid: &str) -> Option<String> {
     // The program name is in parentheses and may contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
     // A zombie or dead process no longer uses its resources.
-    let has_ended = fields.trim_start().starts_with(['Z', 'X']);
-    if has_ended {
+    let has_exited = fields.trim_start().starts_with(['Z', 'X']);
+    if has_exited {
         return None;
     }
-    fields.split_whitespace().nth(START_AFTER_NAME).map(str::to_owned)
+    fields.split_whitespace().nth(START_TIME_FIELD_INDEX).map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -72,15 +73,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_found_in_a_name_and_tells_the_living_from_the_dead() {
-        let own = mark().unwrap();
-        let name = format!("broker-1.{own}.volume");
-        assert_eq!(mark_in(&name, "volume"), Some(own.as_str()));
-        assert!(is_alive(&own));
-        let (pid, _) = own.split_once('-').unwrap();
+    fn owner_id_is_parsed_from_file_name_and_detects_dead_owner() {
+        let owner_id = current_id().unwrap();
+        let name = format!("broker-1.{owner_id}.volume");
+        assert_eq!(id_in_file_name(&name, "volume"), Some(owner_id.as_str()));
+        assert!(is_alive(&owner_id));
+        let (pid, _) = owner_id.split_once('-').unwrap();
         assert!(!is_alive(&format!("{pid}-1")), "an earlier process with this ID must be dead");
-        for foreign in ["a.volume", "a.1.volume", "a.x-1.volume", "a.1-2.control", "1-2.volume"] {
-            assert_eq!(mark_in(foreign, "volume"), None, "{foreign}");
+        for unrelated in ["a.volume", "a.1.volume", "a.x-1.volume", "a.1-2.control", "1-2.volume"] {
+            assert_eq!(id_in_file_name(unrelated, "volume"), None, "{unrelated}");
         }
     }
 }

@@ -10,8 +10,8 @@ use anyhow::{Context, ensure};
 /// Returns the Cargo target directory that contains the current executable. Falls back to a
 /// temporary directory if the executable was installed elsewhere.
 pub fn target() -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    let target = own.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
+    let executable = std::env::current_exe()?;
+    let target = executable.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
     let target = target.map_or_else(|| std::env::temp_dir().join("raftmq-chaos"), Path::to_owned);
     std::fs::create_dir_all(&target)?;
     Ok(target)
@@ -52,9 +52,9 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     if let Some(path) = std::env::var_os("RAFTMQ_BIN") {
         return Ok(path.into());
     }
-    let own = std::env::current_exe()?;
-    if own.file_name().is_some_and(|name| name == "chaos") {
-        return Ok(own.with_file_name("raftmq"));
+    let executable = std::env::current_exe()?;
+    if executable.file_name().is_some_and(|name| name == "chaos") {
+        return Ok(executable.with_file_name("raftmq"));
     }
     // A test may run alone after the broker changed, so rebuild the binary. Selecting a workspace
     // test gives dependencies the same features as `cargo test --workspace`, which avoids
@@ -64,17 +64,19 @@ fn find_binary() -> anyhow::Result<PathBuf> {
     // Cargo sets these variables for the running test's crate. Inheriting them would rerun the
     // build script of `ring` and recompile everything that depends on it.
     for (name, _) in std::env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it))
+        if ["CARGO_PKG_", "CARGO_MANIFEST_"]
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
         {
             build.env_remove(name);
         }
     }
-    let built = build
+    let status = build
         .args(["build", "--quiet", "--locked", "--workspace", "--bin", "raftmq", "--test", "docs"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env("CARGO_TARGET_DIR", target()?)
         .status()
         .context("failed to run cargo")?;
-    ensure!(built.success(), "failed to build raftmq with cargo: {built}");
+    ensure!(status.success(), "failed to build raftmq with cargo: {status}");
     Ok(target()?.join("debug/raftmq"))
 }

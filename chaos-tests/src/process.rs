@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 
-use crate::Unmet;
+use crate::ClusterFailure;
 
 /// The number of trailing log lines included in an error.
 const TAIL_LINES: usize = 30;
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A child process. Its standard input stays open, with no data, until it exits.
 pub struct Process {
@@ -73,8 +73,8 @@ impl Process {
     pub fn signal(&self, name: &str) -> anyhow::Result<()> {
         // The child has not been reaped, so its process ID cannot have been reused.
         let pid = self.pid().to_string();
-        let sent = Command::new("kill").args([&format!("-{name}"), &pid]).status()?;
-        ensure!(sent.success(), "failed to send {name} to {}: {sent}", self.name);
+        let status = Command::new("kill").args([&format!("-{name}"), &pid]).status()?;
+        ensure!(status.success(), "failed to send {name} to {}: {status}", self.name);
         Ok(())
     }
 
@@ -83,17 +83,18 @@ impl Process {
         self.child.id()
     }
 
-    /// Waits for the process to exit, and fails with [`Unmet::Late`] after `limit`.
-    pub async fn ended(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
+    /// Waits for the process to exit, and fails with [`ClusterFailure::Timeout`] after `timeout`.
+    pub async fn wait_for_exit(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         let begin = Instant::now();
         loop {
             match self.exit_status()? {
                 Some(status) => return Ok(status),
-                None if begin.elapsed() > limit => {
-                    let text = format!("timed out after {limit:?} waiting for {} to exit", self.name);
-                    return Err(Unmet::Late(text).into());
+                None if begin.elapsed() > timeout => {
+                    let text =
+                        format!("timed out after {timeout:?} waiting for {} to exit", self.name);
+                    return Err(ClusterFailure::Timeout(text).into());
                 }
-                None => tokio::time::sleep(PAUSE).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
     }

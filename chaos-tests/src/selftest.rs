@@ -16,9 +16,9 @@ use crate::drill::{self, Drill, Options};
 use crate::{Shard, probe};
 
 /// The environment variable that selects the injected bug in a server process.
-const VARIABLE: &str = "RAFTMQ_PLANTED_BUG";
+const INJECTED_BUG_ENV: &str = "RAFTMQ_PLANTED_BUG";
 
-const TABLE: &str = include_str!("../../docs/planted-bugs.md");
+const BUG_TABLE: &str = include_str!("../../docs/planted-bugs.md");
 
 /// An injected bug, parsed from a row of the table.
 struct Bug {
@@ -41,14 +41,14 @@ pub async fn run(
     jobs: usize,
 ) -> anyhow::Result<Vec<bool>> {
     ensure!(
-        drill::subject()?.contains("planted bugs"),
+        drill::binary_version()?.contains("planted bugs"),
         "this raftmq binary has no injected bugs; use `chaos-tests/planted-bugs.sh chaos`"
     );
     let wanted = |bug: &Bug| only.is_empty() || only.iter().any(|name| name == bug.name);
     stream::iter(shard.select(bugs().filter(wanted)))
         .map(async |bug| {
             let begin = Instant::now();
-            let caught = catch(runs, &bug, attempts, seed).await?;
+            let caught = try_to_detect(runs, &bug, attempts, seed).await?;
             let verdict = if caught.is_ok() { "caught" } else { "NOT CAUGHT" };
             let (Bug { name, drill, .. }, seconds) = (bug, begin.elapsed().as_secs());
             let (Ok(note) | Err(note)) = &caught;
@@ -63,7 +63,7 @@ pub async fn run(
 /// Parses the table, whose columns are the name, the defect, the broken guarantee, the drill and
 /// the checkers.
 fn bugs() -> impl Iterator<Item = Bug> {
-    TABLE.lines().filter_map(|line| {
+    BUG_TABLE.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("| `")?.split_once('`')?;
         let (rest, checkers) = rest.strip_suffix(" |")?.rsplit_once("` | ")?;
         let drill = rest.rsplit('`').next()?;
@@ -73,7 +73,7 @@ fn bugs() -> impl Iterator<Item = Bug> {
 
 /// Runs the drill of one bug. The inner result is the violation that detected the bug, or the
 /// reason why it went undetected.
-async fn catch(
+async fn try_to_detect(
     runs: &Path,
     bug: &Bug,
     attempts: u64,
@@ -91,18 +91,19 @@ async fn catch(
         let options = Options {
             seed,
             directory: drill::directory(runs, &format!("selftest-{}", bug.name), seed),
-            environment: vec![(VARIABLE.to_owned(), bug.name.to_owned())],
+            environment: vec![(INJECTED_BUG_ENV.to_owned(), bug.name.to_owned())],
         };
         note = match drill::run(&drill, &options).await {
             Ok(run) => {
-                let failed = run.findings.iter().filter(|it| it.verdict == Verdict::Fail);
+                let failed = run.findings.iter().filter(|finding| finding.verdict == Verdict::Fail);
                 let (counted, others): (Vec<_>, Vec<_>) =
-                    failed.partition(|it| bug.checkers.contains(&&*it.checker));
+                    failed.partition(|finding| bug.checkers.contains(&&*finding.checker));
                 if let Some(Finding { checker, violations, .. }) = counted.first() {
                     let text = violations.first().map_or("", |violation| violation.text.as_str());
                     return Ok(Ok(format!("{checker}: {text}")));
                 }
-                let others: Vec<&str> = others.iter().map(|it| it.checker.as_str()).collect();
+                let others: Vec<&str> =
+                    others.iter().map(|finding| finding.checker.as_str()).collect();
                 format!("the verdict was {:?}; other failed checkers: {others:?}", run.verdict)
             }
             // A cluster that fails to start does not count, because no listed checker detected the
@@ -119,7 +120,7 @@ mod tests {
     use crate::check::Checker;
 
     #[test]
-    fn each_bug_names_a_drill_and_checkers_that_there_are() {
+    fn each_bug_refers_to_an_existing_drill_and_checkers() {
         let checkers = Checker::ALL.map(Checker::as_str);
         let known =
             |name: &&str| checkers.contains(name) || ["assertion", "liveness"].contains(name);
@@ -127,6 +128,6 @@ mod tests {
             assert!(drill::find(drill).is_some(), "{name}: {drill}");
             assert!(checkers.iter().all(known), "{name}: {checkers:?}");
         }
-        assert_eq!(bugs().count(), TABLE.matches("\n| `").count());
+        assert_eq!(bugs().count(), BUG_TABLE.matches("\n| `").count());
     }
 }

@@ -6,28 +6,28 @@ use std::time::{Duration, Instant};
 /// An error showing that the cluster broke a guarantee, which fails the drill. Any other error is a
 /// harness error and makes the verdict unknown.
 #[derive(Debug, thiserror::Error)]
-pub enum Unmet {
+pub enum ClusterFailure {
     /// The harness observed a state that must never occur.
     #[error("{0}")]
-    Wrong(String),
+    Assertion(String),
     /// An expected state was not reached before the timeout.
     #[error("{0}")]
-    Late(String),
+    Timeout(String),
 }
 
-impl Unmet {
-    /// Returns the first `Unmet` in the cause chain of `error`, if any.
+impl ClusterFailure {
+    /// Returns the first `ClusterFailure` in the cause chain of `error`, if any.
     pub fn find(error: &anyhow::Error) -> Option<&Self> {
         error.chain().find_map(|cause| cause.downcast_ref())
     }
 }
 
-/// Returns early with [`Unmet::Wrong`] and the formatted message unless the condition holds.
+/// Returns early with [`ClusterFailure::Assertion`] and the formatted message unless the condition holds.
 macro_rules! must {
     ($holds:expr, $($text:tt)+) => {
         let holds: bool = $holds;
         if !holds {
-            return Err($crate::Unmet::Wrong(format!($($text)+)).into());
+            return Err($crate::ClusterFailure::Assertion(format!($($text)+)).into());
         }
     };
 }
@@ -39,27 +39,28 @@ pub fn report_measurement(name: &str, value: u128) {
     println!("measured {name} {value}");
 }
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Polls `attempt` every 50 ms until it succeeds, and returns its value.
 ///
 /// # Errors
-/// Returns [`Unmet::Late`] if `attempt` still fails after `limit`. The message includes `what`,
+/// Returns [`ClusterFailure::Timeout`] if `attempt` still fails after `timeout`. The message includes `description`,
 /// which describes the awaited condition, and the last error.
-pub async fn until<T>(
-    what: &str,
-    limit: Duration,
+pub async fn wait_for<T>(
+    description: &str,
+    timeout: Duration,
     mut attempt: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let begin = Instant::now();
     loop {
         match attempt().await {
             Ok(value) => return Ok(value),
-            Err(error) if begin.elapsed() > limit => {
-                let text = format!("timed out after {limit:?} waiting for {what}: {error:#}");
-                return Err(Unmet::Late(text).into());
+            Err(error) if begin.elapsed() > timeout => {
+                let text =
+                    format!("timed out after {timeout:?} waiting for {description}: {error:#}");
+                return Err(ClusterFailure::Timeout(text).into());
             }
-            Err(_) => tokio::time::sleep(PAUSE).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

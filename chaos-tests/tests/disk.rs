@@ -8,32 +8,32 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
-use raftmq_chaos_tests::cluster::{Cluster, Size};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::volume::{self, Volume};
-use raftmq_chaos_tests::place::ServerSite;
-use raftmq_chaos_tests::{paths, until};
+use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::{paths, wait_for};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Fills the disk down to its reserve and then completely, checks the diagnostics at each step, and
 /// frees the space.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_why_a_topic_takes_no_messages() {
+async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     if let Err(missing) = volume::supported() {
         // Write to stderr directly to bypass the output capture of the test harness.
         return writeln!(std::io::stderr(), "SKIPPED, nothing was tested: {missing}").unwrap();
     }
     let directory = paths::scratch("disk-full-broker").unwrap();
     let volume = Volume::create(&directory, "broker.disk", 512 << 20).unwrap();
-    let place = |name: &str| {
-        let mut place = ServerSite::loopback(&directory, name);
+    let site_for = |name: &str| {
+        let mut site = ServerSite::loopback(&directory, name);
         if name.starts_with("broker") {
-            place.data_directory = volume.path().join("data");
+            site.data_directory = volume.path().join("data");
         }
-        place
+        site
     };
-    let size = Size { name_servers: 1, brokers: 1 };
-    let cluster = Cluster::start_at(&directory, size, &[], place).await.unwrap();
+    let size = ClusterSize { name_servers: 1, brokers: 1 };
+    let cluster = Cluster::start_at(&directory, size, &[], site_for).await.unwrap();
     cluster.create(&["topic".to_owned()], &[]).await.unwrap();
     let (admin, endpoint) = (cluster.admin_addresses().join(","), cluster.endpoint());
     let raftmq = |arguments: &[&str]| {
@@ -44,36 +44,39 @@ async fn a_full_disk_is_why_a_topic_takes_no_messages() {
     };
     // On a disk this small, the reserve is a quarter of the capacity.
     volume.fill(100 << 20).unwrap();
-    until("the broker to reject messages", PATIENCE, async || {
-        let told = raftmq(&["why", "not-writable", "topic"]);
-        ensure!(told.starts_with("no message is taken: the disk of node 1"), "{told}");
+    wait_for("the broker to reject messages", TEST_TIMEOUT, async || {
+        let report = raftmq(&["why", "not-writable", "topic"]);
+        ensure!(report.starts_with("no message is taken: the disk of node 1"), "{report}");
         Ok(())
     })
     .await
     .unwrap();
-    let told = raftmq(&["doctor"]);
-    assert!(told.contains("the disk of broker-a-1 (") && told.contains("is nearly full"), "{told}");
+    let report = raftmq(&["doctor"]);
+    assert!(
+        report.contains("the disk of broker-a-1 (") && report.contains("is nearly full"),
+        "{report}"
+    );
 
     let more_topics = async {
         // The first topics still fit into the last allocated block of the log.
         for number in 0..1000 {
-            let _refused = cluster.create(&[format!("{number:0100}")], &[]).await;
+            let _rejected = cluster.create(&[format!("{number:0100}")], &[]).await;
         }
     };
-    let waits = until("the broker to wait for free space", PATIENCE, async || {
+    let stalled = wait_for("the broker to wait for free space", TEST_TIMEOUT, async || {
         // Also fill the space that the broker frees by deleting its ballast file.
         volume.fill(0)?;
-        let not_ready = cluster.status_of(0).await?.not_ready;
+        let not_ready = cluster.broker_status(0).await?.not_ready;
         ensure!(not_ready.contains("is full: this node stores nothing"), "{not_ready}");
         Ok(())
     });
     tokio::select! {
         () = more_topics => panic!("all topics were created although the disk is full"),
-        waits = waits => waits.unwrap(),
+        result = stalled => result.unwrap(),
     }
     volume.release().unwrap();
     let mut attempts = 0;
-    until("the broker to resume without a restart", PATIENCE, async || {
+    wait_for("the broker to resume without a restart", TEST_TIMEOUT, async || {
         // Use a new name each time, because an attempt that timed out may still have created its
         // topic.
         attempts += 1;

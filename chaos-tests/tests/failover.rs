@@ -9,12 +9,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, Size};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::Client;
-use raftmq_chaos_tests::driver_load::{Consumer, Producer, Readers};
-use raftmq_chaos_tests::figures::{Figures, by_fault, undelivered};
+use raftmq_chaos_tests::driver_workload::{Consumer, Producer, RemotingConsumers};
+use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, undelivered};
 use raftmq_chaos_tests::history::monotonic_ns;
-use raftmq_chaos_tests::{paths, report_measurement, until};
+use raftmq_chaos_tests::{paths, report_measurement, wait_for};
 
 const KILL: &str = "leader killed";
 const KILLS: usize = 10;
@@ -22,17 +22,17 @@ const KILLS: usize = 10;
 /// measure CPU contention.
 const RATE: u32 = 40;
 /// The time for which a killed broker stays down.
-const DEAD: Duration = Duration::from_millis(1500);
+const DOWNTIME: Duration = Duration::from_millis(1500);
 /// The time for which all brokers are up before the next kill. After a failed send, the Java, Go
 /// and Node.js clients isolate the broker until a heartbeat to it succeeds, and they send one every
 /// 10 s. A client that has isolated two of three brokers makes all attempts at the third, so
 /// killing the third would fail its sends regardless of the broker's behaviour.
-const WHOLE: Duration = Duration::from_secs(11);
+const RECOVERY_TIME: Duration = Duration::from_secs(11);
 /// The time between kills that lets remoting clients fetch a route without the leader. They poll
 /// routes every 30 s, and name servers get a membership update every 2 s.
-const WHOLE_FOR_A_ROUTE: Duration = Duration::from_secs(35);
+const ROUTE_REFRESH_TIME: Duration = Duration::from_secs(35);
 /// The time allowed for consuming the remaining messages on a busy machine.
-const DRAIN_LIMIT: Duration = Duration::from_secs(300);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the tolerated number of failed sends out of about 6,000. The goal is zero, but on a busy
 /// machine a client can time out by itself. The Node.js client isolates brokers forever, and
@@ -44,27 +44,27 @@ fn failed_sends_max(client: Client) -> usize {
         Client::Node => 30,
         // This client may still be connected to the leader. It loses an in-flight send if another
         // thread replaces the broken connection before the connection is cleaned up.
-        Client::ClassicJava => 2,
+        Client::RemotingJava => 2,
         _ => 10,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn applications_do_not_notice_that_ten_leaders_die() -> anyhow::Result<()> {
-    let clients = [&Client::GRPC[..], &[Client::ClassicJava]].concat();
-    Box::pin(ten_leaders_die("leader-kills", &clients, WHOLE, failed_sends_max)).await
+async fn applications_survive_ten_leader_kills() -> anyhow::Result<()> {
+    let clients = [&Client::GRPC[..], &[Client::RemotingJava]].concat();
+    Box::pin(run_leader_kills("leader-kills", &clients, RECOVERY_TIME, failed_sends_max)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_classic_send_fails_when_each_leader_outlives_a_route() -> anyhow::Result<()> {
-    Box::pin(ten_leaders_die("leader-kills-classic", &Client::CLASSIC, WHOLE_FOR_A_ROUTE, |_| 0))
+async fn no_classic_send_fails_if_routes_refresh_between_leader_kills() -> anyhow::Result<()> {
+    Box::pin(run_leader_kills("leader-kills-classic", &Client::REMOTING, ROUTE_REFRESH_TIME, |_| 0))
         .await
 }
 
-async fn ten_leaders_die(
+async fn run_leader_kills(
     scratch: &str,
     clients: &[Client],
-    whole: Duration,
+    recovery_time: Duration,
     failed_max: fn(Client) -> usize,
 ) -> anyhow::Result<()> {
     let directory = paths::scratch(scratch)?;
@@ -72,23 +72,23 @@ async fn ten_leaders_die(
     for client in clients {
         client.build()?;
     }
-    let mut cluster = Cluster::start(&directory, Size::default()).await?;
+    let mut cluster = Cluster::start(&directory, ClusterSize::default()).await?;
     let endpoint = cluster.endpoint();
     let mut load = Vec::new();
     for &client in clients {
-        let (name, kind) = (client.name(), client.consumers()[0]);
+        let (name, kind) = (client.name(), client.consumer_kinds()[0]);
         cluster.create(&[name.to_owned()], &[name.to_owned()]).await?;
         let consumer = Consumer::start(client, kind, &directory, &endpoint, name, name).await?;
-        let readers = if client.is_classic() {
-            cluster.create(&[], &Readers::groups(name)).await?;
-            Some(Readers::start(&consumer).await?)
+        let readers = if client.is_remoting() {
+            cluster.create(&[], &RemotingConsumers::groups(name)).await?;
+            Some(RemotingConsumers::start(&consumer).await?)
         } else {
             None
         };
         let producer = Producer::start(client, &directory, &endpoint, name, RATE).await?;
         load.push((client, producer, consumer, readers));
     }
-    let killed = kill_leaders(&mut cluster, whole).await;
+    let killed = kill_leaders(&mut cluster, recovery_time).await;
     let (kills, end_ns) = (killed.with_context(|| cluster.log_tails())?, monotonic_ns());
 
     let mut sent = Vec::new();
@@ -97,18 +97,27 @@ async fn ten_leaders_die(
     }
     for (client, sends, consumer, readers) in sent {
         let name = client.name();
-        until(&format!("the {name} consumer to receive the remaining messages"), DRAIN_LIMIT, async || {
-            consumer.ensure_alive()?;
-            let lacking = undelivered(&sends, &consumer.values());
-            ensure!(lacking.is_empty(), "{} messages are missing, for example {:?}", lacking.len(), lacking.first());
-            let left = cluster.unconsumed(name).await?;
-            ensure!(left == 0, "{left} messages are not acknowledged");
-            Ok(())
-        })
+        wait_for(
+            &format!("the {name} consumer to receive the remaining messages"),
+            DRAIN_TIMEOUT,
+            async || {
+                consumer.ensure_alive()?;
+                let missing = undelivered(&sends, &consumer.values());
+                ensure!(
+                    missing.is_empty(),
+                    "{} messages are missing, for example {:?}",
+                    missing.len(),
+                    missing.first()
+                );
+                let unacked = cluster.unconsumed(name).await?;
+                ensure!(unacked == 0, "{unacked} messages are not acknowledged");
+                Ok(())
+            },
+        )
         .await?;
         let (received, stored) = (consumer.operations(), cluster.stored(name).await?);
-        let figures = by_fault(&kills, end_ns, &sends, &received, &stored);
-        let Figures { gaps_ms, lost, failed, stored_twice, .. } = &figures[KILL];
+        let stats = by_fault(&kills, end_ns, &sends, &received, &stored);
+        let FaultStats { gaps_ms, lost, failed, stored_twice, .. } = &stats[KILL];
         println!("{name}: {failed} of {} sends failed; send gaps in ms: {gaps_ms:?}", sends.len());
         ensure!(lost.is_empty(), "{name}: acknowledged messages were lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
@@ -117,30 +126,30 @@ async fn ten_leaders_die(
         let longest_ms = gaps_ms.iter().copied().max().unwrap_or(0);
         report_measurement(&format!("{scratch}_{name}_send_gap_ms"), longest_ms.into());
         if let Some(readers) = readers {
-            readers.judge(&sends).await.context(name)?;
+            readers.verify(&sends).await.context(name)?;
         }
     }
-    cluster.agree().await?;
+    cluster.wait_for_convergence().await?;
     Ok(())
 }
 
 /// Repeatedly kills and restarts the leader, and returns the time of each kill.
 async fn kill_leaders(
     cluster: &mut Cluster,
-    whole: Duration,
+    recovery_time: Duration,
 ) -> anyhow::Result<Vec<(&'static str, u64)>> {
     // The first route may predate the leader's contact with all followers, so wait for the next
     // one.
-    tokio::time::sleep(whole).await;
+    tokio::time::sleep(recovery_time).await;
     let mut kills = Vec::new();
     for _ in 0..KILLS {
-        let leader = cluster.leader().await?;
+        let leader = cluster.wait_for_leader().await?;
         kills.push((KILL, monotonic_ns()));
         cluster.kill(leader)?;
-        tokio::time::sleep(DEAD).await;
+        tokio::time::sleep(DOWNTIME).await;
         cluster.restart(leader)?;
-        cluster.caught_up(leader).await?;
-        tokio::time::sleep(whole).await;
+        cluster.wait_for_catch_up(leader).await?;
+        tokio::time::sleep(recovery_time).await;
         cluster.ensure_alive()?;
     }
     Ok(kills)

@@ -7,17 +7,17 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, Size};
-use raftmq_chaos_tests::driver::{Client, Driver, bodies};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
+use raftmq_chaos_tests::driver::{Client, Driver, sorted_bodies};
 use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::{paths, report_measurement, until};
+use raftmq_chaos_tests::{paths, report_measurement, wait_for};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
 use serde_json::{Value, json};
 
-const START_LIMIT: Duration = Duration::from_secs(120);
-const COPY_LIMIT: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const COPY_TIMEOUT: Duration = Duration::from_secs(90);
 const CONSUMED: usize = 40;
 const SENT: usize = 400;
 /// The number of 1 KiB messages that the benchmark consumer catches up on.
@@ -27,9 +27,12 @@ const ROUNDS: usize = 3;
 
 async fn create_topic(driver: &Driver, topic: &str) -> anyhow::Result<()> {
     let create = ["updateTopic", "-c", "DefaultCluster", "-t", topic, "-r", "4", "-w", "4"];
-    until("the brokers", START_LIMIT, async || {
-        let answer = driver.ask("mqadmin", "mqadmin", json!({ "args": create })).await?;
-        ensure!(answer["printed"].as_str().is_some_and(|it| it.contains("success")), "{answer}");
+    wait_for("the brokers", START_TIMEOUT, async || {
+        let response = driver.request("mqadmin", "mqadmin", json!({ "args": create })).await?;
+        ensure!(
+            response["printed"].as_str().is_some_and(|printed| printed.contains("success")),
+            "{response}"
+        );
         Ok(())
     })
     .await
@@ -40,77 +43,79 @@ async fn send(driver: &Driver, topic: &str, numbers: std::ops::Range<usize>) -> 
         // Some bodies are large enough to be compressed.
         let body =
             if number % 50 == 7 { format!("{number} ").repeat(3_000) } else { number.to_string() };
-        let how = json!({ "tag": "t", "keys": format!("k{number}") });
-        driver.send("producer", topic, &[&body], how).await?;
+        let options = json!({ "tag": "t", "keys": format!("k{number}") });
+        driver.send("producer", topic, &[&body], options).await?;
     }
     Ok(())
 }
 
-fn migrate(from: &str, to: &str, topic: &str) -> anyhow::Result<Command> {
+fn migrate_command(from: &str, to: &str, topic: &str) -> anyhow::Result<Command> {
     let mut command = Command::new(paths::binary()?);
     command.args(["migrate", "--from", from, "--to", to, topic]).stdout(Stdio::piped());
     Ok(command)
 }
 
 /// Runs `raftmq migrate --once`, and returns its report.
-async fn migrated(from: &str, to: &str, topic: &str) -> anyhow::Result<String> {
-    let mut command = migrate(from, to, topic)?;
+async fn migrate_once(from: &str, to: &str, topic: &str) -> anyhow::Result<String> {
+    let mut command = migrate_command(from, to, topic)?;
     command.arg("--once");
-    let ended = tokio::task::spawn_blocking(move || command.output());
-    let output = tokio::time::timeout(COPY_LIMIT, ended).await.context("the migration timed out")???;
+    let running = tokio::task::spawn_blocking(move || command.output());
+    let output = tokio::time::timeout(COPY_TIMEOUT, running)
+        .await
+        .context("the migration timed out")???;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     ensure!(output.status.success(), "{}", text(&output.stderr));
     Ok(text(&output.stdout))
 }
 
 /// Checks that a dead letter of one group and a pending retry of another are migrated.
-async fn failed_messages_move(
-    (old, before): (&RocketMq, &Driver),
-    (new, after): (&Cluster, &Driver),
+async fn check_retries_and_dead_letters_migrate(
+    (old, old_client): (&RocketMq, &Driver),
+    (new, new_client): (&Cluster, &Driver),
 ) -> anyhow::Result<()> {
-    create_topic(before, "failing").await?;
+    create_topic(old_client, "failing").await?;
     let never = json!({ "failures": { "bad": 9 }, "retries_max": 0 });
-    before.consumer("never", "never", "failing", never).await?;
-    before.consumer("later", "later", "failing", json!({ "failures": { "bad": 1 } })).await?;
-    before.send("producer", "failing", &["bad"], json!({})).await?;
-    before.send("producer", "failing", &["in two hours"], json!({ "delay_level": 18 })).await?;
+    old_client.consumer("never", "never", "failing", never).await?;
+    old_client.consumer("later", "later", "failing", json!({ "failures": { "bad": 1 } })).await?;
+    old_client.send("producer", "failing", &["bad"], json!({})).await?;
+    old_client.send("producer", "failing", &["in two hours"], json!({ "delay_level": 18 })).await?;
     for group in ["never", "later"] {
-        before.until_events(group, 1).await?;
+        old_client.wait_for_events(group, 1).await?;
     }
     // The client reports the event before it sends the message back.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for group in ["never", "later"] {
-        before.ask("stop", group, json!({})).await?;
+        old_client.request("stop", group, json!({})).await?;
     }
-    migrated(&old.name_server, &new.endpoint(), "failing").await?;
+    migrate_once(&old.name_server, &new.endpoint(), "failing").await?;
 
-    let letters = names::dead_letter_topic("never");
+    let dead_letter_topic = names::dead_letter_topic("never");
     for copied in [1, 0] {
-        let report = migrated(&old.name_server, &new.endpoint(), &letters).await?;
+        let report = migrate_once(&old.name_server, &new.endpoint(), &dead_letter_topic).await?;
         ensure!(report.contains(&format!(" {copied} copied, 0 left")), "{report}");
     }
     new.create(&[], &["dead".to_owned()]).await?;
-    after.consumer("dead", "dead", &letters, json!({})).await?;
-    let events = after.until_events("dead", 1).await?;
-    ensure!(bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
+    new_client.consumer("dead", "dead", &dead_letter_topic, json!({})).await?;
+    let events = new_client.wait_for_events("dead", 1).await?;
+    ensure!(sorted_bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
 
-    after.consumer("later", "later", "failing", json!({})).await?;
-    let report = until("the retry", COPY_LIMIT, async || {
-        let report = migrated(&old.name_server, &new.endpoint(), "failing").await?;
-        ensure!(!after.events("later").is_empty(), "the retry has not arrived: {report}");
+    new_client.consumer("later", "later", "failing", json!({})).await?;
+    let report = wait_for("the retry", COPY_TIMEOUT, async || {
+        let report = migrate_once(&old.name_server, &new.endpoint(), "failing").await?;
+        ensure!(!new_client.events("later").is_empty(), "the retry has not arrived: {report}");
         Ok(report)
     })
     .await?;
-    let events = after.events("later");
-    ensure!(bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
+    let events = new_client.events("later");
+    ensure!(sorted_bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
     ensure!(report.contains(" 1 delayed messages, 0 of transactions"), "{report}");
     Ok(())
 }
 
 /// Waits until the migration has printed `count` reports with `copied` messages and no lag.
-async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
+async fn wait_for_reports(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
     let report = format!(": {copied} copied, 0 left");
-    until("a report", COPY_LIMIT, async || {
+    wait_for("a report", COPY_TIMEOUT, async || {
         let printed = copy.stdout()?;
         ensure!(printed.matches(&report).count() >= count, "{printed}{}", copy.log_tail());
         Ok(())
@@ -123,56 +128,58 @@ async fn until_reported(copy: &Process, copied: usize, count: usize) -> anyhow::
 async fn cut_over(
     directory: &Path,
     topic: &str,
-    (from, before): (&str, &Driver),
-    (to, after): (&str, &Driver),
+    (from, source_client): (&str, &Driver),
+    (to, target_client): (&str, &Driver),
 ) -> anyhow::Result<()> {
-    send(before, topic, 0..20).await?;
-    before.consumer(topic, topic, topic, json!({})).await?;
-    let mut copy = Process::start(topic, directory, migrate(from, to, topic)?)?;
-    until_reported(&copy, 20, 1).await?;
-    send(before, topic, 20..40).await?;
-    before.until_events(topic, 40).await?;
+    send(source_client, topic, 0..20).await?;
+    source_client.consumer(topic, topic, topic, json!({})).await?;
+    let mut copy = Process::start(topic, directory, migrate_command(from, to, topic)?)?;
+    wait_for_reports(&copy, 20, 1).await?;
+    send(source_client, topic, 20..40).await?;
+    source_client.wait_for_events(topic, 40).await?;
 
     // Move the consumer group. The round of the second report starts after the old consumer has
     // stopped.
-    before.ask("stop", topic, json!({})).await?;
-    send(before, topic, 40..60).await?;
-    until_reported(&copy, 60, 2).await?;
-    after.consumer(topic, topic, topic, json!({})).await?;
+    source_client.request("stop", topic, json!({})).await?;
+    send(source_client, topic, 40..60).await?;
+    wait_for_reports(&copy, 60, 2).await?;
+    target_client.consumer(topic, topic, topic, json!({})).await?;
 
     // One producer has moved to the target, while another still sends to the source.
-    send(after, topic, 60..80).await?;
-    send(before, topic, 80..100).await?;
-    until_reported(&copy, 80, 1).await?;
+    send(target_client, topic, 60..80).await?;
+    send(source_client, topic, 80..100).await?;
+    wait_for_reports(&copy, 80, 1).await?;
     copy.terminate()?;
-    ensure!(copy.ended(COPY_LIMIT).await?.success(), "{}", copy.log_tail());
+    ensure!(copy.wait_for_exit(COPY_TIMEOUT).await?.success(), "{}", copy.log_tail());
 
-    let events = after.until_events(topic, 60).await?;
-    let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
-    let mut numbers: Vec<usize> = first.collect();
+    let events = target_client.wait_for_events(topic, 60).await?;
+    let received =
+        sorted_bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
+    let mut numbers: Vec<usize> = received.collect();
     numbers.sort_unstable();
     ensure!(numbers == Vec::from_iter(40..100), "{topic}: received {numbers:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
+async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<()> {
     let directory = paths::scratch("migrate")?;
     let old = RocketMq::start(&directory)?;
-    let new = Cluster::start(&directory, Size::default()).await?;
-    Client::ClassicJava.build()?;
+    let new = Cluster::start(&directory, ClusterSize::default()).await?;
+    Client::RemotingJava.build()?;
     let start = |name: &str, name_server: &str| {
-        Driver::start(Client::ClassicJava, name_server, &directory.join(name))
+        Driver::start(Client::RemotingJava, name_server, &directory.join(name))
     };
-    let (before, after) = (start("before", &old.name_server)?, start("after", &new.endpoint())?);
-    create_topic(&before, "orders").await?;
-    before.producer("producer", "orders", json!({})).await?;
-    send(&before, "orders", 0..CONSUMED).await?;
-    before.consumer("reader", "readers", "orders", json!({})).await?;
-    before.until_events("reader", CONSUMED).await?;
-    before.ask("stop", "reader", json!({})).await?;
+    let (old_client, new_client) =
+        (start("before", &old.name_server)?, start("after", &new.endpoint())?);
+    create_topic(&old_client, "orders").await?;
+    old_client.producer("producer", "orders", json!({})).await?;
+    send(&old_client, "orders", 0..CONSUMED).await?;
+    old_client.consumer("reader", "readers", "orders", json!({})).await?;
+    old_client.wait_for_events("reader", CONSUMED).await?;
+    old_client.request("stop", "reader", json!({})).await?;
     let retries = ["updateSubGroup", "-c", "DefaultCluster", "-g", "readers", "-r", "5"];
-    before.ask("mqadmin", "mqadmin", json!({ "args": retries })).await?;
+    old_client.request("mqadmin", "mqadmin", json!({ "args": retries })).await?;
     // RocketMQ keeps the offsets of a deleted group.
     for command in [
         "updateSubGroup -c DefaultCluster -g gone",
@@ -183,24 +190,25 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
         "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v true",
     ] {
         let args = Vec::from_iter(command.split(' '));
-        before.ask("mqadmin", "mqadmin", json!({ "args": args })).await?;
+        old_client.request("mqadmin", "mqadmin", json!({ "args": args })).await?;
     }
-    send(&before, "orders", CONSUMED..SENT).await?;
+    send(&old_client, "orders", CONSUMED..SENT).await?;
 
     // Kill the migration and restart it. No message may be lost or duplicated.
-    let mut killed = migrate(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
-    until("the first copied messages", COPY_LIMIT, async || {
+    let mut killed =
+        migrate_command(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
+    wait_for("the first copied messages", COPY_TIMEOUT, async || {
         ensure!(!new.stored("orders").await?.is_empty(), "no message has been copied");
         Ok(())
     })
     .await?;
     killed.kill()?;
     killed.wait()?;
-    let report = migrated(&old.name_server, &new.endpoint(), "orders").await?;
+    let report = migrate_once(&old.name_server, &new.endpoint(), "orders").await?;
     ensure!(report.contains("0 left, offsets of 1 groups"), "{report}");
     let mut list = Command::new(paths::binary()?);
     list.args(["group", "list", "--output=json", "--admin", &new.admin_addresses().join(",")]);
-    until("the group with its 5 retries", COPY_LIMIT, async || {
+    wait_for("the group with its 5 retries", COPY_TIMEOUT, async || {
         let listed = String::from_utf8(list.output()?.stdout)?;
         ensure!(listed.contains(r#""max_attempts":6,"#), "{listed}");
         Ok(())
@@ -215,63 +223,72 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
         ids.len()
     );
 
-    after.consumer("reader", "readers", "orders", json!({})).await?;
-    let events = after.until_events("reader", SENT - CONSUMED).await?;
+    new_client.consumer("reader", "readers", "orders", json!({})).await?;
+    let events = new_client.wait_for_events("reader", SENT - CONSUMED).await?;
     tokio::time::sleep(Duration::from_secs(2)).await;
-    ensure!(after.events("reader").len() == SENT - CONSUMED, "consumed messages were redelivered");
-    let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
-    ensure!(first.collect::<BTreeSet<usize>>() == (CONSUMED..SENT).collect(), "received the wrong messages");
+    ensure!(
+        new_client.events("reader").len() == SENT - CONSUMED,
+        "consumed messages were redelivered"
+    );
+    let received =
+        sorted_bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
+    ensure!(
+        received.collect::<BTreeSet<usize>>() == (CONSUMED..SENT).collect(),
+        "received the wrong messages"
+    );
 
     // The group has moved, and has no members when the next migration inspects it.
-    after.ask("stop", "reader", json!({})).await?;
-    until("the final offsets of the group", COPY_LIMIT, async || {
-        let left = new.unconsumed("readers").await?;
-        ensure!(left == 0, "{left} messages are left to consume");
+    new_client.request("stop", "reader", json!({})).await?;
+    wait_for("the final offsets of the group", COPY_TIMEOUT, async || {
+        let unconsumed = new.unconsumed("readers").await?;
+        ensure!(unconsumed == 0, "{unconsumed} messages are left to consume");
         Ok(())
     })
     .await?;
-    migrated(&old.name_server, &new.endpoint(), "orders").await?;
+    migrate_once(&old.name_server, &new.endpoint(), "orders").await?;
     ensure!(new.unconsumed("readers").await? == 0, "the migration rewound the group");
 
-    failed_messages_move((&old, &before), (&new, &after)).await?;
+    check_retries_and_dead_letters_migrate((&old, &old_client), (&new, &new_client)).await?;
 
     // The migration rejects a target topic that already has other messages.
-    after.producer("producer", "both", json!({})).await?;
+    new_client.producer("producer", "both", json!({})).await?;
     new.create(&["both".to_owned()], &[]).await?;
-    create_topic(&before, "both").await?;
-    send(&before, "both", 0..9).await?;
-    send(&after, "both", 0..9).await?;
-    let refused = migrated(&old.name_server, &new.endpoint(), "both").await;
-    let refused = refused.err().context("the migration mixed copies with other messages")?.to_string();
-    ensure!(refused.contains("none of the last is a copy"), "{refused}");
+    create_topic(&old_client, "both").await?;
+    send(&old_client, "both", 0..9).await?;
+    send(&new_client, "both", 0..9).await?;
+    let result = migrate_once(&old.name_server, &new.endpoint(), "both").await;
+    let error = result.err().context("the migration mixed copies with other messages")?.to_string();
+    ensure!(error.contains("none of the last is a copy"), "{error}");
 
     // Migrate back from RaftMQ to RocketMQ.
     new.create(&["back".to_owned()], &[]).await?;
-    send(&after, "back", 0..CONSUMED).await?;
+    send(&new_client, "back", 0..CONSUMED).await?;
     new.create(&[], &["returning".to_owned()]).await?;
-    after.consumer("back", "returning", "back", json!({})).await?;
-    after.until_events("back", CONSUMED).await?;
-    after.ask("stop", "back", json!({})).await?;
-    until("the final offsets of the group", COPY_LIMIT, async || {
+    new_client.consumer("back", "returning", "back", json!({})).await?;
+    new_client.wait_for_events("back", CONSUMED).await?;
+    new_client.request("stop", "back", json!({})).await?;
+    wait_for("the final offsets of the group", COPY_TIMEOUT, async || {
         ensure!(new.unconsumed("returning").await? == 0, "messages are left to consume");
         Ok(())
     })
     .await?;
-    send(&after, "back", CONSUMED..2 * CONSUMED).await?;
-    migrated(&new.endpoint(), &old.name_server, "back").await?;
-    before.consumer("back", "returning", "back", json!({})).await?;
-    let events = before.until_events("back", CONSUMED).await?;
-    let first = bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
+    send(&new_client, "back", CONSUMED..2 * CONSUMED).await?;
+    migrate_once(&new.endpoint(), &old.name_server, "back").await?;
+    old_client.consumer("back", "returning", "back", json!({})).await?;
+    let events = old_client.wait_for_events("back", CONSUMED).await?;
+    let received =
+        sorted_bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
     ensure!(
-        first.collect::<BTreeSet<usize>>() == (CONSUMED..2 * CONSUMED).collect(),
+        received.collect::<BTreeSet<usize>>() == (CONSUMED..2 * CONSUMED).collect(),
         "received the wrong messages"
     );
 
     // Migrate continuously, with one topic in each direction.
-    create_topic(&before, "coming").await?;
+    create_topic(&old_client, "coming").await?;
     let (going, endpoint) = (["going".to_owned()], new.endpoint());
     new.create(&going, &going).await?;
-    let (rocketmq, raftmq) = ((old.name_server.as_str(), &before), (endpoint.as_str(), &after));
+    let (rocketmq, raftmq) =
+        ((old.name_server.as_str(), &old_client), (endpoint.as_str(), &new_client));
     tokio::try_join!(
         cut_over(&directory, "coming", rocketmq, raftmq),
         cut_over(&directory, "going", raftmq, rocketmq),
@@ -282,7 +299,7 @@ async fn a_topic_moves_with_its_groups_and_back() -> anyhow::Result<()> {
 /// Sends to the topic `bench` until it has at least `BACKLOG` messages.
 async fn fill(name_server: &str) -> anyhow::Result<()> {
     let mut sent = 0;
-    until("the backlog", COPY_LIMIT, async || {
+    wait_for("the backlog", COPY_TIMEOUT, async || {
         let mut command = Command::new(paths::binary()?);
         command.args(["bench", "send", "--classic", "--output=json", "--endpoint", name_server]);
         command.args(["--messages-per-request=32", "--concurrency=16", "--rate=51200"]);
@@ -301,18 +318,19 @@ async fn fill(name_server: &str) -> anyhow::Result<()> {
 /// the backlog.
 async fn catch_up(driver: &Driver, group: &str) -> anyhow::Result<u64> {
     driver.consumer(group, group, "bench", json!({ "kind": "count", "count": BACKLOG })).await?;
-    let events = driver.until_events(group, 1).await?;
-    driver.ask("stop", group, json!({})).await?;
-    Ok(BACKLOG * 1_000_000_000 / events[0]["took_ns"].as_u64().context("the event has no duration")?)
+    let events = driver.wait_for_events(group, 1).await?;
+    driver.request("stop", group, json!({})).await?;
+    Ok(BACKLOG * 1_000_000_000
+        / events[0]["took_ns"].as_u64().context("the event has no duration")?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a benchmark: make bench SUITE=peers"]
-async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Result<()> {
+async fn a_remoting_consumer_catches_up_as_fast_as_on_rocketmq() -> anyhow::Result<()> {
     let directory = paths::scratch("catch-up")?;
-    Client::ClassicJava.build()?;
+    Client::RemotingJava.build()?;
     let start = |name: &str, name_server: &str| {
-        Driver::start(Client::ClassicJava, name_server, &directory.join(name))
+        Driver::start(Client::RemotingJava, name_server, &directory.join(name))
     };
     let rocketmq = RocketMq::start(&directory)?;
     let driver = start("client", &rocketmq.name_server)?;
@@ -325,11 +343,12 @@ async fn a_classic_consumer_catches_up_as_fast_as_from_rocketmq() -> anyhow::Res
     let topic = CreateTopicRequest { name: "bench".into(), queue_count: 4, ..Default::default() };
     let mut clusters = Vec::new();
     for (name, brokers) in [("RaftMQ, one node", 1), ("RaftMQ, three nodes", 3)] {
-        let own = directory.join(format!("raftmq-{brokers}"));
-        std::fs::create_dir_all(&own)?;
-        let cluster = Cluster::start(&own, Size { brokers, ..Size::default() }).await?;
+        let cluster_dir = directory.join(format!("raftmq-{brokers}"));
+        std::fs::create_dir_all(&cluster_dir)?;
+        let cluster =
+            Cluster::start(&cluster_dir, ClusterSize { brokers, ..ClusterSize::default() }).await?;
         cluster.create(&[], &groups).await?;
-        cluster.create_as(std::slice::from_ref(&topic), &[]).await?;
+        cluster.create_with(std::slice::from_ref(&topic), &[]).await?;
         fill(&cluster.endpoint()).await?;
         servers.push((name, start(&format!("client-{brokers}"), &cluster.endpoint())?, Vec::new()));
         clusters.push(cluster);

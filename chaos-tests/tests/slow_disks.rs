@@ -7,30 +7,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::cluster::{Cluster, Size};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
-use raftmq_chaos_tests::place::ServerSite;
-use raftmq_chaos_tests::{paths, report_measurement, until};
+use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::{paths, report_measurement, wait_for};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The flush latency is far above the Raft timeouts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_elects_and_serves_although_every_flush_takes_1500_ms() -> anyhow::Result<()> {
-    let mut group = Group::start("slow-disks", 3, &[]).await?;
-    let leader = group.cluster.leader().await?;
+    let mut group = SlowDiskGroup::start("slow-disks", 3, &[]).await?;
+    let leader = group.cluster.wait_for_leader().await?;
     for broker in 0..group.cluster.size() {
         group.slow_down(broker, 1500)?;
     }
     group.write("before").await?;
-    ensure!(group.cluster.leader().await? == leader, "leadership moved to an equally slow node");
+    ensure!(
+        group.cluster.wait_for_leader().await? == leader,
+        "leadership moved to an equally slow node"
+    );
 
     let term = group.cluster.term().await?;
     group.cluster.kill(leader)?;
-    group.cluster.leader().await?;
+    group.cluster.wait_for_leader().await?;
     group.write("after").await?;
     let terms = group.cluster.term().await? - term;
     ensure!(terms <= 3, "the failover took {terms} elections");
@@ -38,48 +41,48 @@ async fn a_group_elects_and_serves_although_every_flush_takes_1500_ms() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_slow_disk_does_not_lead_for_long() -> anyhow::Result<()> {
-    let mut group = Group::start("slow-leader", 3, &[]).await?;
-    let slow = group.cluster.leader().await?;
+async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
+    let mut group = SlowDiskGroup::start("slow-leader", 3, &[]).await?;
+    let slow = group.cluster.wait_for_leader().await?;
     group.slow_down(slow, 500)?;
     let mut writes = 0;
-    let leader = until("a leader with a faster disk", PATIENCE, async || {
+    let leader = wait_for("a leader with a faster disk", TEST_TIMEOUT, async || {
         writes += 1;
         group.write(&format!("topic-{writes}")).await?;
-        let leader = group.cluster.leader().await?;
+        let leader = group.cluster.wait_for_leader().await?;
         ensure!(leader != slow, "broker {slow} is still the leader");
         Ok(leader)
     })
     .await?;
-    until("the new leader to serve", PATIENCE, async || {
+    wait_for("the new leader to serve", TEST_TIMEOUT, async || {
         writes += 1;
         group.write(&format!("topic-{writes}")).await
     })
     .await?;
-    ensure!(group.cluster.leader().await? == leader, "leadership moved again");
+    ensure!(group.cluster.wait_for_leader().await? == leader, "leadership moved again");
     Ok(())
 }
 
 /// A snapshot takes longer than a retention round waits for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_goes_on_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
+async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let options =
         ["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=1000"];
-    let mut group = Group::start("slow-snapshots", 1, &options).await?;
+    let mut group = SlowDiskGroup::start("slow-snapshots", 1, &options).await?;
     // The manifest is written once per snapshot.
     let manifest = "snapshots/building/MANIFEST";
-    group.disturb(0, manifest, Settings { sync_delay_ms: 12_000, ..Settings::default() })?;
+    group.inject_faults(0, manifest, Settings { sync_delay_ms: 12_000, ..Settings::default() })?;
     group.write("t").await?;
     let producer = Producer::start(ProducerOptions::new(group.cluster.endpoints(), "t")).await?;
     for _ in 0..8 {
         producer.send(&OutgoingMessage::new(vec![0_u8; MIB as usize])).await?;
     }
-    until("old messages to be deleted", 2 * PATIENCE, async || {
+    wait_for("old messages to be deleted", 2 * TEST_TIMEOUT, async || {
         producer.send(&OutgoingMessage::new("x")).await?;
         let statuses = group.cluster.status().await?;
-        let left = statuses.first().context("the broker does not respond")?.log_bytes;
-        ensure!(left < 4 * MIB, "{left} bytes of 8 MiB are left");
+        let log_bytes = statuses.first().context("the broker does not respond")?.log_bytes;
+        ensure!(log_bytes < 4 * MIB, "{log_bytes} bytes of 8 MiB are left");
         Ok(())
     })
     .await?;
@@ -88,8 +91,8 @@ async fn retention_goes_on_although_every_snapshot_takes_12_s() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result<()> {
-    let mut group = Group::start("slow-reads", 1, &[]).await?;
+async fn old_messages_on_a_slow_disk_do_not_block_other_clients() -> anyhow::Result<()> {
+    let mut group = SlowDiskGroup::start("slow-reads", 1, &[]).await?;
     group.cluster.create(&["t".to_owned()], &["g".to_owned()]).await?;
     let brokers = group.cluster.client_addresses();
     let options = ProducerOptions::new(brokers.clone(), "t");
@@ -102,39 +105,42 @@ async fn old_messages_on_a_slow_disk_hold_up_no_other_client() -> anyhow::Result
     // Restart the broker to clear its caches.
     group.cluster.stop(0).await?;
     group.cluster.restart(0)?;
-    group.cluster.ready(0).await?;
-    group.disturb(0, "log", Settings { read_delay_ms: 200, ..Settings::default() })?;
+    group.cluster.wait_for_ready(0).await?;
+    group.inject_faults(0, "log", Settings { read_delay_ms: 200, ..Settings::default() })?;
 
     let mut rounds = 0..20;
-    let alone = longest_greeting(&options, || rounds.next().is_some()).await?;
+    let baseline = max_startup_time(&options, || rounds.next().is_some()).await?;
     let consumer = Arc::new(Consumer::start(ConsumerOptions::new(brokers, "t", "g")).await?);
     // Each receive reads from the disk for 3.2 s.
     let wait = Duration::from_secs(10);
     let sixteen = ReceiveOptions { count_max: 16, wait, ..ReceiveOptions::default() };
     let receive = |_| {
         let consumer = consumer.clone();
-        tokio::spawn(async move { consumer.receive(sixteen).await })
+        tokio::spawn(async move { consumer.options(sixteen).await })
     };
     let receives: Vec<_> = (0..16).map(receive).collect();
     let is_reading = || receives.iter().any(|receive| !receive.is_finished());
-    let beside = longest_greeting(&options, is_reading).await?;
+    let under_load = max_startup_time(&options, is_reading).await?;
     for receive in receives {
         receive.await??;
     }
     let reads = group.shims[0].counters()?.reads_delayed;
     ensure!(reads > 200, "only {reads} reads were slow");
-    report_measurement("greeting_delay_by_slow_reads_ms", beside.saturating_sub(alone).as_millis());
+    report_measurement(
+        "greeting_delay_by_slow_reads_ms",
+        under_load.saturating_sub(baseline).as_millis(),
+    );
     Ok(())
 }
 
-/// Starts new producers while `goes_on` returns true. Returns the longest time that a producer took
+/// Starts new producers while `keep_going` returns true. Returns the longest time that a producer took
 /// to get its route and complete the handshake with the broker.
-async fn longest_greeting(
+async fn max_startup_time(
     options: &ProducerOptions,
-    mut goes_on: impl FnMut() -> bool,
+    mut keep_going: impl FnMut() -> bool,
 ) -> anyhow::Result<Duration> {
     let mut longest = Duration::ZERO;
-    while goes_on() {
+    while keep_going() {
         let begin = Instant::now();
         let client = Producer::start(options.clone()).await?;
         longest = longest.max(begin.elapsed());
@@ -144,38 +150,43 @@ async fn longest_greeting(
 }
 
 /// A broker group whose disks can be slowed down.
-struct Group {
+struct SlowDiskGroup {
     cluster: Cluster,
     shims: Vec<Shim>,
 }
 
-impl Group {
+impl SlowDiskGroup {
     async fn start(name: &str, brokers: usize, options: &[&str]) -> anyhow::Result<Self> {
         let directory = paths::scratch(name)?;
-        let size = Size { brokers, ..Size::default() };
+        let size = ClusterSize { brokers, ..ClusterSize::default() };
         let shims: Vec<Shim> =
             (0..size.brokers).map(|_| Shim::create()).collect::<Result<_, _>>()?;
-        let place = |server: &str| {
-            let mut place = ServerSite::loopback(&directory, server);
+        let site_for = |server: &str| {
+            let mut site = ServerSite::loopback(&directory, server);
             let number = server.strip_prefix("broker-").and_then(|id| id.parse::<usize>().ok());
             if let Some(shim) = number.and_then(|id| shims.get(id - 1)) {
-                place.environment.extend(shim.environment());
+                site.environment.extend(shim.environment());
             }
-            place
+            site
         };
-        let cluster = Cluster::start_at(&directory, size, options, place).await?;
+        let cluster = Cluster::start_at(&directory, size, options, site_for).await?;
         Ok(Self { cluster, shims })
     }
 
     /// Adds `sync_delay_ms` to every later flush of the broker.
     fn slow_down(&mut self, broker: usize, sync_delay_ms: u64) -> anyhow::Result<()> {
-        self.disturb(broker, "", Settings { sync_delay_ms, ..Settings::default() })
+        self.inject_faults(broker, "", Settings { sync_delay_ms, ..Settings::default() })
     }
 
-    /// Injects the faults in `settings` into the file or directory `part` of the broker's data
+    /// Injects the faults in `settings` into the file or directory `relative_path` of the broker's data
     /// directory.
-    fn disturb(&mut self, broker: usize, part: &str, settings: Settings) -> anyhow::Result<()> {
-        let path = self.cluster.data_directory(broker).join(part);
+    fn inject_faults(
+        &mut self,
+        broker: usize,
+        relative_path: &str,
+        settings: Settings,
+    ) -> anyhow::Result<()> {
+        let path = self.cluster.data_directory(broker).join(relative_path);
         self.shims[broker].set(&Settings { path, ..settings })
     }
 

@@ -5,15 +5,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
-use raftmq_chaos_tests::cluster::{Cluster, Size};
-use raftmq_chaos_tests::place::ServerSite;
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::process::Process;
-use raftmq_chaos_tests::{paths, until};
+use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::{paths, wait_for};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/spring-boot");
 /// The time allowed for the application to start and to resolve its transaction, which the broker
 /// checks after 6 s.
-const RECEIVED_WITHIN: Duration = Duration::from_secs(90);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test]
 async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
@@ -25,10 +25,10 @@ async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
     ensure!(copied.success() && built.success(), "failed to build the example");
 
     let options = ["--auto-create-topics=true", "--auto-create-groups=true"];
-    let place = |name: &str| ServerSite::loopback(&directory, name);
-    let cluster = Cluster::start_at(&directory, Size::default(), &options, place).await?;
+    let site_for = |name: &str| ServerSite::loopback(&directory, name);
+    let cluster = Cluster::start_at(&directory, ClusterSize::default(), &options, site_for).await?;
     let mut application = start(&directory, &cluster.endpoint())?;
-    until("all orders", RECEIVED_WITHIN, async || {
+    wait_for("all orders", RECEIVE_TIMEOUT, async || {
         let printed = application.stdout()?;
         for order in ["a book", "a map", "a lamp"] {
             let count = printed.lines().filter(|line| *line == format!("received {order}")).count();

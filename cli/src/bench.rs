@@ -23,11 +23,11 @@ use clap::Args;
 use clap::Subcommand;
 use futures::future::join_all;
 use futures::future::try_join_all;
-use raftmq_client::CallError;
 use raftmq_client::Consumer;
 use raftmq_client::ConsumerOptions;
 use raftmq_client::Producer;
 use raftmq_client::ProducerOptions;
+use raftmq_client::RpcError;
 use rand::RngCore;
 
 use crate::commands::EndpointArgs;
@@ -55,7 +55,7 @@ Percentiles are in microseconds. cpu_s is the CPU time of the benchmark process 
 #[command(after_help = AFTER_HELP)]
 pub struct BenchArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: BenchCommand,
     #[command(flatten)]
     endpoint: EndpointArgs,
     #[command(flatten)]
@@ -63,7 +63,7 @@ pub struct BenchArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum BenchCommand {
     /// Send messages and measure throughput and acknowledgement latency
     Send(send::SendArgs),
     /// Receive and acknowledge messages until the topic is drained
@@ -82,14 +82,16 @@ enum Verb {
 
 pub async fn run(args: BenchArgs) -> Result<(), Failure> {
     let (endpoint, output) = (&args.endpoint, args.output);
-    match args.verb {
-        Verb::Send(load) => Box::pin(send::run(load, endpoint, output)).await,
-        Verb::Receive(receive) => Box::pin(receive::run(receive, endpoint, output)).await,
-        Verb::EndToEnd(both) => Box::pin(end_to_end::run(both, endpoint, output)).await,
-        Verb::Scale(scale) => Box::pin(scale::run(scale, endpoint, output)).await,
-        Verb::EchoServer(echo) => Box::pin(echo_server::run(echo)).await,
-        Verb::Disk(disk) => disk::run(disk, output).await,
-        Verb::Store(store) => store::run(store, output).await,
+    match args.command {
+        BenchCommand::Send(load) => Box::pin(send::run(load, endpoint, output)).await,
+        BenchCommand::Receive(receive) => Box::pin(receive::run(receive, endpoint, output)).await,
+        BenchCommand::EndToEnd(end_to_end) => {
+            Box::pin(end_to_end::run(end_to_end, endpoint, output)).await
+        }
+        BenchCommand::Scale(scale) => Box::pin(scale::run(scale, endpoint, output)).await,
+        BenchCommand::EchoServer(echo) => Box::pin(echo_server::run(echo)).await,
+        BenchCommand::Disk(disk) => disk::run(disk, output).await,
+        BenchCommand::Store(store) => store::run(store, output).await,
     }
 }
 
@@ -135,12 +137,12 @@ pub struct LoadArgs {
 }
 
 impl LoadArgs {
-    fn plan(&self) -> Result<load::Plan, Failure> {
+    fn plan(&self) -> Result<load::LoadPlan, Failure> {
         let requests_per_s = self.rate / f64::from(self.messages_per_request);
-        load::Plan::new(self.concurrency, requests_per_s, self.warmup_seconds, self.seconds)
+        load::LoadPlan::new(self.concurrency, requests_per_s, self.warmup_seconds, self.seconds)
     }
 
-    async fn producers(&self, endpoint: &EndpointArgs) -> Result<Vec<Producer>, CallError> {
+    async fn producers(&self, endpoint: &EndpointArgs) -> Result<Vec<Producer>, RpcError> {
         let options = ProducerOptions::new(endpoint.endpoints(), &self.topic);
         try_join_all((0..self.connections).map(|_| Producer::start(options.clone()))).await
     }
@@ -151,7 +153,7 @@ async fn consumers(
     topic: &str,
     group: &str,
     connections: u32,
-) -> Result<Vec<Consumer>, CallError> {
+) -> Result<Vec<Consumer>, RpcError> {
     let options = ConsumerOptions::new(endpoint.endpoints(), topic, group);
     try_join_all((0..connections).map(|_| Consumer::start(options.clone()))).await
 }
@@ -175,13 +177,13 @@ fn random_body(len: u32) -> Bytes {
 }
 
 /// Returns the label under which `error` is counted in a report.
-fn cause(error: &CallError) -> &'static str {
+fn error_label(error: &RpcError) -> &'static str {
     match error {
-        CallError::NoAddress | CallError::Address { .. } => "address",
-        CallError::Connect { .. } => "connect",
-        CallError::Timeout { .. } => "timeout",
-        CallError::Broken { .. } => "broken",
-        CallError::Malformed { .. } => "malformed",
-        CallError::Refused { code, .. } => code.as_str_name(),
+        RpcError::NoAddress | RpcError::InvalidAddress { .. } => "address",
+        RpcError::Connect { .. } => "connect",
+        RpcError::Timeout { .. } => "timeout",
+        RpcError::Transport { .. } => "broken",
+        RpcError::Malformed { .. } => "malformed",
+        RpcError::Rejected { code, .. } => code.as_str_name(),
     }
 }

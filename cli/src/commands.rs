@@ -32,7 +32,7 @@ use clap::Args;
 use raftmq_client::Admin;
 use raftmq_client::addresses;
 
-use crate::output::COMMON;
+use crate::output::COMMON_OPTIONS;
 
 /// The options that select the brokers for an admin command.
 #[derive(Args, Clone, Debug)]
@@ -44,12 +44,12 @@ pub struct AdminArgs {
         value_name = "HOST:PORT,…",
         default_value = "127.0.0.1:8183,127.0.0.1:8283,127.0.0.1:8383,127.0.0.1:8083",
         global = true,
-        help_heading = COMMON
+        help_heading = COMMON_OPTIONS
     )]
     pub admin: String,
 
     /// Restrict the command to this broker group
-    #[arg(long, value_name = "NAME", global = true, help_heading = COMMON)]
+    #[arg(long, value_name = "NAME", global = true, help_heading = COMMON_OPTIONS)]
     pub broker_group: Option<String>,
 }
 
@@ -57,7 +57,7 @@ impl AdminArgs {
     pub fn admin(&self) -> Admin {
         let admin = Admin::new(addresses(&self.admin));
         match &self.broker_group {
-            Some(name) => admin.of_broker_group(name),
+            Some(name) => admin.for_broker_group(name),
             None => admin,
         }
     }
@@ -75,8 +75,8 @@ pub struct ReadArgs {
 impl ReadArgs {
     /// Returns the admin client to read with. It queries all broker groups or, with `--this-node`,
     /// only the first node that responds.
-    pub fn of(self, admin: &Admin) -> Admin {
-        if self.this_node { admin.of_node() } else { admin.clone() }
+    pub fn scoped_admin(self, admin: &Admin) -> Admin {
+        if self.this_node { admin.for_local_group() } else { admin.clone() }
     }
 }
 
@@ -93,7 +93,7 @@ pub struct EndpointArgs {
         value_name = "HOST:PORT,…",
         default_value = DEFAULT_ENDPOINT,
         global = true,
-        help_heading = COMMON
+        help_heading = COMMON_OPTIONS
     )]
     pub endpoint: String,
 }

@@ -25,12 +25,12 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::Failure;
 
-pub use broker::BrokerKeys;
+pub use broker::BrokerSettings;
 pub use broker::to_file as broker_to_file;
-pub use namesrv::NamesrvKeys;
+pub use namesrv::NamesrvSettings;
 pub use namesrv::to_file as namesrv_to_file;
-pub use running::FromVariables;
-pub use running::Running;
+pub use running::EnvArgIds;
+pub use running::RuntimeSettings;
 
 /// The options that select the configuration file and print the effective configuration.
 #[derive(Args, Clone, Debug, Default)]
@@ -77,7 +77,7 @@ impl PlaintextMode {
         }
     }
 
-    fn of(plaintext: Plaintext) -> Self {
+    fn from_plaintext(plaintext: Plaintext) -> Self {
         match plaintext {
             Plaintext::Everybody => Self::Everybody,
             Plaintext::Clients => Self::Clients,
@@ -88,9 +88,9 @@ impl PlaintextMode {
 
 /// A secret, given either literally or as `@FILE`. Its `Debug` output is redacted.
 #[derive(Clone, Deserialize, PartialEq)]
-pub struct Hidden(String);
+pub struct SecretString(String);
 
-impl Hidden {
+impl SecretString {
     /// Returns the secret, reading it from the file if the value starts with `@`.
     pub fn read(&self) -> Result<String, Failure> {
         let Some(path) = self.0.strip_prefix('@') else { return Ok(self.0.clone()) };
@@ -99,13 +99,13 @@ impl Hidden {
     }
 }
 
-impl From<String> for Hidden {
+impl From<String> for SecretString {
     fn from(text: String) -> Self {
         Self(text)
     }
 }
 
-impl fmt::Debug for Hidden {
+impl fmt::Debug for SecretString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("…")
     }
@@ -130,14 +130,14 @@ fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Fa
         // The error's `Display` quotes the line, which may contain a secret key under a misspelled
         // name.
         let line = before.matches('\n').count() + 1;
-        let (path, told) = (path.display(), error.message());
-        Failure::usage(format!("{path} is invalid at line {line}: {told}"))
+        let (path, reason) = (path.display(), error.message());
+        Failure::usage(format!("{path} is invalid at line {line}: {reason}"))
     })
 }
 
 /// Serializes the settings in the format of the configuration file.
-fn to_toml<T: Serialize>(keys: &T) -> Result<String, Failure> {
-    toml::to_string(keys).map_err(Failure::failed)
+fn to_toml<T: Serialize>(settings: &T) -> Result<String, Failure> {
+    toml::to_string(settings).map_err(Failure::failed)
 }
 
 /// Validates the TLS settings. `files` holds the certificate chain, the private key and the CA
@@ -172,7 +172,7 @@ fn tls(
 }
 
 /// Converts `tls` back to the mode and file settings that produce it.
-fn tls_keys(tls: &Tls) -> (TlsMode, [Option<PathBuf>; 3]) {
+fn tls_settings(tls: &Tls) -> (TlsMode, [Option<PathBuf>; 3]) {
     match tls.clone() {
         Tls::Off => (TlsMode::Off, [None, None, None]),
         Tls::SelfSigned => (TlsMode::SelfSigned, [None, None, None]),
@@ -201,7 +201,7 @@ fn is_wildcard(host: &str) -> bool {
 
 /// Returns the address to bind. The dual-stack wildcard `[::]` falls back to `0.0.0.0` if the
 /// kernel has no IPv6 support.
-fn listenable(address: String) -> String {
+fn bind_address(address: String) -> String {
     match address.strip_prefix("[::]:") {
         Some(port) if UdpSocket::bind("[::]:0").is_err() => format!("0.0.0.0:{port}"),
         _ => address,
@@ -240,7 +240,7 @@ fn assert_documented<K: Args>(defaults_toml: &str) {
 mod tests {
     use super::*;
 
-    const SETTINGS: &str = "\
+    const SETTINGS_PAGE_INTRO: &str = "\
 # Settings
 
 Each setting is available as a flag, an environment variable, and a key in the file given with
@@ -259,7 +259,8 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
         let command = K::augment_args(clap::Command::new("keys"));
         let rows = command.get_arguments().map(|argument| {
             let help = argument.get_help().unwrap().to_string();
-            let (what, default) = help.trim_end_matches(']').split_once(" [default: ").unwrap();
+            let (description, default) =
+                help.trim_end_matches(']').split_once(" [default: ").unwrap();
             let names = argument.get_value_names().unwrap_or_default();
             let possible = argument.get_possible_values();
             let value: Vec<&str> = match possible.is_empty() {
@@ -267,7 +268,7 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
                 false => possible.iter().map(|value| value.get_name()).collect(),
             };
             let (key, value) = (argument.get_id().as_str(), value.join(", "));
-            format!("| `{key}` | {value} | {default} | {what} |\n")
+            format!("| `{key}` | {value} | {default} | {description} |\n")
         });
         let rows: String = rows.collect();
         format!(
@@ -276,10 +277,10 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
     }
 
     #[test]
-    fn the_page_of_settings_is_what_the_help_says() {
+    fn settings_page_matches_the_help_text() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/settings.md");
-        let tables = [table::<BrokerKeys>("Broker"), table::<NamesrvKeys>("Name server")];
-        let page = format!("{SETTINGS}{}", tables.concat());
+        let tables = [table::<BrokerSettings>("Broker"), table::<NamesrvSettings>("Name server")];
+        let page = format!("{SETTINGS_PAGE_INTRO}{}", tables.concat());
         if std::fs::read_to_string(&path).unwrap_or_default() != page {
             std::fs::write(&path, page).unwrap();
             panic!("docs/settings.md was out of date and has been regenerated; commit it");
@@ -287,39 +288,42 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
     }
 
     #[test]
-    fn tls_files_go_together() {
+    fn tls_files_must_match_the_tls_mode() {
         let file = || Some(PathBuf::from("x.pem"));
-        let of = |mode, files| tls(mode, files, None);
-        assert_eq!(of(None, [None, None, None]).unwrap(), Tls::SelfSigned);
-        assert_eq!(of(Some(TlsMode::Off), [None, None, None]).unwrap(), Tls::Off);
+        let resolve = |mode, files| tls(mode, files, None);
+        assert_eq!(resolve(None, [None, None, None]).unwrap(), Tls::SelfSigned);
+        assert_eq!(resolve(Some(TlsMode::Off), [None, None, None]).unwrap(), Tls::Off);
         for mode in [None, Some(TlsMode::Files)] {
-            assert!(matches!(of(mode, [file(), file(), None]), Ok(Tls::Files { ca: None, .. })));
-            assert!(of(mode, [file(), None, None]).is_err());
+            assert!(matches!(
+                resolve(mode, [file(), file(), None]),
+                Ok(Tls::Files { ca: None, .. })
+            ));
+            assert!(resolve(mode, [file(), None, None]).is_err());
         }
-        assert!(of(None, [None, None, file()]).is_err());
-        assert!(of(Some(TlsMode::Off), [None, file(), None]).is_err());
+        assert!(resolve(None, [None, None, file()]).is_err());
+        assert!(resolve(Some(TlsMode::Off), [None, file(), None]).is_err());
 
-        let nobody = Some(PlaintextMode::Nobody);
-        assert!(tls(None, [file(), file(), None], nobody).is_err());
-        assert!(tls(None, [file(), file(), file()], nobody).is_ok());
+        let tls_only = Some(PlaintextMode::Nobody);
+        assert!(tls(None, [file(), file(), None], tls_only).is_err());
+        assert!(tls(None, [file(), file(), file()], tls_only).is_ok());
     }
 
     #[test]
-    fn every_kernel_can_listen_everywhere() {
-        let listener = std::net::TcpListener::bind(listenable("[::]:0".to_owned())).unwrap();
+    fn ipv6_wildcard_accepts_ipv4_on_every_kernel() {
+        let listener = std::net::TcpListener::bind(bind_address("[::]:0".to_owned())).unwrap();
         let port = listener.local_addr().unwrap().port();
         std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-        assert_eq!(listenable("0.0.0.0:1".to_owned()), "0.0.0.0:1");
+        assert_eq!(bind_address("0.0.0.0:1".to_owned()), "0.0.0.0:1");
     }
 
     #[test]
-    fn hosts_are_told_from_ports() {
+    fn host_is_extracted_and_invalid_addresses_are_rejected() {
         assert_eq!(host("listen", "0.0.0.0:8081").unwrap(), "0.0.0.0");
         assert_eq!(host("listen", "[::]:1").unwrap(), "[::]");
-        for wrong in
+        for invalid in
             ["", "8081", ":8081", "host", "host:", "host:70000", "http://host:1", "a:1,b:2"]
         {
-            assert!(host("listen", wrong).is_err(), "{wrong}");
+            assert!(host("listen", invalid).is_err(), "{invalid}");
         }
         let error = host("listen", "fd00::1:8081").unwrap_err().to_string();
         assert!(error.contains("expected [IPv6 address]:port"), "{error}");

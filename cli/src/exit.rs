@@ -5,7 +5,7 @@ use std::io;
 use std::process::ExitCode;
 
 use raftmq_client::AdminError;
-use raftmq_client::CallError;
+use raftmq_client::RpcError;
 use raftmq_client::SendError;
 use raftmq_client::remoting;
 use raftmq_listener::TlsError;
@@ -25,25 +25,25 @@ Exit codes:
  70  fatal broker error: the disk failed or the data is corrupt (servers only)";
 
 /// The hint for a request that fails authentication or authorization.
-const SIGN_IN: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, and check the \
+const AUTH_HINT: &str = "authenticate with RAFTMQ_ACCESS_KEY and RAFTMQ_SECRET_KEY, and check the \
                        user's policies; see `raftmq user --help` and `raftmq policy --help`";
 
 /// The hint for an unreachable broker. It mentions TLS, because a port that requires a client
 /// certificate closes connections that present none.
-const CONNECT: &str = "is a broker running there? Start one with `raftmq dev`, or pass your \
+const CONNECT_HINT: &str = "is a broker running there? Start one with `raftmq dev`, or pass your \
                        brokers' admin addresses in --admin or RAFTMQ_ADMIN. For TLS, set \
                        RAFTMQ_TLS_CA, RAFTMQ_TLS_CERTIFICATE and RAFTMQ_TLS_KEY; see \
                        `raftmq init-security --help`";
 
 /// The hint for a TLS handshake in which one side rejects the other side's certificate.
-pub const CERTIFICATE: &str = "renew the certificate if it has expired; otherwise make the other \
+pub const CERTIFICATE_HINT: &str = "renew the certificate if it has expired; otherwise make the other \
                                side trust its CA (RAFTMQ_TLS_CA for clients, tls_ca for nodes); \
                                see docs/security.md";
 
 /// Returns the certificate hint if the connection error `cause` mentions a certificate, and `hint`
 /// otherwise.
-pub fn unless_certificate<'a>(cause: &str, hint: &'a str) -> &'a str {
-    if cause.contains("certificate") { CERTIFICATE } else { hint }
+pub fn certificate_hint_or<'a>(cause: &str, hint: &'a str) -> &'a str {
+    if cause.contains("certificate") { CERTIFICATE_HINT } else { hint }
 }
 
 /// A non-zero exit code.
@@ -127,26 +127,30 @@ impl From<AdminError> for Failure {
     fn from(error: AdminError) -> Self {
         let (exit, hint) = match &error {
             AdminError::Unreachable(_) => {
-                (Exit::Unavailable, Some(unless_certificate(&error.to_string(), CONNECT)))
+                (Exit::Unavailable, Some(certificate_hint_or(&error.to_string(), CONNECT_HINT)))
             }
-            AdminError::Unserved(_) => {
+            AdminError::Unavailable(_) => {
                 (Exit::Unavailable, Some("run `raftmq cluster status` to see which nodes are down"))
             }
             AdminError::Unknown { .. } => (
                 Exit::Unavailable,
-                Some("the request may have succeeded; check `raftmq cluster status` before a retry"),
+                Some(
+                    "the request may have succeeded; check `raftmq cluster status` before a retry",
+                ),
             ),
-            AdminError::Refused { code: tonic::Code::Unauthenticated, .. } => {
-                (Exit::Failed, Some(SIGN_IN))
+            AdminError::Rejected { code: tonic::Code::Unauthenticated, .. } => {
+                (Exit::Failed, Some(AUTH_HINT))
             }
-            AdminError::Refused { code, .. } => (refusal_exit(*code), None),
-            AdminError::Address(_) | AdminError::BrokerGroup(_) => (Exit::Usage, None),
+            AdminError::Rejected { code, .. } => (exit_for_grpc_code(*code), None),
+            AdminError::InvalidAddress(_) | AdminError::InvalidBrokerGroup(_) => {
+                (Exit::Usage, None)
+            }
         };
         Failure { hint: hint.map(str::to_owned), ..Failure::new(exit, error) }
     }
 }
 
-fn refusal_exit(code: tonic::Code) -> Exit {
+fn exit_for_grpc_code(code: tonic::Code) -> Exit {
     match code {
         tonic::Code::NotFound => Exit::NotFound,
         tonic::Code::AlreadyExists => Exit::AlreadyExists,
@@ -155,30 +159,28 @@ fn refusal_exit(code: tonic::Code) -> Exit {
     }
 }
 
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
+impl From<RpcError> for Failure {
+    fn from(error: RpcError) -> Self {
         let (exit, hint) = match &error {
-            CallError::NoAddress | CallError::Address { .. } => (Exit::Usage, None),
-            CallError::Connect { cause, .. } => (
+            RpcError::NoAddress | RpcError::InvalidAddress { .. } => (Exit::Usage, None),
+            RpcError::Connect { cause, .. } => (
                 Exit::Unavailable,
-                Some(unless_certificate(
+                Some(certificate_hint_or(
                     cause,
                     "is a name server or broker running there? Start both with `raftmq dev`, or \
                      pass your servers' addresses in --endpoint or RAFTMQ_ENDPOINT",
                 )),
             ),
-            CallError::Timeout { .. } => {
-                (Exit::Unavailable, Some("check `raftmq cluster status`"))
-            }
-            CallError::Broken { .. } => (
+            RpcError::Timeout { .. } => (Exit::Unavailable, Some("check `raftmq cluster status`")),
+            RpcError::Transport { .. } => (
                 Exit::Unavailable,
                 Some(
                     "if the port requires TLS, set RAFTMQ_TLS_CA; otherwise check \
                      `raftmq cluster status`",
                 ),
             ),
-            CallError::Refused { code, .. } => advice(*code),
-            CallError::Malformed { .. } => {
+            RpcError::Rejected { code, .. } => exit_and_hint(*code),
+            RpcError::Malformed { .. } => {
                 (Exit::Failed, Some("is that the client port of a RaftMQ or RocketMQ 5 server?"))
             }
         };
@@ -186,7 +188,7 @@ impl From<CallError> for Failure {
     }
 }
 
-fn advice(code: Code) -> (Exit, Option<&'static str>) {
+fn exit_and_hint(code: Code) -> (Exit, Option<&'static str>) {
     match code {
         Code::TopicNotFound => {
             (Exit::NotFound, Some("list topics with `raftmq topic list`, or create the topic"))
@@ -195,7 +197,7 @@ fn advice(code: Code) -> (Exit, Option<&'static str>) {
             Exit::NotFound,
             Some("list groups with `raftmq group list`, or create it: `raftmq group create NAME`"),
         ),
-        Code::Unauthorized => (Exit::Failed, Some(SIGN_IN)),
+        Code::Unauthorized => (Exit::Failed, Some(AUTH_HINT)),
         Code::NotFound | Code::MessageNotFound | Code::OffsetNotFound => (Exit::NotFound, None),
         // There is no leader, a disk is nearly full, or the object store is unreachable. The
         // server's message names the cause, so the hint must not guess.
@@ -219,11 +221,11 @@ fn advice(code: Code) -> (Exit, Option<&'static str>) {
     }
 }
 
-impl From<remoting::CallError> for Failure {
-    fn from(error: remoting::CallError) -> Self {
+impl From<remoting::RemotingError> for Failure {
+    fn from(error: remoting::RemotingError) -> Self {
         match error {
-            remoting::CallError::Broken { .. } => Self::new(Exit::Unavailable, error),
-            remoting::CallError::NotFound(_) => Self::new(Exit::NotFound, error),
+            remoting::RemotingError::Transport { .. } => Self::new(Exit::Unavailable, error),
+            remoting::RemotingError::NotFound(_) => Self::new(Exit::NotFound, error),
             _ => Self::failed(error),
         }
     }
@@ -257,10 +259,10 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_topic_is_told_with_what_to_do() {
-        let missing = remoting::CallError::NotFound("no such topic".to_owned());
+    fn missing_topic_is_not_found_and_has_a_hint() {
+        let missing = remoting::RemotingError::NotFound("no such topic".to_owned());
         assert_eq!(Failure::from(missing).exit, Exit::NotFound);
-        let failure = Failure::from(CallError::Refused {
+        let failure = Failure::from(RpcError::Rejected {
             address: "a:1".to_owned(),
             rpc: "QueryRoute",
             code: Code::TopicNotFound,
@@ -271,25 +273,25 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_has_expired_is_not_a_server_that_is_missing() {
+    fn expired_certificate_gets_the_certificate_hint() {
         let connect = |cause: &str| {
             let (address, cause) = ("a:1".to_owned(), cause.to_owned());
-            Failure::from(CallError::Connect { address, cause }).hint.unwrap()
+            Failure::from(RpcError::Connect { address, cause }).hint.unwrap()
         };
-        assert_eq!(connect("invalid peer certificate: Expired"), CERTIFICATE);
+        assert_eq!(connect("invalid peer certificate: Expired"), CERTIFICATE_HINT);
         assert!(connect("Connection refused").contains("running there?"));
     }
 
     #[test]
-    fn a_message_of_the_wrong_type_is_told_with_the_options_for_each_type() {
-        let (exit, hint) = advice(Code::MessagePropertyConflictWithType);
+    fn message_type_conflict_hint_lists_the_option_for_each_type() {
+        let (exit, hint) = exit_and_hint(Code::MessagePropertyConflictWithType);
         assert_eq!(exit, Exit::Failed);
         assert!(hint.is_some_and(|hint| hint.contains("FIFO topics require --message-group")));
     }
 
     #[test]
-    fn no_hint_names_another_cause_than_the_server() {
-        let failure = Failure::from(CallError::Refused {
+    fn hint_does_not_contradict_the_cause_from_the_server() {
+        let failure = Failure::from(RpcError::Rejected {
             address: "a:1".to_owned(),
             rpc: "ReceiveMessage",
             code: Code::HaNotAvailable,

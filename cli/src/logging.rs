@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use parking_lot::Mutex;
-use raftmq_broker::DamagedTables;
+use raftmq_broker::CorruptStateStore;
 use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
 use rustix::process::Resource;
@@ -52,46 +52,46 @@ pub enum LogFormat {
 
 /// The default log filter of servers. openraft is limited to `warn`, because at `info` it logs
 /// every message that it handles, which is only useful to its developers.
-pub const SERVER: &str = "info,openraft=warn";
+pub const SERVER_FILTER: &str = "info,openraft=warn";
 /// The default log filter of commands that are not servers.
-pub const COMMAND: &str = "warn";
+pub const COMMAND_FILTER: &str = "warn";
 
 /// The name of the log level setting, which can be changed at run time.
 pub const LOG_LEVEL: &str = "log_level";
 
 /// The capacity of each log queue, in lines. When full, the lossy queue drops new lines and the
 /// lossless queue blocks the logging thread.
-const WAITING_MAX: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 /// The maximum time to wait for the log queues to drain when the process exits.
-const LAST_LINES_MAX: Duration = Duration::from_secs(3);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The log targets that must not be dropped: the audit log, fatal exits and panics.
-const KEPT: [&str; 3] = ["audit", "raftmq_broker::end", module_path!()];
+const LOSSLESS_TARGETS: [&str; 3] = ["audit", "raftmq_broker::fatal", module_path!()];
 
 /// The openraft targets that warn many times per second while a node is down. These warnings are
 /// suppressed, because the leader already logs the outage once.
-const REPEATED: [&str; 2] =
+const NOISY_TARGETS: [&str; 2] =
     ["openraft::core::heartbeat::worker", "openraft::engine::handler::replication_handler"];
 /// The target on which openraft logs an error for each request after it has stopped. Peers keep
 /// sending requests during shutdown.
-const STOPPED: &str = "openraft::raft::raft_inner";
+const RAFT_STOPPED_TARGET: &str = "openraft::raft::raft_inner";
 
 /// The log filter of this process, set by `init`.
-static LOGGED: OnceLock<Logged> = OnceLock::new();
+static FILTER_STATE: OnceLock<FilterState> = OnceLock::new();
 
-struct Logged {
+struct FilterState {
     filter: reload::Handle<EnvFilter, Registry>,
     /// The filter at startup.
-    first: String,
+    initial: String,
     source: Source,
 }
 
 /// The log queues of a server. Unset in other commands, which write synchronously.
-static QUEUES: OnceLock<Queues> = OnceLock::new();
+static QUEUES: OnceLock<LogQueues> = OnceLock::new();
 
-struct Queues {
+struct LogQueues {
     /// The queue for lines that must not be dropped.
-    kept: NonBlocking,
+    lossless: NonBlocking,
     /// The number of lines that the lossy queue has dropped.
     dropped: ErrorCounter,
     /// The guards of the writer threads. Dropping them blocks until both queues are drained.
@@ -102,29 +102,30 @@ struct Queues {
 /// stalled log collector must not stall the server.
 pub fn queued_stderr() -> BoxMakeWriter {
     let queue = |is_lossy| {
-        let queue = NonBlockingBuilder::default().lossy(is_lossy).buffered_lines_limit(WAITING_MAX);
+        let queue =
+            NonBlockingBuilder::default().lossy(is_lossy).buffered_lines_limit(QUEUE_CAPACITY);
         queue.thread_name("log").finish(io::stderr())
     };
-    let (others, others_guard) = queue(true);
-    let (kept, kept_guard) = queue(false);
-    let guards = Mutex::new(Some([others_guard, kept_guard]));
-    let dropped = others.error_counter();
-    let _first = QUEUES.set(Queues { kept: kept.clone(), dropped, guards });
-    raftmq_broker::flush_log_at_end(flush);
-    let is_told = |line: &Metadata<'_>| is_new(line, stop::is_requested());
-    BoxMakeWriter::new(kept.with_filter(is_kept).or_else(others.with_filter(is_told)))
+    let (lossy, lossy_guard) = queue(true);
+    let (lossless, lossless_guard) = queue(false);
+    let guards = Mutex::new(Some([lossy_guard, lossless_guard]));
+    let dropped = lossy.error_counter();
+    let _already_set = QUEUES.set(LogQueues { lossless: lossless.clone(), dropped, guards });
+    raftmq_broker::set_fatal_exit_hook(flush);
+    let is_logged = |line: &Metadata<'_>| is_relevant(line, stop::is_requested());
+    BoxMakeWriter::new(lossless.with_filter(is_lossless).or_else(lossy.with_filter(is_logged)))
 }
 
-fn is_new(line: &Metadata<'_>, is_stopping: bool) -> bool {
-    let is_repeated = REPEATED.contains(&line.target()) && *line.level() == Level::WARN;
-    let is_late = is_stopping && line.target() == STOPPED;
-    !(is_repeated || is_late)
+fn is_relevant(line: &Metadata<'_>, is_stopping: bool) -> bool {
+    let is_noisy = NOISY_TARGETS.contains(&line.target()) && *line.level() == Level::WARN;
+    let is_shutdown_noise = is_stopping && line.target() == RAFT_STOPPED_TARGET;
+    !(is_noisy || is_shutdown_noise)
 }
 
 /// Returns whether a line must not be dropped. Audit warnings (rejected requests) may be dropped,
 /// because unauthenticated clients can cause any number of them.
-fn is_kept(line: &Metadata<'_>) -> bool {
-    KEPT.contains(&line.target()) && *line.level() != Level::WARN
+fn is_lossless(line: &Metadata<'_>) -> bool {
+    LOSSLESS_TARGETS.contains(&line.target()) && *line.level() != Level::WARN
 }
 
 /// Returns the number of log lines dropped because the lossy queue was full.
@@ -136,35 +137,35 @@ pub fn dropped_lines() -> u64 {
 pub fn print(text: &str) {
     match QUEUES.get() {
         // An error means that the process is already exiting.
-        Some(queues) => drop(queues.kept.clone().write_all(text.as_bytes())),
+        Some(queues) => drop(queues.lossless.clone().write_all(text.as_bytes())),
         // Standard error may be closed, which must not change the exit code.
         None => drop(io::stderr().write_all(text.as_bytes())),
     }
 }
 
 /// Drains the log queues and shuts logging down. Call it before the process exits. Waits at most
-/// `LAST_LINES_MAX` if the reader of standard error has stalled.
+/// `FLUSH_TIMEOUT` if the reader of standard error has stalled.
 pub fn flush() {
     let Some(queues) = QUEUES.get() else { return };
     // Hold the lock until the queues are drained, so that another exiting thread waits too.
     let mut guards = queues.guards.lock();
-    let Some(last) = guards.take() else { return };
+    let Some(worker_guards) = guards.take() else { return };
     let (writing, written) = mpsc::channel::<()>();
     // Drop the guards on a separate thread. A guard that times out prints to standard output, which
     // may be blocked by the same stalled reader.
-    let _ = thread::Builder::new().spawn(move || drop((last, writing)));
-    let _ = written.recv_timeout(LAST_LINES_MAX);
+    let _ = thread::Builder::new().spawn(move || drop((worker_guards, writing)));
+    let _ = written.recv_timeout(FLUSH_TIMEOUT);
 }
 
 /// Installs the global subscriber, which writes to `stderr`. `RUST_LOG` overrides `filter`.
 pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
-    let is_server = filter == SERVER;
+    let is_server = filter == SERVER_FILTER;
     let (filter, source) = match EnvFilter::try_from_default_env() {
         Ok(filter) => (filter, Source::Variable),
         Err(_) => (EnvFilter::new(filter), Source::Default),
     };
     let filter = if is_server { with_audit(filter) } else { filter };
-    let first = filter.to_string();
+    let initial = filter.to_string();
     let (filter, handle) = reload::Layer::new(filter);
     let logs = tracing_subscriber::registry().with(filter);
     let lines = fmt::layer().with_writer(stderr);
@@ -173,7 +174,7 @@ pub fn init(format: LogFormat, filter: &str, stderr: BoxMakeWriter) {
         LogFormat::Text => logs.with(lines.with_ansi(std::io::stderr().is_terminal())).try_init(),
         LogFormat::Json => logs.with(lines.json().flatten_event(true)).try_init(),
     };
-    let _first = LOGGED.set(Logged { filter: handle, first, source });
+    let _already_set = FILTER_STATE.set(FilterState { filter: handle, initial, source });
 }
 
 /// Enables the audit log, overriding any `audit` directive in `filter`. Servers write the audit log
@@ -184,9 +185,9 @@ fn with_audit(filter: EnvFilter) -> EnvFilter {
 
 /// Returns the current log filter as the `log_level` setting, or `None` before `init`.
 pub fn level() -> Option<Setting> {
-    let Logged { filter, first, source } = LOGGED.get()?;
+    let FilterState { filter, initial: first, source } = FILTER_STATE.get()?;
     let value = filter.with_current(EnvFilter::to_string).ok()?;
-    let changed_from = Some(first.clone()).filter(|first| *first != value);
+    let changed_from = Some(first.clone()).filter(|initial| *initial != value);
     let source = changed_from.as_ref().map_or(*source, |_| Source::RunTime);
     let key = LOG_LEVEL.to_owned();
     Some(Setting { key, value, source: source.into(), after_restart: changed_from })
@@ -196,11 +197,13 @@ pub fn level() -> Option<Setting> {
 /// directives, separated by commas.
 pub fn set_level(text: &str) -> Result<(), String> {
     let is_level = |text: &str| text.parse::<Level>().is_ok();
-    let of_part = |text: &str| text.split_once('=').is_some_and(|(_, level)| is_level(level));
+    let is_target_directive =
+        |text: &str| text.split_once('=').is_some_and(|(_, level)| is_level(level));
     // A default level is required, because all unnamed targets would be disabled without one.
-    let (levels, parts): (Vec<&str>, Vec<&str>) = text.split(',').partition(|text| is_level(text));
+    let (levels, directives): (Vec<&str>, Vec<&str>) =
+        text.split(',').partition(|text| is_level(text));
     // A directive with a field filter in brackets would override the level of the audit log.
-    if levels.len() != 1 || !parts.into_iter().all(of_part) || text.contains('[') {
+    if levels.len() != 1 || !directives.into_iter().all(is_target_directive) || text.contains('[') {
         return Err(format!(
             "invalid log level {text:?}: expected error, warn, info, debug or trace, optionally \
              followed by per-target levels, such as info,raftmq_raft_store=debug"
@@ -208,9 +211,9 @@ pub fn set_level(text: &str) -> Result<(), String> {
     }
     // openraft stays at `warn` unless `text` names it explicitly.
     let filter =
-        EnvFilter::try_new(format!("openraft=warn,{text}")).map_err(|it| it.to_string())?;
-    let logged = LOGGED.get().ok_or("logging is not initialized")?;
-    logged.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
+        EnvFilter::try_new(format!("openraft=warn,{text}")).map_err(|error| error.to_string())?;
+    let state = FILTER_STATE.get().ok_or("logging is not initialized")?;
+    state.filter.reload(with_audit(filter)).map_err(|error| error.to_string())
 }
 
 /// Installs a panic hook that aborts the process on a panic in any task, because a restart is safer
@@ -226,9 +229,9 @@ pub fn abort_on_panic() {
     // This cannot fail, because the soft limit does not exceed the hard limit.
     let _ = setrlimit(Resource::Core, Rlimit { current, maximum });
     std::panic::set_hook(Box::new(|panic| {
-        let damaged = panic.payload().downcast_ref::<DamagedTables>();
-        if let Some(DamagedTables(why)) = damaged.filter(|_| !stop::is_requested()) {
-            tracing::error!(why, "state store is corrupt; restarting to rebuild it");
+        let corruption = panic.payload().downcast_ref::<CorruptStateStore>();
+        if let Some(CorruptStateStore(reason)) = corruption.filter(|_| !stop::is_requested()) {
+            tracing::error!(reason, "state store is corrupt; restarting to rebuild it");
             flush();
             let error = restart();
             // Write directly, because `flush` has shut logging down.
@@ -254,18 +257,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stop_logs_no_errors_of_calls_that_come_too_late() {
+    fn raft_stopped_errors_are_suppressed_during_shutdown() {
         let file = tempfile::NamedTempFile::new().unwrap();
         // Both subscribers write at offset 0, so a line from the second would overwrite the first.
         for is_stopping in [false, true] {
             let log = file.reopen().unwrap();
-            let log = log.with_filter(move |line| is_new(line, is_stopping));
+            let log = log.with_filter(move |line| is_relevant(line, is_stopping));
             let lines = fmt::Subscriber::builder().with_writer(log).finish();
             tracing::subscriber::with_default(lines, || {
-                tracing::error!(target: STOPPED, "stopping: {is_stopping}");
+                tracing::error!(target: RAFT_STOPPED_TARGET, "stopping: {is_stopping}");
             });
         }
-        let told = std::fs::read_to_string(file.path()).unwrap();
-        assert!(told.contains("stopping: false") && !told.contains("stopping: true"), "{told}");
+        let logged = std::fs::read_to_string(file.path()).unwrap();
+        assert!(
+            logged.contains("stopping: false") && !logged.contains("stopping: true"),
+            "{logged}"
+        );
     }
 }

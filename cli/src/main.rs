@@ -21,8 +21,8 @@ mod descriptors;
 mod exit;
 mod logging;
 mod output;
+mod parse;
 mod progress;
-mod quantity;
 mod recorder;
 mod stop;
 
@@ -38,7 +38,7 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use crate::exit::EXIT_CODES;
 use crate::exit::Failure;
 use crate::logging::LogFormat;
-use crate::output::COMMON;
+use crate::output::COMMON_OPTIONS;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -60,7 +60,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 struct Cli {
     /// Format of the log on standard error: text or json; RUST_LOG sets the log level
     #[arg(long, value_enum, default_value_t, global = true, env = "RAFTMQ_LOG_FORMAT",
-          value_name = "FORMAT", hide_possible_values = true, help_heading = COMMON)]
+          value_name = "FORMAT", hide_possible_values = true, help_heading = COMMON_OPTIONS)]
     log_format: LogFormat,
 
     #[command(subcommand)]
@@ -113,7 +113,7 @@ impl Command {
 
 /// Extends the umask so that new files are inaccessible to users other than the owner and the
 /// group.
-fn hide_files() {
+fn restrict_umask() {
     let mask = umask(Mode::RWXO);
     umask(mask | Mode::RWXO);
 }
@@ -122,13 +122,13 @@ fn main() -> ExitCode {
     let cli = Cli::parse();
     if cli.command.is_server() || matches!(cli.command, Command::Backup(_)) {
         // Data directories and backups contain messages and secret keys.
-        hide_files();
+        restrict_umask();
     }
     if cli.command.is_server() {
-        logging::init(cli.log_format, logging::SERVER, logging::queued_stderr());
+        logging::init(cli.log_format, logging::SERVER_FILTER, logging::queued_stderr());
         logging::abort_on_panic();
     } else {
-        logging::init(cli.log_format, logging::COMMAND, BoxMakeWriter::new(io::stderr));
+        logging::init(cli.log_format, logging::COMMAND_FILTER, BoxMakeWriter::new(io::stderr));
     }
     let code = match run(cli.command) {
         Ok(()) => ExitCode::SUCCESS,
@@ -141,7 +141,7 @@ fn main() -> ExitCode {
 #[tokio::main]
 async fn run(command: Command) -> Result<(), Failure> {
     if command.connects() {
-        raftmq_client::use_certificates()?;
+        raftmq_client::init_tls_from_env()?;
     }
     match command {
         Command::Dev(args) => Box::pin(commands::dev::run(args)).await,
@@ -180,13 +180,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_in_the_documentation_are_understood() {
+    fn commands_in_the_documentation_parse() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let entries =
-            ["", "docs", "deploy", "grafana"].map(|it| fs::read_dir(root.join(it)).unwrap());
+        let entries = ["", "docs", "deploy", "grafana"]
+            .map(|directory| fs::read_dir(root.join(directory)).unwrap());
         let files = entries.into_iter().flatten().map(|entry| entry.unwrap().path());
-        let (mut count, mut wrong) = (0, Vec::new());
-        for page in files.filter(|path| path.extension().is_some_and(|ending| ending == "md")) {
+        let (mut count, mut failures) = (0, Vec::new());
+        for page in files.filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        {
             let text = fs::read_to_string(&page).unwrap();
             let quoted = text.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
             let lines = text.lines().chain(quoted).map(str::trim);
@@ -207,11 +208,11 @@ mod tests {
                 match error.kind() {
                     ErrorKind::DisplayHelp => (),
                     ErrorKind::InvalidValue | ErrorKind::ValueValidation if has_placeholder => (),
-                    _ => wrong.push(format!("{}: {line}\n{error}", page.display())),
+                    _ => failures.push(format!("{}: {line}\n{error}", page.display())),
                 }
             }
         }
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
         assert!(count > 100, "only {count} commands were found: has the notation changed?");
     }
 

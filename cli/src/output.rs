@@ -16,7 +16,7 @@ use crate::exit::Failure;
 use crate::logging;
 
 /// The `--help` heading for options that many commands share.
-pub const COMMON: &str = "Common options";
+pub const COMMON_OPTIONS: &str = "Common options";
 
 /// The output format of a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -33,7 +33,7 @@ pub enum Format {
 pub struct OutputArgs {
     /// Output format: text, or json (one document per line)
     #[arg(long, value_enum, default_value_t, global = true, value_name = "FORMAT",
-          hide_possible_values = true, help_heading = COMMON)]
+          hide_possible_values = true, help_heading = COMMON_OPTIONS)]
     pub output: Format,
 }
 
@@ -45,7 +45,7 @@ impl OutputArgs {
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
-        print(&self.line(value, text)?)
+        print(&self.render(value, text)?)
     }
 
     /// Prints like `print`, but continues if the reader has closed standard output. Use it in
@@ -55,10 +55,10 @@ impl OutputArgs {
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), Failure> {
-        write(&self.line(value, text)?).map(drop)
+        write(&self.render(value, text)?).map(drop)
     }
 
-    fn line<T: Serialize>(
+    fn render<T: Serialize>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
@@ -111,10 +111,10 @@ impl Table {
         self.rows.push(cells.to_vec());
     }
 
-    /// Renders the table, or returns `nothing` if it has no rows.
-    pub fn text_or(&self, nothing: &str) -> String {
+    /// Renders the table, or returns `empty_text` if it has no rows.
+    pub fn text_or(&self, empty_text: &str) -> String {
         match self.rows.is_empty() {
-            true => nothing.to_owned(),
+            true => empty_text.to_owned(),
             false => self.to_string(),
         }
     }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn quantities_are_short() {
+    fn durations_sizes_and_times_are_formatted_compactly() {
         assert_eq!(duration(Duration::from_micros(999)), "999 us");
         assert_eq!(duration(Duration::from_micros(1_500)), "1.5 ms");
         assert_eq!(duration(Duration::from_secs(75)), "75.0 s");

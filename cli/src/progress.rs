@@ -9,7 +9,7 @@ use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 
-use raftmq_raft_store::commit_log::inspect::Inspected;
+use raftmq_raft_store::commit_log::inspect::InspectedEntry;
 
 use crate::output::Format;
 use crate::output::OutputArgs;
@@ -61,7 +61,7 @@ impl LogProgress {
     }
 
     /// Advances the bar if `entry` is in a different file than the previous entry.
-    pub fn show(&mut self, entry: &Inspected) {
+    pub fn show(&mut self, entry: &InspectedEntry) {
         if entry.path != self.file {
             self.progress.show(self.file_count, &entry.path.display().to_string());
             self.file_count += 1;
@@ -79,9 +79,9 @@ fn write(text: &str) {
 fn line(done: u64, total: u64, text: &str) -> String {
     let total = total.max(1);
     let done = u128::from(done.min(total));
-    let part = |of: u64| (done * u128::from(of) / u128::from(total)) as usize;
-    let bar = "#".repeat(part(BAR_WIDTH));
-    format!("[{bar:.<width$}] {:>3} %  {text}", part(100), width = BAR_WIDTH as usize)
+    let scaled = |scale: u64| (done * u128::from(scale) / u128::from(total)) as usize;
+    let bar = "#".repeat(scaled(BAR_WIDTH));
+    format!("[{bar:.<width$}] {:>3} %  {text}", scaled(100), width = BAR_WIDTH as usize)
 }
 
 #[cfg(test)]
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bar_grows_with_what_is_done() {
+    fn bar_length_is_proportional_to_progress() {
         assert_eq!(line(0, 10, "x"), format!("[{}]   0 %  x", ".".repeat(30)));
         assert_eq!(line(5, 10, "x"), format!("[{}{}]  50 %  x", "#".repeat(15), ".".repeat(15)));
         assert_eq!(line(11, 10, "x"), format!("[{}] 100 %  x", "#".repeat(30)));

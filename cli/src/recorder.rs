@@ -14,14 +14,14 @@ use crate::logging;
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Buckets from 50 us (a request served from memory) to 10 s, about three per decade.
-const SECONDS: [f64; 16] = [
+const SECONDS_BUCKETS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 10.0,
 ];
 /// The buckets of RocketMQ's `rocketmq_rpc_latency`, so that existing dashboards keep working.
-const MILLISECONDS: [f64; 9] = [1.0, 3.0, 5.0, 7.0, 10.0, 100.0, 1_000.0, 2_000.0, 3_000.0];
+const MILLISECONDS_BUCKETS: [f64; 9] = [1.0, 3.0, 5.0, 7.0, 10.0, 100.0, 1_000.0, 2_000.0, 3_000.0];
 /// Buckets for batch sizes, such as the number of messages in a log entry.
-const COUNTS: [f64; 13] =
+const COUNT_BUCKETS: [f64; 13] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 2_048.0, 4_096.0];
 
 /// Installs the global recorder and spawns its upkeep task. The suffix of a histogram's name
@@ -29,11 +29,15 @@ const COUNTS: [f64; 13] =
 pub fn install() -> Result<PrometheusHandle, Failure> {
     let suffix = |unit: &str| Matcher::Suffix(unit.to_owned());
     let handle = PrometheusBuilder::new()
-        .set_buckets_for_metric(suffix("_seconds"), &SECONDS)
-        .and_then(|builder| builder.set_buckets_for_metric(suffix("_milliseconds"), &MILLISECONDS))
-        .and_then(|builder| builder.set_buckets_for_metric(suffix("_latency"), &MILLISECONDS))
-        .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_entry"), &COUNTS))
-        .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_flush"), &COUNTS))
+        .set_buckets_for_metric(suffix("_seconds"), &SECONDS_BUCKETS)
+        .and_then(|builder| {
+            builder.set_buckets_for_metric(suffix("_milliseconds"), &MILLISECONDS_BUCKETS)
+        })
+        .and_then(|builder| {
+            builder.set_buckets_for_metric(suffix("_latency"), &MILLISECONDS_BUCKETS)
+        })
+        .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_entry"), &COUNT_BUCKETS))
+        .and_then(|builder| builder.set_buckets_for_metric(suffix("_per_flush"), &COUNT_BUCKETS))
         .and_then(PrometheusBuilder::install_recorder)
         .map_err(|error| Failure::failed(format!("failed to set up metrics: {error}")))?;
     let upkeep = handle.clone();

@@ -26,9 +26,9 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let (tell, told) = tokio::sync::oneshot::channel();
+    let (shutdown_tx, shutdown_rx) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
-        let mut tell = Some(tell);
+        let mut shutdown_tx = Some(shutdown_tx);
         loop {
             tokio::select! {
                 _ = terminate.recv() => info!("received SIGTERM; shutting down"),
@@ -39,9 +39,9 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
                 }
             }
             IS_REQUESTED.store(true, Ordering::Relaxed);
-            match tell.take() {
+            match shutdown_tx.take() {
                 // An error means that the command has already finished.
-                Some(tell) => drop(tell.send(())),
+                Some(shutdown_tx) => drop(shutdown_tx.send(())),
                 // The exit code is 128 + SIGINT, following the shell convention.
                 None => {
                     logging::flush();
@@ -52,6 +52,6 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
     });
     Ok(async move {
         // The sender is never dropped without sending.
-        let _told = told.await;
+        let _signaled = shutdown_rx.await;
     })
 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 fn every_file_named_in_the_documentation_exists() {
     let mut missing = Vec::new();
     for page in pages() {
-        for quoted in quoted(&page) {
+        for quoted in code_spans(&page) {
             let path = quoted.split("::").next().unwrap_or_default();
             if path.contains('/') && path.ends_with(".rs") && !root().join(path).is_file() {
                 missing.push(format!("{}: {path}", page.display()));
@@ -22,7 +22,7 @@ fn every_file_named_in_the_documentation_exists() {
 }
 
 #[test]
-fn every_test_program_named_in_the_documentation_exists() {
+fn every_test_target_named_in_the_documentation_exists() {
     let crates: Vec<_> = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path()).collect();
     let exists = |name: &str| {
         let files = [format!("tests/{name}.rs"), format!("tests/{name}/main.rs")];
@@ -40,7 +40,7 @@ fn every_test_program_named_in_the_documentation_exists() {
 #[test]
 fn every_function_and_test_named_in_the_message_path_exists() {
     let page = root().join("docs/message-path.md");
-    let named: BTreeSet<(String, String)> = quoted(&page)
+    let named: BTreeSet<(String, String)> = code_spans(&page)
         .iter()
         .filter_map(|quoted| quoted.split_once("::"))
         .map(|(path, name)| (path.to_owned(), name.to_owned()))
@@ -58,15 +58,15 @@ fn every_function_and_test_named_in_the_message_path_exists() {
 fn the_last_column_of_the_message_path_names_tests() {
     let text = fs::read_to_string(root().join("docs/message-path.md")).unwrap();
     let cells = text.lines().filter_map(|line| line.strip_suffix('|')?.rsplit('|').next());
-    let wrong: Vec<_> = cells
+    let non_tests: Vec<_> = cells
         .flat_map(|cell| cell.split('`').skip(1).step_by(2))
         .filter(|named| !named.split_once("::").is_some_and(|(path, name)| is_test(path, name)))
         .collect();
-    assert!(wrong.is_empty(), "these names are not tests:\n{}", wrong.join("\n"));
+    assert!(non_tests.is_empty(), "these names are not tests:\n{}", non_tests.join("\n"));
 }
 
 #[test]
-fn every_link_leads_to_a_file_and_a_heading() {
+fn every_link_resolves_to_a_file_and_heading() {
     let mut broken = Vec::new();
     for page in pages() {
         let text = fs::read_to_string(&page).unwrap();
@@ -85,7 +85,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
 }
 
 #[test]
-fn the_chinese_readme_says_what_the_english_one_says() {
+fn chinese_readme_matches_the_english_readme() {
     let (english, chinese) = (untranslated("README.md"), untranslated("README.zh-CN.md"));
     let different: Vec<_> = english.symmetric_difference(&chinese).map(String::as_str).collect();
     assert!(different.is_empty(), "present in only one README:\n{}", different.join("\n"));
@@ -104,7 +104,7 @@ fn untranslated(page: &str) -> BTreeSet<String> {
         .chain(links(&text).filter(|link| !link.starts_with("README") && !link.starts_with('#')))
         .chain(numbers.map(|number| number.trim_matches('.')))
         .map(str::to_owned)
-        .chain(quoted(&page))
+        .chain(code_spans(&page))
         .chain([format!("{headings} headings")])
         .collect()
 }
@@ -153,13 +153,15 @@ fn pages() -> Vec<PathBuf> {
     for directory in ["docs", "docs/decisions"] {
         let entries = fs::read_dir(root().join(directory)).unwrap();
         let paths = entries.map(|entry| entry.unwrap().path());
-        pages.extend(paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")));
+        pages.extend(
+            paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")),
+        );
     }
     pages
 }
 
 /// Returns the inline code spans of `page`, skipping fenced code blocks.
-fn quoted(page: &Path) -> Vec<String> {
+fn code_spans(page: &Path) -> Vec<String> {
     let text = fs::read_to_string(page).unwrap();
     let mut in_block = false;
     let mut quoted = Vec::new();

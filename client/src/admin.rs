@@ -25,19 +25,19 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tracing::warn;
 
-use super::CallError;
-use super::error::find;
+use super::RpcError;
+use super::connection::channel;
+use super::error::find_source;
 use super::error::root_cause;
-use super::link::channel;
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the liveness probe. A node that does not respond in time is considered hung, and
 /// the next node is tried.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of a response. The largest response is the list of all topics.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A method of the admin service, such as `AdminClient::list_topics`.
 pub trait AdminCall<Req, Res>:
@@ -56,7 +56,7 @@ pub struct Admin {
     addresses: Vec<String>,
     /// The index of the address to try first, which follows the last unresponsive address.
     /// Otherwise a hung node would delay every request by seconds.
-    first: Arc<AtomicUsize>,
+    start_index: Arc<AtomicUsize>,
     timeout: Duration,
     credentials: Option<Credentials>,
     /// The broker group that requests target, or `None` for the group of the responding node.
@@ -75,7 +75,7 @@ pub enum AdminError {
     /// At least one node responded, but none can serve the request now, usually because there is no
     /// leader. The request had no effect.
     #[error("no broker can serve the request now: {}", Causes(.0))]
-    Unserved(
+    Unavailable(
         /// Each address that was tried, with its error.
         Vec<(String, String)>,
     ),
@@ -89,7 +89,7 @@ pub enum AdminError {
     },
     /// A broker rejected the request. The message describes the remedy.
     #[error("{message}")]
-    Refused {
+    Rejected {
         /// The broker, as `host:port`.
         address: String,
         /// The gRPC status code.
@@ -99,10 +99,10 @@ pub enum AdminError {
     },
     /// An address is not in the form `host:port`.
     #[error(transparent)]
-    Address(CallError),
+    InvalidAddress(RpcError),
     /// The name of the broker group cannot be sent in a request header. No request was sent.
     #[error("invalid broker group name {0:?}: only ASCII characters are allowed")]
-    BrokerGroup(String),
+    InvalidBrokerGroup(String),
 }
 
 struct Causes<'a>(&'a [(String, String)]);
@@ -120,19 +120,19 @@ impl fmt::Display for Causes<'_> {
 impl Admin {
     /// Creates a client for `addresses`, which must contain at least one `host:port`.
     pub fn new(addresses: Vec<String>) -> Self {
-        let (first, credentials) = (Arc::default(), super::credentials());
-        Self { addresses, first, timeout: TIMEOUT, credentials, broker_group: None }
+        let (start_index, credentials) = (Arc::default(), super::credentials());
+        Self { addresses, start_index, timeout: TIMEOUT, credentials, broker_group: None }
     }
 
     /// Returns a client that targets the named broker group of the cluster.
-    pub fn of_broker_group(&self, name: impl Into<String>) -> Self {
+    pub fn for_broker_group(&self, name: impl Into<String>) -> Self {
         Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
-    /// Returns a client that targets a broker group as named by [`Self::each`]. An empty name keeps
+    /// Returns a client that targets a broker group as named by [`Self::query_all`]. An empty name keeps
     /// the current target.
-    pub fn of_part(&self, name: &str) -> Self {
-        if name.is_empty() { self.clone() } else { self.of_broker_group(name) }
+    pub fn for_listed_group(&self, name: &str) -> Self {
+        if name.is_empty() { self.clone() } else { self.for_broker_group(name) }
     }
 
     /// Returns the selected broker group, if any.
@@ -142,16 +142,18 @@ impl Admin {
 
     /// Returns a client that targets only the broker group of the first responding node, unless a
     /// group is already selected.
-    pub fn of_node(&self) -> Self {
-        self.of_broker_group(self.broker_group.clone().unwrap_or_default())
+    pub fn for_local_group(&self) -> Self {
+        self.for_broker_group(self.broker_group.clone().unwrap_or_default())
     }
 
     /// Returns one client per broker group of the cluster, or one client for the selected group.
     pub async fn by_broker_group(&self) -> Vec<Self> {
-        let broker_groups = self.broker_groups_to_ask().await;
+        let broker_groups = self.target_broker_groups().await;
         match broker_groups.is_empty() {
             true => vec![self.clone()],
-            false => broker_groups.into_iter().map(|it| self.of_broker_group(it.name)).collect(),
+            false => {
+                broker_groups.into_iter().map(|group| self.for_broker_group(group.name)).collect()
+            }
         }
     }
 
@@ -191,21 +193,26 @@ impl Admin {
             // the request to its own broker group.
             let value = name.parse::<AsciiMetadataValue>().ok();
             // Parsing accepts non-ASCII bytes, but the server cannot decode them.
-            value.filter(|_| name.is_ascii()).ok_or_else(|| AdminError::BrokerGroup(name.clone()))
+            value
+                .filter(|_| name.is_ascii())
+                .ok_or_else(|| AdminError::InvalidBrokerGroup(name.clone()))
         });
         let broker_group = broker_group.transpose()?;
-        let (mut causes, mut has_answered) = (Vec::new(), false);
+        let (mut causes, mut has_responded) = (Vec::new(), false);
         let count = self.addresses.len();
-        let first = self.first.load(Ordering::Relaxed);
-        for (position, address) in self.addresses.iter().enumerate().cycle().skip(first).take(count)
+        let start_index = self.start_index.load(Ordering::Relaxed);
+        for (position, address) in
+            self.addresses.iter().enumerate().cycle().skip(start_index).take(count)
         {
-            let channel = channel(address).map_err(AdminError::Address)?;
-            if let Err(cause) = greet(channel.clone(), SILENCE_MAX.min(self.timeout)).await {
-                self.first.store((position + 1) % count, Ordering::Relaxed);
+            let channel = channel(address).map_err(AdminError::InvalidAddress)?;
+            if let Err(cause) =
+                probe_liveness(channel.clone(), PROBE_TIMEOUT.min(self.timeout)).await
+            {
+                self.start_index.store((position + 1) % count, Ordering::Relaxed);
                 causes.push((address.clone(), cause));
                 continue;
             }
-            let mut node = AdminClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let mut node = AdminClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             let mut request = Request::new(request.clone());
             request.set_timeout(self.timeout);
             if let Some(credentials) = &self.credentials {
@@ -222,13 +229,13 @@ impl Admin {
                     }
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => match judge(address, &status) {
-                    Verdict::TryNext(cause) => causes.push((address.clone(), cause)),
-                    Verdict::NotNow(cause) => {
-                        has_answered = true;
+                Ok(Err(status)) => match classify_error(address, &status) {
+                    RetryDecision::TryNext(cause) => causes.push((address.clone(), cause)),
+                    RetryDecision::Unavailable(cause) => {
+                        has_responded = true;
                         causes.push((address.clone(), cause));
                     }
-                    Verdict::Final(error) => return Err(error),
+                    RetryDecision::Final(error) => return Err(error),
                 },
                 Err(_) => {
                     let message = format!("no response within {:?}", self.timeout);
@@ -236,8 +243,8 @@ impl Admin {
                 }
             }
         }
-        Err(match has_answered {
-            true => AdminError::Unserved(causes),
+        Err(match has_responded {
+            true => AdminError::Unavailable(causes),
             false => AdminError::Unreachable(causes),
         })
     }
@@ -255,7 +262,7 @@ impl Admin {
 
     /// Returns the broker groups to query individually, or an empty list if a group is selected or
     /// there is only one.
-    async fn broker_groups_to_ask(&self) -> Vec<BrokerGroup> {
+    async fn target_broker_groups(&self) -> Vec<BrokerGroup> {
         match self.broker_group {
             Some(_) => Vec::new(),
             None => self.broker_groups().await,
@@ -268,12 +275,12 @@ impl Admin {
     ///
     /// # Errors
     /// Returns an error if no broker group responds successfully.
-    pub async fn each<Req: Clone, Res>(
+    pub async fn query_all<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Vec<(String, Res)>, AdminError> {
-        gather(self.ask_each(request, call).await, false)
+        collect_results(self.fan_out(request, call).await, false)
     }
 
     /// Sends a change to every broker group, and requires each group that has the resource to apply
@@ -282,65 +289,69 @@ impl Admin {
     /// # Errors
     /// Returns an error if no broker group has the resource, or if any group fails. Other groups
     /// may have applied the change.
-    pub async fn everywhere<Req: Clone, Res>(
+    pub async fn apply_to_all<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Vec<(String, Res)>, AdminError> {
-        gather(self.ask_each(request, call).await, true)
+        collect_results(self.fan_out(request, call).await, true)
     }
 
-    async fn ask_each<Req: Clone, Res>(
+    async fn fan_out<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
-    ) -> Answers<Res> {
-        let broker_groups = self.broker_groups_to_ask().await;
+    ) -> GroupResults<Res> {
+        let broker_groups = self.target_broker_groups().await;
         if broker_groups.is_empty() {
             return vec![(String::new(), self.call(request, call).await)];
         }
-        let asked = Vec::from_iter(broker_groups.iter().map(|it| self.of_broker_group(&it.name)));
-        let answers = asked.iter().map(|it| it.call(request.clone(), &call));
-        let answers = join_all(answers).await;
-        broker_groups.into_iter().map(|it| it.name).zip(answers).collect()
+        let clients =
+            Vec::from_iter(broker_groups.iter().map(|group| self.for_broker_group(&group.name)));
+        let requests = clients.iter().map(|client| client.call(request.clone(), &call));
+        let responses = join_all(requests).await;
+        broker_groups.into_iter().map(|group| group.name).zip(responses).collect()
     }
 
     /// Sends `request` to one broker group after another, until one has the requested resource.
     ///
     /// # Errors
     /// See [`Self::call`].
-    pub async fn anywhere<Req: Clone, Res>(
+    pub async fn query_any<Req: Clone, Res>(
         &self,
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Res, AdminError> {
-        let answer = self.call(request.clone(), &call).await;
-        if !answer.as_ref().is_err_and(AdminError::is_not_found) {
-            return answer;
+        let result = self.call(request.clone(), &call).await;
+        if !result.as_ref().is_err_and(AdminError::is_not_found) {
+            return result;
         }
-        for broker_group in self.broker_groups_to_ask().await {
-            let other = self.of_broker_group(broker_group.name).call(request.clone(), &call).await;
+        for broker_group in self.target_broker_groups().await {
+            let other = self.for_broker_group(broker_group.name).call(request.clone(), &call).await;
             if !other.as_ref().is_err_and(AdminError::is_not_found) {
                 return other;
             }
         }
-        answer
+        result
     }
 }
 
 /// The result from each broker group, with the group's name.
-pub type Answers<T> = Vec<(String, Result<T, AdminError>)>;
+pub type GroupResults<T> = Vec<(String, Result<T, AdminError>)>;
 
 /// Collects the successful results. Skips broker groups that do not have the requested resource,
 /// and groups that failed unless `needs_all` is set.
 ///
 /// # Errors
-/// See [`Admin::each`] and, with `needs_all`, [`Admin::everywhere`].
-pub fn gather<T>(answers: Answers<T>, needs_all: bool) -> Result<Vec<(String, T)>, AdminError> {
-    let (mut parts, mut failure) = (Vec::new(), None);
-    for (broker_group, answer) in answers {
-        match answer {
-            Ok(part) => parts.push((broker_group, part)),
+/// See [`Admin::query_all`] and, with `needs_all`, [`Admin::apply_to_all`].
+pub fn collect_results<T>(
+    results: GroupResults<T>,
+    needs_all: bool,
+) -> Result<Vec<(String, T)>, AdminError> {
+    let (mut responses, mut failure) = (Vec::new(), None);
+    for (broker_group, result) in results {
+        match result {
+            Ok(response) => responses.push((broker_group, response)),
             Err(error) if error.is_not_found() => {
                 failure.get_or_insert(error);
             }
@@ -353,57 +364,57 @@ pub fn gather<T>(answers: Answers<T>, needs_all: bool) -> Result<Vec<(String, T)
         }
     }
     match failure {
-        Some(error) if parts.is_empty() || needs_all && !error.is_not_found() => Err(error),
-        _ => Ok(parts),
+        Some(error) if responses.is_empty() || needs_all && !error.is_not_found() => Err(error),
+        _ => Ok(responses),
     }
 }
 
 impl AdminError {
     /// Returns whether a broker reported that the requested resource does not exist.
     pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused { code: tonic::Code::NotFound, .. })
+        matches!(self, Self::Rejected { code: tonic::Code::NotFound, .. })
     }
 }
 
 /// Checks that the node responds, and returns the cause otherwise. A hung process still accepts
 /// connections and could execute a request much later. The probe therefore uses an RPC that admin
 /// ports do not implement, and accepts any response.
-async fn greet(channel: Channel, limit: Duration) -> Result<(), String> {
-    let mut stranger = NameServerClient::new(channel);
-    match tokio::time::timeout(limit, stranger.list_routes(ListRoutesRequest {})).await {
+async fn probe_liveness(channel: Channel, timeout: Duration) -> Result<(), String> {
+    let mut client = NameServerClient::new(channel);
+    match tokio::time::timeout(timeout, client.list_routes(ListRoutesRequest {})).await {
         // A status from the server has no source, unlike a local transport error.
         Ok(Err(status)) => status.source().map_or(Ok(()), |error| Err(root_cause(error))),
         Ok(Ok(_)) => Ok(()),
-        Err(_) => Err(format!("no response within {limit:?}")),
+        Err(_) => Err(format!("no response within {timeout:?}")),
     }
 }
 
-enum Verdict {
+enum RetryDecision {
     /// The request did not reach an admin service and had no effect.
     TryNext(String),
     /// A broker responded that it is unavailable, and the request had no effect.
-    NotNow(String),
+    Unavailable(String),
     Final(AdminError),
 }
 
-fn judge(address: &str, status: &Status) -> Verdict {
-    if let Some(error) = find::<tonic::ConnectError>(status) {
-        return Verdict::TryNext(root_cause(error));
+fn classify_error(address: &str, status: &Status) -> RetryDecision {
+    if let Some(error) = find_source::<tonic::ConnectError>(status) {
+        return RetryDecision::TryNext(root_cause(error));
     }
     let address = address.to_owned();
     let message = status.message().to_owned();
     match status.code() {
         // The node has no leader to forward to, but another node may have one.
-        tonic::Code::Unavailable => Verdict::NotNow(message),
-        tonic::Code::Unimplemented => Verdict::TryNext(format!(
+        tonic::Code::Unavailable => RetryDecision::Unavailable(message),
+        tonic::Code::Unimplemented => RetryDecision::TryNext(format!(
             "the server does not implement this RPC: either this is not an admin port, or the \
              server is older than raftmq {} and needs an upgrade",
             env!("CARGO_PKG_VERSION")
         )),
         tonic::Code::DeadlineExceeded | tonic::Code::Cancelled | tonic::Code::Unknown => {
-            Verdict::Final(AdminError::Unknown { address, message })
+            RetryDecision::Final(AdminError::Unknown { address, message })
         }
-        code => Verdict::Final(AdminError::Refused { address, code, message }),
+        code => RetryDecision::Final(AdminError::Rejected { address, code, message }),
     }
 }
 
@@ -414,20 +425,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_fails_when_a_group_does_not_carry_it_out() {
-        let gathered = |code, needs_all| {
+    fn change_fails_if_any_broker_group_fails() {
+        let collect = |code, needs_all| {
             let (address, message) = (String::new(), String::new());
-            let refused = AdminError::Refused { address, code, message };
-            gather(vec![("a".to_owned(), Ok(1)), ("b".to_owned(), Err(refused))], needs_all)
+            let rejected = AdminError::Rejected { address, code, message };
+            collect_results(
+                vec![("a".to_owned(), Ok(1)), ("b".to_owned(), Err(rejected))],
+                needs_all,
+            )
         };
-        let parts = [("a".to_owned(), 1)];
-        assert_eq!(gathered(tonic::Code::Internal, false).unwrap(), parts);
-        assert!(gathered(tonic::Code::Internal, true).is_err());
-        assert_eq!(gathered(tonic::Code::NotFound, true).unwrap(), parts, "NotFound is skipped");
+        let expected = [("a".to_owned(), 1)];
+        assert_eq!(collect(tonic::Code::Internal, false).unwrap(), expected);
+        assert!(collect(tonic::Code::Internal, true).is_err());
+        assert_eq!(collect(tonic::Code::NotFound, true).unwrap(), expected, "NotFound is skipped");
     }
 
     #[tokio::test]
-    async fn every_address_that_was_tried_is_named() {
+    async fn unreachable_error_lists_every_address() {
         // Nothing listens on ports 1 and 2.
         let admin = Admin::new(vec!["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()]);
         let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
@@ -440,19 +454,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_an_address_is_refused() {
+    async fn invalid_address_is_rejected() {
         for address in ["nowhere", "http://127.0.0.1:1"] {
             let admin = Admin::new(vec![address.to_owned()]);
             let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
-            assert!(matches!(listed.await, Err(AdminError::Address(_))), "{address}");
+            assert!(matches!(listed.await, Err(AdminError::InvalidAddress(_))), "{address}");
         }
     }
 
     #[tokio::test]
-    async fn a_group_that_cannot_be_named_is_not_taken_for_the_one_that_answers() {
+    async fn non_ascii_broker_group_name_is_rejected() {
         // The name contains an en dash, as word processors insert.
-        let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).of_broker_group("broker\u{2013}b");
+        let admin = Admin::new(vec!["127.0.0.1:1".to_owned()]).for_broker_group("broker\u{2013}b");
         let listed = admin.call(ListTopicsRequest::default(), AdminClient::list_topics);
-        assert!(matches!(listed.await, Err(AdminError::BrokerGroup(_))));
+        assert!(matches!(listed.await, Err(AdminError::InvalidBrokerGroup(_))));
     }
 }

@@ -19,19 +19,19 @@ use raftmq_proto::v2::SubscriptionEntry;
 use raftmq_proto::v2::SyncLiteSubscriptionRequest;
 use raftmq_proto::v2::settings::PubSub;
 
-use super::CallError;
 use super::Delivery;
 use super::REQUEST_TIMEOUT;
 use super::Route;
-use super::link::Link;
-use super::links::Links;
-use super::links::first_answer;
+use super::RpcError;
+use super::connection::Connection;
 use super::message::resource;
+use super::pool::ConnectionPool;
+use super::pool::call_with_failover;
 
 /// The maximum number of messages that servers return in one response.
 const BATCH_MAX: i32 = 32;
 /// The long-polling time per broker group when polling several groups round-robin.
-const TURN: Duration = Duration::from_millis(100);
+const ROUND_ROBIN_WAIT: Duration = Duration::from_millis(100);
 /// The minimum long-polling time that a server may apply, even if the request specifies less.
 const SERVER_WAIT_MIN: Duration = Duration::from_secs(5);
 
@@ -104,7 +104,7 @@ pub struct Received {
 /// of tasks.
 pub struct Consumer {
     pub(crate) options: ConsumerOptions,
-    pub(crate) links: Links,
+    pub(crate) pool: ConnectionPool,
     next_queue: AtomicUsize,
     next_broker_group: AtomicUsize,
 }
@@ -113,19 +113,20 @@ impl Consumer {
     /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// Returns a [`CallError`] if no endpoint has a route for the topic, the consumer group does
+    /// Returns a [`RpcError`] if no endpoint has a route for the topic, the consumer group does
     /// not exist, or no broker responds.
-    pub async fn start(options: ConsumerOptions) -> Result<Self, CallError> {
+    pub async fn start(options: ConsumerOptions) -> Result<Self, RpcError> {
         let client_type = match options.lite_topics.is_empty() {
             true => ClientType::SimpleConsumer,
             false => ClientType::LiteSimpleConsumer,
         };
         let (endpoints, topic) = (&options.endpoints, &options.topic);
         let subscription = PubSub::Subscription(subscription(&options));
-        let links =
-            Links::start(endpoints, topic, REQUEST_TIMEOUT, client_type, subscription).await?;
+        let pool =
+            ConnectionPool::start(endpoints, topic, REQUEST_TIMEOUT, client_type, subscription)
+                .await?;
         let (next_queue, next_broker_group) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let consumer = Self { options, links, next_queue, next_broker_group };
+        let consumer = Self { options, pool, next_queue, next_broker_group };
         if !consumer.options.lite_topics.is_empty() {
             consumer.subscribe_lite().await?;
         }
@@ -134,7 +135,7 @@ impl Consumer {
 
     /// Subscribes to the lite topics in every broker group, because each group stores different
     /// messages. Any node accepts the subscription for its whole group.
-    async fn subscribe_lite(&self) -> Result<(), CallError> {
+    async fn subscribe_lite(&self) -> Result<(), RpcError> {
         let request = SyncLiteSubscriptionRequest {
             action: LiteSubscriptionAction::CompleteAdd.into(),
             topic: Some(resource(&self.options.topic)),
@@ -142,160 +143,160 @@ impl Consumer {
             lite_topic_set: self.options.lite_topics.clone(),
             ..SyncLiteSubscriptionRequest::default()
         };
-        for broker_group in self.links.route.current().by_broker_group() {
-            let subscribe = |link: Link| {
-                let (request, settings) = (request.clone(), &self.links.settings);
+        for broker_group in self.pool.route.current().by_broker_group() {
+            let subscribe = |connection: Connection| {
+                let (request, settings) = (request.clone(), &self.pool.settings);
                 async move {
-                    link.greet(settings).await?;
-                    link.subscribe_lite(request).await
+                    connection.ensure_session(settings).await?;
+                    connection.subscribe_lite(request).await
                 }
             };
-            first_answer(self.links.to_all(&broker_group)?, subscribe).await?;
+            call_with_failover(self.pool.get_all(&broker_group)?, subscribe).await?;
         }
         Ok(())
     }
 
     /// Returns the client ID by which brokers identify this consumer.
     pub fn client_id(&self) -> &str {
-        self.links.client_id()
+        self.pool.client_id()
     }
 
     /// Returns the currently cached route.
     pub fn route(&self) -> Arc<Route> {
-        self.links.route.current()
+        self.pool.route.current()
     }
 
     /// Receives messages from one broker. Successive calls use the queues round-robin.
     ///
     /// # Errors
-    /// Returns the [`CallError`] of the selected broker. The next call selects another broker.
+    /// Returns the [`RpcError`] of the selected broker. The next call selects another broker.
     ///
     /// # Cancel safety
     /// If the future is dropped, messages may stay invisible until their invisible duration
     /// expires.
-    pub async fn receive(&self, receive: ReceiveOptions) -> Result<Received, CallError> {
-        self.receive_by(&self.links.route.current(), receive).await
+    pub async fn options(&self, options: ReceiveOptions) -> Result<Received, RpcError> {
+        self.receive_via_route(&self.pool.route.current(), options).await
     }
 
-    /// Receives messages like [`Consumer::receive`], but polls multiple broker groups round-robin,
+    /// Receives messages like [`Consumer::options`], but polls multiple broker groups round-robin,
     /// and waits at most 100 ms for each.
     ///
     /// # Errors
-    /// See [`Consumer::receive`].
+    /// See [`Consumer::options`].
     ///
     /// # Cancel safety
-    /// See [`Consumer::receive`].
-    pub async fn receive_in_turn(&self, receive: ReceiveOptions) -> Result<Received, CallError> {
-        let broker_groups = self.links.route.current().by_broker_group();
+    /// See [`Consumer::options`].
+    pub async fn receive_round_robin(&self, options: ReceiveOptions) -> Result<Received, RpcError> {
+        let broker_groups = self.pool.route.current().by_broker_group();
         if broker_groups.len() < 2 {
-            return self.receive(receive).await;
+            return self.options(options).await;
         }
-        let turn = self.next_broker_group.fetch_add(1, Ordering::Relaxed);
-        let wait = receive.wait.min(TURN);
-        self.receive_by(
-            &broker_groups[turn % broker_groups.len()],
-            ReceiveOptions { wait, ..receive },
+        let sequence = self.next_broker_group.fetch_add(1, Ordering::Relaxed);
+        let wait = options.wait.min(ROUND_ROBIN_WAIT);
+        self.receive_via_route(
+            &broker_groups[sequence % broker_groups.len()],
+            ReceiveOptions { wait, ..options },
         )
         .await
     }
 
-    async fn receive_by(
+    async fn receive_via_route(
         &self,
         route: &Route,
-        receive: ReceiveOptions,
-    ) -> Result<Received, CallError> {
-        let (queue, link, broker_name) = self.choose(route)?;
-        let received = self.receive_from(&link, queue, receive).await;
+        options: ReceiveOptions,
+    ) -> Result<Received, RpcError> {
+        let (queue, connection, broker_name) = self.select_queue(route)?;
+        let received = self.receive_from(&connection, queue, options).await;
         if received.is_err() {
-            self.links.route.refresh_soon();
+            self.pool.route.refresh_soon();
         }
         let messages = received?.into_iter();
         let deliveries =
             messages.map(|message| Delivery::from_wire(message, &broker_name)).collect();
-        Ok(Received { deliveries, broker_name, address: link.address().to_owned() })
+        Ok(Received { deliveries, broker_name, address: connection.address().to_owned() })
     }
 
-    /// Acknowledges deliveries from [`Consumer::receive`], and returns one result per delivery, in
+    /// Acknowledges deliveries from [`Consumer::options`], and returns one result per delivery, in
     /// the same order.
     ///
     /// # Errors
-    /// Returns a [`CallError`] if no node of the delivering broker group responds. It is safe to
+    /// Returns a [`RpcError`] if no node of the delivering broker group responds. It is safe to
     /// retry.
     pub async fn ack(
         &self,
         deliveries: &[Delivery],
-    ) -> Result<Vec<Result<(), CallError>>, CallError> {
+    ) -> Result<Vec<Result<(), RpcError>>, RpcError> {
         let Some(first) = deliveries.first() else { return Ok(Vec::new()) };
         let entries: Vec<_> = deliveries.iter().map(ack_entry).collect();
-        let links = self.links_to_broker_group_of(&first.broker_name)?;
-        let ack = |link: Link| {
-            let (entries, settings) = (entries.clone(), &self.links.settings);
+        let connections = self.broker_group_connections(&first.broker_name)?;
+        let ack = |connection: Connection| {
+            let (entries, settings) = (entries.clone(), &self.pool.settings);
             let group = resource(&self.options.group);
             let topic = resource(&self.options.topic);
             async move {
-                link.greet(settings).await?;
-                let results = link.ack(group, topic, entries).await?;
-                Ok(in_order(deliveries, results, link.address()))
+                connection.ensure_session(settings).await?;
+                let results = connection.ack(group, topic, entries).await?;
+                Ok(match_ack_results(deliveries, results, connection.address()))
             }
         };
-        first_answer(links, ack).await
+        call_with_failover(connections, ack).await
     }
 
     /// Notifies all brokers that this consumer is terminating.
     pub async fn close(self) {
-        self.links.leave(Some(resource(&self.options.group))).await;
+        self.pool.notify_termination(Some(resource(&self.options.group))).await;
     }
 
     async fn receive_from(
         &self,
-        link: &Link,
+        connection: &Connection,
         queue: MessageQueue,
-        receive: ReceiveOptions,
-    ) -> Result<Vec<raftmq_proto::v2::Message>, CallError> {
-        link.greet(&self.links.settings).await?;
-        let count = i32::try_from(receive.count_max).unwrap_or(BATCH_MAX).clamp(1, BATCH_MAX);
+        options: ReceiveOptions,
+    ) -> Result<Vec<raftmq_proto::v2::Message>, RpcError> {
+        connection.ensure_session(&self.pool.settings).await?;
+        let count = i32::try_from(options.count_max).unwrap_or(BATCH_MAX).clamp(1, BATCH_MAX);
         let request = ReceiveMessageRequest {
             group: Some(resource(&self.options.group)),
             message_queue: Some(queue),
             filter_expression: Some(filter(&self.options)),
             batch_size: count,
-            invisible_duration: prost_types::Duration::try_from(receive.invisible).ok(),
+            invisible_duration: prost_types::Duration::try_from(options.invisible).ok(),
             auto_renew: self.options.auto_renew,
-            long_polling_timeout: prost_types::Duration::try_from(receive.wait).ok(),
+            long_polling_timeout: prost_types::Duration::try_from(options.wait).ok(),
             attempt_id: None,
         };
-        link.receive(request, receive.wait.max(SERVER_WAIT_MIN)).await
+        connection.receive(request, options.wait.max(SERVER_WAIT_MIN)).await
     }
 
     /// Selects the next queue round-robin. If its broker is suspect, returns a queue of the
     /// substitute broker instead.
-    fn choose(&self, route: &Route) -> Result<(MessageQueue, Link, String), CallError> {
-        let turn = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let queue = &route.queues[turn % route.queues.len()];
-        let (position, link) = self.links.pick(route, queue.broker)?;
+    fn select_queue(&self, route: &Route) -> Result<(MessageQueue, Connection, String), RpcError> {
+        let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
+        let queue = &route.queues[sequence % route.queues.len()];
+        let (position, connection) = self.pool.pick(route, queue.broker)?;
         let queue = match position == queue.broker {
             true => queue,
             false => route.queues.iter().find(|other| other.broker == position).unwrap_or(queue),
         };
-        Ok((queue.wire.clone(), link, route.brokers[position].name.clone()))
+        Ok((queue.wire.clone(), connection, route.brokers[position].name.clone()))
     }
 
     /// Returns the connections to the named broker and then to the other nodes of its broker group,
     /// with suspect nodes last. Any of them forwards acknowledgements to the leader.
-    fn links_to_broker_group_of(&self, broker_name: &str) -> Result<Vec<Link>, CallError> {
-        let route = self.links.route.current();
+    fn broker_group_connections(&self, broker_name: &str) -> Result<Vec<Connection>, RpcError> {
+        let route = self.pool.route.current();
         let mut brokers: Vec<_> = route
             .brokers
             .iter()
             .filter(|broker| broker_group_of(&broker.name) == broker_group_of(broker_name))
             .collect();
         brokers.sort_by_key(|broker| broker.name != broker_name);
-        let mut links = brokers
+        let mut connections = brokers
             .into_iter()
-            .map(|broker| self.links.to(&broker.address))
+            .map(|broker| self.pool.get(&broker.address))
             .collect::<Result<Vec<_>, _>>()?;
-        links.sort_by_key(Link::is_suspect);
-        Ok(links)
+        connections.sort_by_key(Connection::is_suspect);
+        Ok(connections)
     }
 }
 
@@ -329,18 +330,18 @@ fn ack_entry(delivery: &Delivery) -> AckMessageEntry {
 
 /// Matches acknowledgement results to `deliveries` by receipt handle. A delivery without a result
 /// counts as not acknowledged.
-fn in_order(
+fn match_ack_results(
     deliveries: &[Delivery],
     results: Vec<raftmq_proto::v2::AckMessageResultEntry>,
     address: &str,
-) -> Vec<Result<(), CallError>> {
+) -> Vec<Result<(), RpcError>> {
     let mut by_handle: std::collections::HashMap<_, _> =
         results.into_iter().map(|result| (result.receipt_handle, result.status)).collect();
     deliveries
         .iter()
         .map(|delivery| {
             let status = by_handle.remove(&delivery.receipt_handle).flatten();
-            CallError::check(address, "AckMessage", status)
+            RpcError::check(address, "AckMessage", status)
         })
         .collect()
 }

@@ -8,13 +8,13 @@ use raftmq_proto::v2::Status;
 
 /// The error of a failed gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CallError {
+pub enum RpcError {
     /// The list of addresses is empty.
     #[error("no server address was given")]
     NoAddress,
     /// An address is not in the form `host:port`.
     #[error("invalid address {address:?}: expected host:port")]
-    Address {
+    InvalidAddress {
         /// The invalid address.
         address: String,
     },
@@ -38,7 +38,7 @@ pub enum CallError {
     },
     /// The connection or the server failed before the response arrived.
     #[error("{rpc} at {address} was interrupted: {cause}")]
-    Broken {
+    Transport {
         /// The server, as `host:port`.
         address: String,
         /// The name of the RPC.
@@ -48,7 +48,7 @@ pub enum CallError {
     },
     /// The server responded with a status other than OK.
     #[error("{rpc} at {address} was rejected: {message} ({})", code.as_str_name())]
-    Refused {
+    Rejected {
         /// The server, as `host:port`.
         address: String,
         /// The name of the RPC.
@@ -74,56 +74,56 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The request had no effect and never will.
-    NotDone,
+    NotApplied,
     /// The request may have taken effect, or may still do so.
     Unknown,
 }
 
-impl CallError {
+impl RpcError {
     /// Returns whether the request may have taken effect.
     pub fn outcome(&self) -> Outcome {
         match self {
-            CallError::NoAddress | CallError::Address { .. } | CallError::Connect { .. } => {
-                Outcome::NotDone
+            RpcError::NoAddress | RpcError::InvalidAddress { .. } | RpcError::Connect { .. } => {
+                Outcome::NotApplied
             }
-            CallError::Timeout { .. } | CallError::Broken { .. } | CallError::Malformed { .. } => {
+            RpcError::Timeout { .. } | RpcError::Transport { .. } | RpcError::Malformed { .. } => {
                 Outcome::Unknown
             }
             // Codes 4xxxx mean that the request was rejected before it was executed. With other
             // codes, the server may have made a Raft proposal whose result it did not see.
-            CallError::Refused { code, .. } if is_about_request(*code) => Outcome::NotDone,
-            CallError::Refused { .. } => Outcome::Unknown,
+            RpcError::Rejected { code, .. } if is_client_error(*code) => Outcome::NotApplied,
+            RpcError::Rejected { .. } => Outcome::Unknown,
         }
     }
 
     /// Returns the status code if the server rejected the request.
     pub fn code(&self) -> Option<Code> {
         match self {
-            CallError::Refused { code, .. } => Some(*code),
+            RpcError::Rejected { code, .. } => Some(*code),
             _ => None,
         }
     }
 
     /// Returns whether the same request could succeed later or on another server.
-    pub fn is_worth_retrying(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         match self {
-            CallError::NoAddress | CallError::Address { .. } => false,
-            CallError::Refused { code: Code::TooManyRequests, .. } => true,
-            CallError::Refused { code, .. } => {
-                !is_about_request(*code) && *code != Code::NotImplemented
+            RpcError::NoAddress | RpcError::InvalidAddress { .. } => false,
+            RpcError::Rejected { code: Code::TooManyRequests, .. } => true,
+            RpcError::Rejected { code, .. } => {
+                !is_client_error(*code) && *code != Code::NotImplemented
             }
-            CallError::Connect { .. }
-            | CallError::Timeout { .. }
-            | CallError::Broken { .. }
-            | CallError::Malformed { .. } => true,
+            RpcError::Connect { .. }
+            | RpcError::Timeout { .. }
+            | RpcError::Transport { .. }
+            | RpcError::Malformed { .. } => true,
         }
     }
 
     /// Returns whether the server did not respond, in which case it should be avoided temporarily.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub(crate) fn is_unreachable(&self) -> bool {
         matches!(
             self,
-            CallError::Connect { .. } | CallError::Timeout { .. } | CallError::Broken { .. }
+            RpcError::Connect { .. } | RpcError::Timeout { .. } | RpcError::Transport { .. }
         )
     }
 
@@ -132,15 +132,15 @@ impl CallError {
         address: &str,
         rpc: &'static str,
         status: Option<Status>,
-    ) -> Result<(), CallError> {
+    ) -> Result<(), RpcError> {
         let address = address.to_owned();
         let Some(status) = status else {
             let problem = "the status is missing".to_owned();
-            return Err(CallError::Malformed { address, rpc, problem });
+            return Err(RpcError::Malformed { address, rpc, problem });
         };
         match status.code() {
             Code::Ok => Ok(()),
-            code => Err(CallError::Refused { address, rpc, code, message: status.message }),
+            code => Err(RpcError::Rejected { address, rpc, code, message: status.message }),
         }
     }
 
@@ -153,23 +153,23 @@ impl CallError {
         status: &tonic::Status,
     ) -> Self {
         let address = address.to_owned();
-        if let Some(error) = find::<tonic::ConnectError>(status) {
-            return CallError::Connect { address, cause: root_cause(error) };
+        if let Some(error) = find_source::<tonic::ConnectError>(status) {
+            return RpcError::Connect { address, cause: root_cause(error) };
         }
-        if find::<tonic::TimeoutExpired>(status).is_some()
+        if find_source::<tonic::TimeoutExpired>(status).is_some()
             || status.code() == tonic::Code::DeadlineExceeded
         {
-            return CallError::Timeout { address, rpc, timeout };
+            return RpcError::Timeout { address, rpc, timeout };
         }
         if status.code() == tonic::Code::Unimplemented {
             let problem = "this port does not implement the RPC".to_owned();
-            return CallError::Malformed { address, rpc, problem };
+            return RpcError::Malformed { address, rpc, problem };
         }
         let cause = match status.message() {
             "" => status.code().to_string(),
             text => text.to_owned(),
         };
-        CallError::Broken { address, rpc, cause }
+        RpcError::Transport { address, rpc, cause }
     }
 }
 
@@ -184,7 +184,9 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
 }
 
 /// Returns the first error of type `E` in the source chain of `error`.
-pub(crate) fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
+pub(crate) fn find_source<'a, E: Error + 'static>(
+    error: &'a (dyn Error + 'static),
+) -> Option<&'a E> {
     let mut cause = error.source();
     while let Some(error) = cause {
         if let Some(found) = error.downcast_ref() {
@@ -195,7 +197,7 @@ pub(crate) fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> 
     None
 }
 
-fn is_about_request(code: Code) -> bool {
+fn is_client_error(code: Code) -> bool {
     (40_000..50_000).contains(&i32::from(code))
 }
 
@@ -203,8 +205,8 @@ fn is_about_request(code: Code) -> bool {
 mod tests {
     use super::*;
 
-    fn refused(code: Code) -> CallError {
-        CallError::Refused {
+    fn rejected(code: Code) -> RpcError {
+        RpcError::Rejected {
             address: "a:1".to_owned(),
             rpc: "SendMessage",
             code,
@@ -213,24 +215,24 @@ mod tests {
     }
 
     #[test]
-    fn a_judged_request_was_not_done_and_is_not_repeated() {
-        let error = refused(Code::TopicNotFound);
-        assert_eq!(error.outcome(), Outcome::NotDone);
-        assert!(!error.is_worth_retrying());
+    fn client_error_has_no_effect_and_is_not_retryable() {
+        let error = rejected(Code::TopicNotFound);
+        assert_eq!(error.outcome(), Outcome::NotApplied);
+        assert!(!error.is_retryable());
         assert_eq!(error.to_string(), "SendMessage at a:1 was rejected: no (TOPIC_NOT_FOUND)");
     }
 
     #[test]
-    fn a_busy_server_is_asked_again() {
-        let error = refused(Code::TooManyRequests);
-        assert_eq!(error.outcome(), Outcome::NotDone);
-        assert!(error.is_worth_retrying());
+    fn throttled_request_is_retryable() {
+        let error = rejected(Code::TooManyRequests);
+        assert_eq!(error.outcome(), Outcome::NotApplied);
+        assert!(error.is_retryable());
     }
 
     #[test]
-    fn what_failed_inside_the_server_may_have_been_done() {
-        let error = refused(Code::HaNotAvailable);
+    fn server_error_has_an_unknown_outcome() {
+        let error = rejected(Code::HaNotAvailable);
         assert_eq!(error.outcome(), Outcome::Unknown);
-        assert!(error.is_worth_retrying());
+        assert!(error.is_retryable());
     }
 }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_clients_of_a_process_differ() {
+    fn clients_in_one_process_have_distinct_ids() {
         let (one, other) = (Identity::generate(), Identity::generate());
         assert_ne!(one.client_id(), other.client_id());
         assert_eq!(one.client_id().split('@').count(), 4, "{}", one.client_id());

@@ -10,7 +10,7 @@
 //! [`Producer`] and [`Consumer`] hold one connection per broker. Like the official clients, they
 //! fail over to the next broker immediately. A retried message keeps its ID, so that a server with
 //! deduplication stores it once. Every error reports whether the request may have taken effect
-//! ([`CallError::outcome`]), which tests need in order to detect lost messages.
+//! ([`RpcError::outcome`]), which tests need in order to detect lost messages.
 //!
 //! [`Admin`] calls RaftMQ's admin service, [`probe`] sends diagnostic requests, and [`remoting`]
 //! implements RocketMQ's remoting protocol.
@@ -19,13 +19,13 @@
 //! supported.
 
 mod admin;
+mod connection;
 mod consumer;
 mod error;
 mod identity;
-mod link;
-mod links;
 mod message;
 mod message_id;
+mod pool;
 pub mod probe;
 mod producer;
 mod pull;
@@ -35,14 +35,14 @@ mod session;
 
 pub use admin::Admin;
 pub use admin::AdminError;
-pub use admin::Answers;
-pub use admin::gather;
+pub use admin::GroupResults;
+pub use admin::collect_results;
 pub use consumer::Consumer;
 pub use consumer::ConsumerOptions;
 pub use consumer::ReceiveOptions;
 pub use consumer::Received;
-pub use error::CallError;
 pub use error::Outcome;
+pub use error::RpcError;
 pub use message::Delivery;
 pub use message::OutgoingMessage;
 pub use message_id::MessageId;
@@ -51,7 +51,7 @@ pub use producer::Attempt;
 pub use producer::Producer;
 pub use producer::ProducerOptions;
 pub use producer::SendError;
-pub use producer::Sent;
+pub use producer::SendReceipt;
 pub use pull::PullOptions;
 pub use pull::Pulled;
 pub use route::Broker;
@@ -65,7 +65,7 @@ use std::time::Duration;
 
 use raftmq_listener::Plaintext;
 use raftmq_listener::TlsError;
-use raftmq_listener::connect_as_operator;
+use raftmq_listener::init_operator_tls;
 use raftmq_proto::signature::Credentials;
 
 /// The timeout of one request, excluding any long-polling time. It matches the default of the
@@ -95,12 +95,12 @@ pub fn credentials() -> Option<Credentials> {
 ///
 /// # Errors
 /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
-pub fn use_certificates() -> Result<(), TlsError> {
+pub fn init_tls_from_env() -> Result<(), TlsError> {
     let file = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let Some(ca) = file("RAFTMQ_TLS_CA") else { return Ok(()) };
-    let own = file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY"));
-    let is_for_all = env::var("RAFTMQ_PLAINTEXT").is_ok_and(|who| who == "everybody");
-    connect_as_operator(ca, own, is_for_all.then_some(Plaintext::Everybody))
+    let identity = file("RAFTMQ_TLS_CERTIFICATE").zip(file("RAFTMQ_TLS_KEY"));
+    let plaintext_fallback = env::var("RAFTMQ_PLAINTEXT").is_ok_and(|policy| policy == "everybody");
+    init_operator_tls(ca, identity, plaintext_fallback.then_some(Plaintext::Everybody))
 }
 
 /// Splits a list of `host:port` addresses separated by commas or semicolons, as used in options and

@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_arrives() {
+    fn message_round_trips_through_the_wire_format() {
         let mut message = OutgoingMessage::new("hello");
         message.tag = Some("tag".to_owned());
         message.keys = vec!["key".to_owned()];
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_type_follows_from_the_properties() {
+    fn message_type_is_derived_from_the_properties() {
         let kind = |message: OutgoingMessage| {
             message.to_wire("demo", 0).system_properties.unwrap().message_type()
         };
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_digest_tells_a_damaged_body() {
+    fn digest_mismatch_marks_the_body_as_corrupt() {
         assert!(!received(md5("5D41402ABC4B2A76B9719D911017C592")).is_corrupted);
         assert!(received(md5("00000000000000000000000000000000")).is_corrupted);
         assert!(!received(None).is_corrupted);

@@ -52,7 +52,7 @@ impl MessageId {
         });
         let seconds = SystemTime::UNIX_EPOCH
             .elapsed()
-            .map_or(0, |since_1970| since_1970.saturating_sub(EPOCH).as_secs() as u32);
+            .map_or(0, |unix_time| unix_time.saturating_sub(EPOCH).as_secs() as u32);
         let count = COUNTER.fetch_add(1, Ordering::Relaxed);
         let mut id = [VERSION; LEN];
         id[1..9].copy_from_slice(process);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_differ_and_survive_text() {
+    fn ids_are_unique_and_round_trip_through_text() {
         let ids: std::collections::HashSet<_> = (0..1000).map(|_| MessageId::generate()).collect();
         assert_eq!(ids.len(), 1000);
         for id in ids {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_refused() {
+    fn invalid_text_is_rejected() {
         let version_2 = format!("02{}", "0".repeat(32));
         for text in ["", "01", "zz", &"0".repeat(33), &"é".repeat(17), &version_2] {
             assert_eq!(text.parse::<MessageId>(), Err(ParseMessageIdError), "{text}");

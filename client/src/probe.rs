@@ -10,41 +10,41 @@ use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Response;
 
-use super::CallError;
 use super::REQUEST_TIMEOUT;
 use super::Route;
+use super::RpcError;
+use super::connection::Connection;
+use super::connection::RESPONSE_BYTES_MAX;
+use super::connection::await_response;
+use super::connection::channel;
 use super::identity::Identity;
-use super::link::ANSWER_BYTES_MAX;
-use super::link::Link;
-use super::link::answer_within;
-use super::link::channel;
 
 /// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
 ///
 /// # Errors
-/// Returns a [`CallError`] if the server does not respond or rejects the query.
-pub async fn route(address: &str, topic: &str) -> Result<Route, CallError> {
-    Link::new(address, Identity::generate(), REQUEST_TIMEOUT)?.query_route(topic).await
+/// Returns a [`RpcError`] if the server does not respond or rejects the query.
+pub async fn route(address: &str, topic: &str) -> Result<Route, RpcError> {
+    Connection::new(address, Identity::generate(), REQUEST_TIMEOUT)?.query_route(topic).await
 }
 
 /// Measures the round-trip time to a name server or broker, with a request that the server handles
 /// locally.
 ///
 /// # Errors
-/// Returns a [`CallError`] if no server responds at `address`.
-pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
-    let link = Link::new(address, Identity::generate(), REQUEST_TIMEOUT)?;
-    let mut taken = Duration::ZERO;
+/// Returns a [`RpcError`] if no server responds at `address`.
+pub async fn round_trip(address: &str) -> Result<Duration, RpcError> {
+    let connection = Connection::new(address, Identity::generate(), REQUEST_TIMEOUT)?;
+    let mut elapsed = Duration::ZERO;
     // Only the second request is measured, because the first also establishes the connection.
     for _ in 0..2 {
-        let asked = Instant::now();
-        match link.query_route("").await {
+        let started = Instant::now();
+        match connection.query_route("").await {
             // A rejection is expected, because no topic has an empty name.
-            Ok(_) | Err(CallError::Refused { .. }) => taken = asked.elapsed(),
+            Ok(_) | Err(RpcError::Rejected { .. }) => elapsed = started.elapsed(),
             Err(error) => return Err(error),
         }
     }
-    Ok(taken)
+    Ok(elapsed)
 }
 
 /// Returns the time of a name server or broker from the `date` header of a response, such as
@@ -53,8 +53,8 @@ pub async fn round_trip(address: &str) -> Result<Duration, CallError> {
 pub async fn date(address: &str) -> Option<String> {
     let mut server = MessagingServiceClient::new(channel(address).ok()?);
     let request = Identity::generate().request(QueryRouteRequest::default(), None);
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, server.query_route(request)).await.ok()?;
-    let headers = match &answer {
+    let result = tokio::time::timeout(REQUEST_TIMEOUT, server.query_route(request)).await.ok()?;
+    let headers = match &result {
         Ok(response) => response.metadata(),
         Err(status) => status.metadata(),
     };
@@ -66,12 +66,12 @@ pub async fn date(address: &str) -> Option<String> {
 /// groups that no longer report to it. Returns `None` if `address` belongs to a broker.
 ///
 /// # Errors
-/// Returns a [`CallError`] if neither a name server nor a broker responds.
+/// Returns a [`RpcError`] if neither a name server nor a broker responds.
 pub async fn broker_groups(
     address: &str,
-) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, CallError> {
+) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, RpcError> {
     let mut server =
-        NameServerClient::new(channel(address)?).max_decoding_message_size(ANSWER_BYTES_MAX);
+        NameServerClient::new(channel(address)?).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let listed = async {
         match server.list_routes(ListRoutesRequest {}).await {
             Ok(listed) => Ok(listed.map(Some)),
@@ -79,7 +79,7 @@ pub async fn broker_groups(
             Err(status) => Err(status),
         }
     };
-    let listed = answer_within(address, "ListRoutes", REQUEST_TIMEOUT, listed).await?;
+    let listed = await_response(address, "ListRoutes", REQUEST_TIMEOUT, listed).await?;
     if listed.is_none() {
         // Admin and peer ports do not implement `ListRoutes` either, so verify that this port
         // serves clients.

@@ -11,23 +11,23 @@ use raftmq_proto::v2::Publishing;
 use raftmq_proto::v2::SendResultEntry;
 use raftmq_proto::v2::settings::PubSub;
 
-use super::CallError;
 use super::MessageId;
 use super::Outcome;
 use super::OutgoingMessage;
 use super::REQUEST_TIMEOUT;
 use super::Route;
-use super::link::Link;
-use super::links::Links;
-use super::links::first_answer;
+use super::RpcError;
+use super::connection::Connection;
 use super::message::resource;
+use super::pool::ConnectionPool;
+use super::pool::call_with_failover;
 
 /// The maximum number of attempts if the server's settings do not specify one.
 const ATTEMPTS_DEFAULT: usize = 3;
 /// The initial backoff before a send retries a broker that already failed. It doubles with each
 /// round.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF: Duration = Duration::from_millis(10);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The configuration of a [`Producer`].
 #[derive(Clone, Debug)]
@@ -50,13 +50,13 @@ impl ProducerOptions {
 /// A producer for one topic. It can be shared by reference between any number of tasks.
 pub struct Producer {
     topic: String,
-    links: Links,
+    pool: ConnectionPool,
     next_queue: AtomicUsize,
 }
 
 /// The result of a successful send.
 #[derive(Clone, Debug)]
-pub struct Sent {
+pub struct SendReceipt {
     /// The ID with which the message was sent, as echoed by the server.
     pub message_id: String,
     /// The zero-based offset of the message in its queue. The protocol does not report which queue.
@@ -81,7 +81,7 @@ pub struct Attempt {
     /// The duration of the attempt.
     pub elapsed: Duration,
     /// The error with which the attempt failed.
-    pub error: CallError,
+    pub error: RpcError,
 }
 
 /// The error returned when all attempts of a send failed.
@@ -93,19 +93,19 @@ pub struct SendError {
     /// All attempts, oldest first.
     pub attempts: Vec<Attempt>,
     /// The error of the last attempt.
-    pub last: CallError,
+    pub last: RpcError,
 }
 
 impl SendError {
-    fn new(messages: &[OutgoingMessage], attempts: Vec<Attempt>, last: CallError) -> Self {
+    fn new(messages: &[OutgoingMessage], attempts: Vec<Attempt>, last: RpcError) -> Self {
         Self { message_id: messages[0].id, attempts, last }
     }
 
-    /// Returns [`Outcome::NotDone`] only if no attempt can have taken effect.
+    /// Returns [`Outcome::NotApplied`] only if no attempt can have taken effect.
     pub fn outcome(&self) -> Outcome {
         let unknown =
             self.attempts.iter().any(|attempt| attempt.error.outcome() == Outcome::Unknown);
-        if unknown { Outcome::Unknown } else { Outcome::NotDone }
+        if unknown { Outcome::Unknown } else { Outcome::NotApplied }
     }
 }
 
@@ -113,25 +113,30 @@ impl Producer {
     /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// Returns a [`CallError`] if no endpoint has a route for the topic, or no broker responds.
-    pub async fn start(options: ProducerOptions) -> Result<Self, CallError> {
+    /// Returns a [`RpcError`] if no endpoint has a route for the topic, or no broker responds.
+    pub async fn start(options: ProducerOptions) -> Result<Self, RpcError> {
         let ProducerOptions { endpoints, topic, request_timeout } = options;
         let publishing = Publishing { topics: vec![resource(&topic)], ..Publishing::default() };
         let publishing = PubSub::Publishing(publishing);
-        let links =
-            Links::start(&endpoints, &topic, request_timeout, ClientType::Producer, publishing)
-                .await?;
-        Ok(Self { topic, links, next_queue: AtomicUsize::new(0) })
+        let pool = ConnectionPool::start(
+            &endpoints,
+            &topic,
+            request_timeout,
+            ClientType::Producer,
+            publishing,
+        )
+        .await?;
+        Ok(Self { topic, pool, next_queue: AtomicUsize::new(0) })
     }
 
     /// Returns the client ID by which brokers identify this producer.
     pub fn client_id(&self) -> &str {
-        self.links.client_id()
+        self.pool.client_id()
     }
 
     /// Returns the currently cached route.
     pub fn route(&self) -> std::sync::Arc<Route> {
-        self.links.route.current()
+        self.pool.route.current()
     }
 
     /// Sends one message and returns once the server has acknowledged it.
@@ -142,10 +147,10 @@ impl Producer {
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may or may not be stored.
-    pub async fn send(&self, message: &OutgoingMessage) -> Result<Sent, SendError> {
-        let mut sent = self.send_batch(std::slice::from_ref(message)).await?;
+    pub async fn send(&self, message: &OutgoingMessage) -> Result<SendReceipt, SendError> {
+        let mut receipts = self.send_batch(std::slice::from_ref(message)).await?;
         // The connection verified that the response has one result per message.
-        Ok(sent.swap_remove(0))
+        Ok(receipts.swap_remove(0))
     }
 
     /// Sends several messages in one request. RaftMQ stores or rejects the batch atomically; other
@@ -156,33 +161,36 @@ impl Producer {
     ///
     /// # Panics
     /// Panics if `messages` is empty.
-    pub async fn send_batch(&self, messages: &[OutgoingMessage]) -> Result<Vec<Sent>, SendError> {
+    pub async fn send_batch(
+        &self,
+        messages: &[OutgoingMessage],
+    ) -> Result<Vec<SendReceipt>, SendError> {
         assert!(!messages.is_empty(), "a batch must contain at least one message");
         let started = Instant::now();
-        let turn = self.next_queue.fetch_add(1, Ordering::Relaxed);
+        let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
         let mut failed = Vec::new();
         loop {
             let attempt_started = Instant::now();
-            let route = self.links.route.current();
-            let target = match self.target(&route, turn, failed.len()) {
+            let route = self.pool.route.current();
+            let target = match self.target(&route, sequence, failed.len()) {
                 Ok(target) => target,
                 Err(error) => return Err(SendError::new(messages, failed, error)),
             };
             let error = match self.attempt(&target, messages).await {
-                Ok(entries) => return Ok(sent(entries, &target, failed, started.elapsed())),
+                Ok(entries) => return Ok(receipts(entries, &target, failed, started.elapsed())),
                 Err(error) => error,
             };
-            self.links.route.refresh_soon();
+            self.pool.route.refresh_soon();
             failed.push(Attempt {
                 broker_name: target.broker_name,
                 elapsed: attempt_started.elapsed(),
                 error: error.clone(),
             });
-            if !error.is_worth_retrying() || failed.len() >= attempts_max(&target.link) {
+            if !error.is_retryable() || failed.len() >= attempts_max(&target.connection) {
                 return Err(SendError::new(messages, failed, error));
             }
-            if let Some(pause) = pause(failed.len(), route.brokers.len(), &error) {
-                tokio::time::sleep(pause).await;
+            if let Some(delay) = retry_backoff(failed.len(), route.brokers.len(), &error) {
+                tokio::time::sleep(delay).await;
             }
         }
     }
@@ -190,21 +198,21 @@ impl Producer {
     /// Recalls a delayed message before it is delivered, and returns its message ID.
     ///
     /// # Errors
-    /// Returns a [`CallError`] if no broker responds, or if the message was already delivered or is
+    /// Returns a [`RpcError`] if no broker responds, or if the message was already delivered or is
     /// unknown; the server's message states which. It is safe to retry.
-    pub async fn recall(&self, recall_handle: &str) -> Result<String, CallError> {
-        let recall = |link: Link| async move {
-            link.greet(&self.links.settings).await?;
-            link.recall(resource(&self.topic), recall_handle.to_owned()).await
+    pub async fn recall(&self, recall_handle: &str) -> Result<String, RpcError> {
+        let recall = |connection: Connection| async move {
+            connection.ensure_session(&self.pool.settings).await?;
+            connection.recall(resource(&self.topic), recall_handle.to_owned()).await
         };
-        let mut failure = CallError::NoAddress;
+        let mut failure = RpcError::NoAddress;
         // Only the broker group that stored the message recognizes the handle.
-        for broker_group in self.links.route.current().by_broker_group() {
-            match first_answer(self.links.to_all(&broker_group)?, recall).await {
+        for broker_group in self.pool.route.current().by_broker_group() {
+            match call_with_failover(self.pool.get_all(&broker_group)?, recall).await {
                 Ok(message_id) => return Ok(message_id),
                 // Keep an earlier retryable error, because the broker group that failed may have
                 // the message.
-                Err(_) if failure.is_worth_retrying() => (),
+                Err(_) if failure.is_retryable() => (),
                 Err(error) => failure = error,
             }
         }
@@ -213,37 +221,42 @@ impl Producer {
 
     /// Notifies all brokers that this producer is terminating.
     pub async fn close(self) {
-        self.links.leave(None).await;
+        self.pool.notify_termination(None).await;
     }
 
     /// Selects the target of an attempt. Sends use the queues round-robin, and each retry moves to
     /// the next broker.
-    fn target(&self, route: &Route, turn: usize, failed_count: usize) -> Result<Target, CallError> {
+    fn target(
+        &self,
+        route: &Route,
+        sequence: usize,
+        failed_count: usize,
+    ) -> Result<Target, RpcError> {
         let writable = Vec::from_iter(route.queues.iter().filter(|queue| queue.is_writable()));
         // If no queue is writable, send anyway, so that the server reports the reason.
         let queue = match writable.len() {
-            0 => &route.queues[turn % route.queues.len()],
-            count => writable[turn % count],
+            0 => &route.queues[sequence % route.queues.len()],
+            count => writable[sequence % count],
         };
-        let (position, link) = self.links.pick(route, queue.broker + failed_count)?;
+        let (position, connection) = self.pool.pick(route, queue.broker + failed_count)?;
         let queue_id = if position == queue.broker { queue.id } else { 0 };
-        Ok(Target { queue_id, link, broker_name: route.brokers[position].name.clone() })
+        Ok(Target { queue_id, connection, broker_name: route.brokers[position].name.clone() })
     }
 
     async fn attempt(
         &self,
         target: &Target,
         messages: &[OutgoingMessage],
-    ) -> Result<Vec<SendResultEntry>, CallError> {
-        target.link.greet(&self.links.settings).await?;
+    ) -> Result<Vec<SendResultEntry>, RpcError> {
+        target.connection.ensure_session(&self.pool.settings).await?;
         let to_wire = |message: &OutgoingMessage| message.to_wire(&self.topic, target.queue_id);
-        target.link.send(messages.iter().map(to_wire).collect()).await
+        target.connection.send(messages.iter().map(to_wire).collect()).await
     }
 }
 
 /// Returns the maximum number of attempts from the server's retry policy, or the default.
-fn attempts_max(link: &Link) -> usize {
-    let policy = link.granted().and_then(|settings| settings.backoff_policy);
+fn attempts_max(connection: &Connection) -> usize {
+    let policy = connection.server_settings().and_then(|settings| settings.backoff_policy);
     let max = policy.and_then(|policy| usize::try_from(policy.max_attempts).ok());
     max.filter(|max| *max > 0).unwrap_or(ATTEMPTS_DEFAULT)
 }
@@ -251,58 +264,58 @@ fn attempts_max(link: &Link) -> usize {
 /// The broker and queue of one attempt.
 struct Target {
     queue_id: i32,
-    link: Link,
+    connection: Connection,
     broker_name: String,
 }
 
-fn sent(
+fn receipts(
     entries: Vec<SendResultEntry>,
     target: &Target,
     failed_attempts: Vec<Attempt>,
     elapsed: Duration,
-) -> Vec<Sent> {
-    let sent = |entry: SendResultEntry| Sent {
+) -> Vec<SendReceipt> {
+    let to_receipt = |entry: SendResultEntry| SendReceipt {
         message_id: entry.message_id,
         queue_offset: entry.offset,
         recall_handle: entry.recall_handle,
         broker_name: target.broker_name.clone(),
-        address: target.link.address().to_owned(),
+        address: target.connection.address().to_owned(),
         failed_attempts: failed_attempts.clone(),
         elapsed,
     };
-    entries.into_iter().map(sent).collect()
+    entries.into_iter().map(to_receipt).collect()
 }
 
 /// Returns the backoff before the next attempt. There is none until every broker has been tried,
 /// unless the request was throttled.
-fn pause(failed_count: usize, broker_count: usize, error: &CallError) -> Option<Duration> {
-    let busy = error.code() == Some(Code::TooManyRequests);
-    let rounds = if busy { failed_count } else { failed_count / broker_count.max(1) };
+fn retry_backoff(failed_count: usize, broker_count: usize, error: &RpcError) -> Option<Duration> {
+    let is_throttled = error.code() == Some(Code::TooManyRequests);
+    let rounds = if is_throttled { failed_count } else { failed_count / broker_count.max(1) };
     let doublings = u32::try_from(rounds.checked_sub(1)?).unwrap_or(u32::MAX);
-    Some(RETRY_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(RETRY_PAUSE_MAX))
+    Some(RETRY_BACKOFF.saturating_mul(2_u32.saturating_pow(doublings)).min(RETRY_BACKOFF_MAX))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refused(code: Code) -> CallError {
+    fn rejected(code: Code) -> RpcError {
         let (address, message) = ("a:1".to_owned(), String::new());
-        CallError::Refused { address, rpc: "SendMessage", code, message }
+        RpcError::Rejected { address, rpc: "SendMessage", code, message }
     }
 
     #[test]
-    fn other_brokers_are_tried_before_any_pause() {
-        let error = refused(Code::HaNotAvailable);
-        let pauses: Vec<_> = (1..=9).map(|failed| pause(failed, 3, &error)).collect();
+    fn all_brokers_are_tried_before_backing_off() {
+        let error = rejected(Code::HaNotAvailable);
+        let delays: Vec<_> = (1..=9).map(|failed| retry_backoff(failed, 3, &error)).collect();
         let ms = |ms| Some(Duration::from_millis(ms));
-        assert_eq!(pauses, [None, None, ms(10), ms(10), ms(10), ms(20), ms(20), ms(20), ms(40)]);
+        assert_eq!(delays, [None, None, ms(10), ms(10), ms(10), ms(20), ms(20), ms(20), ms(40)]);
     }
 
     #[test]
-    fn a_busy_broker_gets_a_pause_which_is_bounded() {
-        let error = refused(Code::TooManyRequests);
-        assert_eq!(pause(1, 3, &error), Some(RETRY_PAUSE));
-        assert_eq!(pause(60, 3, &error), Some(RETRY_PAUSE_MAX));
+    fn throttling_causes_a_bounded_backoff() {
+        let error = rejected(Code::TooManyRequests);
+        assert_eq!(retry_backoff(1, 3, &error), Some(RETRY_BACKOFF));
+        assert_eq!(retry_backoff(60, 3, &error), Some(RETRY_BACKOFF_MAX));
     }
 }

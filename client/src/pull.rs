@@ -6,12 +6,12 @@ use std::time::Duration;
 use raftmq_proto::v2::MessageQueue;
 use raftmq_proto::v2::PullMessageRequest;
 
-use super::CallError;
 use super::Consumer;
 use super::Delivery;
-use super::link::Link;
-use super::links::first_answer;
+use super::RpcError;
+use super::connection::Connection;
 use super::message::resource;
+use super::pool::call_with_failover;
 
 /// The parameters of one pull request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,13 +41,13 @@ impl Consumer {
     /// consumer group's offset is neither used nor changed.
     ///
     /// # Errors
-    /// Returns a [`CallError`] if no broker in the route responds, or if the offset is out of
+    /// Returns a [`RpcError`] if no broker in the route responds, or if the offset is out of
     /// range.
     ///
     /// # Cancel safety
     /// This method is cancel safe, because a pull has no side effects.
-    pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, CallError> {
-        let route = self.links.route.current();
+    pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, RpcError> {
+        let route = self.pool.route.current();
         let topic = resource(&self.options.topic);
         let request = PullMessageRequest {
             group: Some(resource(&self.options.group)),
@@ -61,16 +61,16 @@ impl Consumer {
             filter_expression: Some(super::consumer::filter(&self.options)),
             long_polling_timeout: prost_types::Duration::try_from(pull.wait).ok(),
         };
-        let ask = |link: Link| {
+        let pull_from = |connection: Connection| {
             let request = request.clone();
             async move {
-                link.greet(&self.links.settings).await?;
-                let (messages, next_offset) = link.pull(request, pull.wait).await?;
-                Ok((messages, next_offset, link.address().to_owned()))
+                connection.ensure_session(&self.pool.settings).await?;
+                let (messages, next_offset) = connection.pull(request, pull.wait).await?;
+                Ok((messages, next_offset, connection.address().to_owned()))
             }
         };
         let (messages, next_offset, address) =
-            first_answer(self.links.to_all(&route)?, ask).await?;
+            call_with_failover(self.pool.get_all(&route)?, pull_from).await?;
         let broker = route.brokers.iter().find(|broker| broker.address == address);
         let broker_name = broker.map_or("", |broker| &broker.name);
         let deliveries =

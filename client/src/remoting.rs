@@ -27,15 +27,15 @@ use crate::credentials;
 
 /// The timeout for writing a request and for awaiting its response. It exceeds the long-polling
 /// time of a pull.
-const ANSWER_LIMIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The error of a failed remoting request.
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum RemotingError {
     /// The connection failed or the request timed out. The request may have been executed.
     #[error("{address} is unreachable: {source}")]
-    Broken {
+    Transport {
         /// The server, as `host:port`.
         address: String,
         /// The I/O error.
@@ -43,7 +43,7 @@ pub enum CallError {
     },
     /// The server rejected the request.
     #[error("{address} rejected the request: {text} (code {code})")]
-    Refused {
+    Rejected {
         /// The server, as `host:port`.
         address: String,
         /// The response code (`ResponseCode` in RocketMQ).
@@ -59,13 +59,13 @@ pub enum CallError {
     NotFound(String),
     /// The operation failed in a way that a retry cannot fix.
     #[error("{0}")]
-    Impossible(String),
+    Permanent(String),
 }
 
-impl CallError {
-    /// Returns whether the server rejected the request with the response code `wanted`.
-    pub fn is(&self, wanted: i32) -> bool {
-        matches!(self, Self::Refused { code, .. } if *code == wanted)
+impl RemotingError {
+    /// Returns whether the server rejected the request with the response code `expected`.
+    pub fn has_code(&self, expected: i32) -> bool {
+        matches!(self, Self::Rejected { code, .. } if *code == expected)
     }
 }
 
@@ -124,108 +124,109 @@ pub fn send(code: i32, producer_group: &str, topic: &str, queue: &Queue) -> Fram
 }
 
 /// An established or pending connection, shared by all requests to its address.
-type Connecting = Shared<BoxFuture<'static, Result<Arc<Link>, Arc<io::Error>>>>;
+type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>, Arc<io::Error>>>>;
 
 /// A client for one cluster, with connections to its name server and brokers.
 pub struct Cluster {
     name_server: String,
     /// The address of the master for each broker name.
     brokers: Mutex<HashMap<String, String>>,
-    links: Mutex<HashMap<String, Connecting>>,
+    connections: Mutex<HashMap<String, Connecting>>,
     credentials: Option<Credentials>,
 }
 
 impl Cluster {
     /// Creates a client for the name server at `host:port`. It connects on the first request.
     pub fn new(name_server: String) -> Self {
-        let (brokers, links) = Default::default();
-        Self { name_server, brokers, links, credentials: credentials() }
+        let (brokers, connections) = Default::default();
+        Self { name_server, brokers, connections, credentials: credentials() }
     }
 
     /// Sends a request to the name server.
-    pub async fn ask(&self, request: Frame) -> Result<Frame, CallError> {
+    pub async fn call_name_server(&self, request: Frame) -> Result<Frame, RemotingError> {
         match self.call(&self.name_server, request).await {
             // The address probably belongs to a broker, which supports only some name server
             // requests.
-            Err(error) if error.is(codes::REQUEST_CODE_NOT_SUPPORTED) => {
-                Err(CallError::Impossible(format!(
+            Err(error) if error.has_code(codes::REQUEST_CODE_NOT_SUPPORTED) => {
+                Err(RemotingError::Permanent(format!(
                     "{} is not a name server; specify the address of a name server",
                     self.name_server
                 )))
             }
-            answer => answer,
+            result => result,
         }
     }
 
     /// Sends a request to the master of the named broker.
-    pub async fn ask_broker(&self, broker: &str, request: Frame) -> Result<Frame, CallError> {
-        let known = self.brokers.lock().get(broker).cloned();
-        let address = match known {
+    pub async fn call_broker(&self, broker: &str, request: Frame) -> Result<Frame, RemotingError> {
+        let cached = self.brokers.lock().get(broker).cloned();
+        let address = match cached {
             Some(address) => address,
             None => {
                 self.brokers().await?;
                 let found = self.brokers.lock().get(broker).cloned();
                 found.ok_or_else(|| {
-                    CallError::Impossible(format!("broker {broker} currently has no master"))
+                    RemotingError::Permanent(format!("broker {broker} currently has no master"))
                 })?
             }
         };
-        let answer = self.call(&address, request.with("bname", broker)).await;
-        if matches!(answer, Err(CallError::Broken { .. })) {
+        let result = self.call(&address, request.with("bname", broker)).await;
+        if matches!(result, Err(RemotingError::Transport { .. })) {
             // Evict the cached address, because the master may have changed.
             self.brokers.lock().remove(broker);
         }
-        answer
+        result
     }
 
     /// Returns all broker names, sorted.
-    pub async fn brokers(&self) -> Result<Vec<String>, CallError> {
-        self.learn(self.clusters().await?.broker_addr_table.into_values());
+    pub async fn brokers(&self) -> Result<Vec<String>, RemotingError> {
+        self.cache_masters(self.clusters().await?.broker_addr_table.into_values());
         let mut names: Vec<_> = self.brokers.lock().keys().cloned().collect();
         names.sort_unstable();
         Ok(names)
     }
 
     /// Returns all broker names, each with the address of its master.
-    pub async fn masters(&self) -> Result<Vec<(String, String)>, CallError> {
+    pub async fn masters(&self) -> Result<Vec<(String, String)>, RemotingError> {
         self.brokers().await?;
         let masters = self.brokers.lock().clone();
         Ok(masters.into_iter().collect())
     }
 
     /// Returns the names of the clusters that are registered with the name server.
-    pub async fn names(&self) -> Result<Vec<String>, CallError> {
+    pub async fn cluster_names(&self) -> Result<Vec<String>, RemotingError> {
         Ok(self.clusters().await?.cluster_addr_table.into_keys().collect())
     }
 
-    async fn clusters(&self) -> Result<Clusters, CallError> {
-        let answer = self.ask(Frame::request(codes::GET_BROKER_CLUSTER_INFO)).await?;
-        let text = quote_numbers(&String::from_utf8_lossy(&answer.body));
+    async fn clusters(&self) -> Result<Clusters, RemotingError> {
+        let response =
+            self.call_name_server(Frame::request(codes::GET_BROKER_CLUSTER_INFO)).await?;
+        let text = quote_numeric_keys(&String::from_utf8_lossy(&response.body));
         self.json(text.as_bytes())
     }
 
-    fn learn(&self, brokers: impl IntoIterator<Item = BrokerData>) {
-        let mut known = self.brokers.lock();
+    fn cache_masters(&self, brokers: impl IntoIterator<Item = BrokerData>) {
+        let mut masters = self.brokers.lock();
         for BrokerData { broker_name, broker_addrs } in brokers {
             // Broker ID 0 is the master; all other IDs are replicas.
             if let Some(master) = broker_addrs.get("0") {
-                known.insert(broker_name, master.clone());
+                masters.insert(broker_name, master.clone());
             }
         }
     }
 
     /// Returns the sorted queues of `topic`, or `None` if the topic does not exist.
-    pub async fn queues(&self, topic: &str) -> Result<Option<Vec<Queue>>, CallError> {
-        let ask = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC)
+    pub async fn queues(&self, topic: &str) -> Result<Option<Vec<Queue>>, RemotingError> {
+        let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC)
             .with("topic", topic)
             .with("acceptStandardJsonOnly", true);
-        let answer = match self.ask(ask).await {
-            Err(error) if error.is(codes::TOPIC_NOT_EXIST) => return Ok(None),
-            answer => answer?,
+        let response = match self.call_name_server(request).await {
+            Err(error) if error.has_code(codes::TOPIC_NOT_EXIST) => return Ok(None),
+            result => result?,
         };
-        let text = quote_numbers(&String::from_utf8_lossy(&answer.body));
+        let text = quote_numeric_keys(&String::from_utf8_lossy(&response.body));
         let route: Route = self.json(text.as_bytes())?;
-        self.learn(route.broker_datas);
+        self.cache_masters(route.broker_datas);
         let queues = route.queue_datas.into_iter().flat_map(|data| {
             (0..data.read_queue_nums).map(move |id| Queue { broker: data.broker_name.clone(), id })
         });
@@ -235,63 +236,63 @@ impl Cluster {
     }
 
     /// Parses the JSON body of a response.
-    pub fn json<T: for<'a> Deserialize<'a>>(&self, text: &[u8]) -> Result<T, CallError> {
-        serde_json::from_slice(text).map_err(|_| CallError::Malformed(self.name_server.clone()))
+    pub fn json<T: for<'a> Deserialize<'a>>(&self, text: &[u8]) -> Result<T, RemotingError> {
+        serde_json::from_slice(text).map_err(|_| RemotingError::Malformed(self.name_server.clone()))
     }
 
-    async fn call(&self, address: &str, request: Frame) -> Result<Frame, CallError> {
+    async fn call(&self, address: &str, request: Frame) -> Result<Frame, RemotingError> {
         let request = match &self.credentials {
             Some(credentials) => credentials.sign_frame(request),
             None => request,
         };
-        let answer = loop {
-            let connecting = self.link(address);
-            let answer = match connecting.clone().await {
-                Ok(link) => link.call(request.clone()).await,
+        let result = loop {
+            let connecting = self.connection(address);
+            let result = match connecting.clone().await {
+                Ok(connection) => connection.call(request.clone()).await,
                 Err(error) => Err(io::Error::new(error.kind(), error)),
             };
-            if !matches!(answer, Ok(Some(_))) {
-                self.forget(address, &connecting);
+            if !matches!(result, Ok(Some(_))) {
+                self.evict(address, &connecting);
             }
-            if let Some(answer) = answer.transpose() {
-                break answer;
+            if let Some(result) = result.transpose() {
+                break result;
             }
         };
-        match answer {
-            Ok(answer) if is_done(answer.code) => Ok(answer),
+        match result {
+            Ok(response) if is_success(response.code) => Ok(response),
             Ok(Frame { code, remark: text, .. }) => {
-                Err(CallError::Refused { address: address.to_owned(), code, text })
+                Err(RemotingError::Rejected { address: address.to_owned(), code, text })
             }
-            Err(source) => Err(CallError::Broken { address: address.to_owned(), source }),
+            Err(source) => Err(RemotingError::Transport { address: address.to_owned(), source }),
         }
     }
 
     /// Returns the shared connection to `address`, and starts connecting if there is none. Requests
     /// to other addresses do not wait for it.
-    fn link(&self, address: &str) -> Connecting {
-        let mut links = self.links.lock();
+    fn connection(&self, address: &str) -> Connecting {
+        let mut connections = self.connections.lock();
         // Drop the connections that the server has closed since the last request.
-        links.retain(|_, link| !matches!(link.peek(), Some(Ok(link)) if link.is_closed()));
-        let link = links.entry(address.to_owned()).or_insert_with(|| {
+        connections.retain(|_, connection| !matches!(connection.peek(), Some(Ok(connection)) if connection.is_closed()));
+        let connection = connections.entry(address.to_owned()).or_insert_with(|| {
             let address = address.to_owned();
-            let connect = async move { Link::connect(&address).await };
-            connect.map(|link| link.map(Arc::new).map_err(Arc::new)).boxed().shared()
+            let connect = async move { Connection::connect(&address).await };
+            connect.map(|result| result.map(Arc::new).map_err(Arc::new)).boxed().shared()
         });
-        link.clone()
+        connection.clone()
     }
 
     /// Removes a failed connection, unless another request has already replaced it.
-    fn forget(&self, address: &str, link: &Connecting) {
-        let mut links = self.links.lock();
-        if links.get(address).is_some_and(|known| known.ptr_eq(link)) {
-            links.remove(address);
+    fn evict(&self, address: &str, connection: &Connecting) {
+        let mut connections = self.connections.lock();
+        if connections.get(address).is_some_and(|current| current.ptr_eq(connection)) {
+            connections.remove(address);
         }
     }
 }
 
 /// Returns whether `code` means that the server executed the request.
-fn is_done(code: i32) -> bool {
-    const DONE: [i32; 7] = [
+fn is_success(code: i32) -> bool {
+    const SUCCESS_CODES: [i32; 7] = [
         codes::SUCCESS,
         // The pull succeeded but returned no messages.
         codes::PULL_NOT_FOUND,
@@ -302,23 +303,23 @@ fn is_done(code: i32) -> bool {
         codes::SLAVE_NOT_AVAILABLE,
         codes::FLUSH_SLAVE_TIMEOUT,
     ];
-    DONE.contains(&code)
+    SUCCESS_CODES.contains(&code)
 }
 
 /// Quotes the numeric keys that RocketMQ writes in some maps, such as `{0:"address"}`, to produce
 /// valid JSON.
-fn quote_numbers(text: &str) -> String {
-    let (mut quoted, mut in_text, mut rest) = (String::with_capacity(text.len()), false, text);
+fn quote_numeric_keys(text: &str) -> String {
+    let (mut quoted, mut in_string, mut rest) = (String::with_capacity(text.len()), false, text);
     while let Some(next) = rest.chars().next() {
         let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let begins = quoted.ends_with(['{', ',']);
-        if !in_text && begins && digits > 0 && rest[digits..].starts_with(':') {
+        let at_key_start = quoted.ends_with(['{', ',']);
+        if !in_string && at_key_start && digits > 0 && rest[digits..].starts_with(':') {
             quoted.extend(["\"", &rest[..digits], "\""]);
             rest = &rest[digits..];
             continue;
         }
         if next == '"' && !quoted.ends_with('\\') {
-            in_text = !in_text;
+            in_string = !in_string;
         }
         quoted.push(next);
         rest = &rest[next.len_utf8()..];
@@ -329,74 +330,74 @@ fn quote_numbers(text: &str) -> String {
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 /// The in-flight requests, keyed by `opaque`. It becomes `None` when the server closes the
 /// connection.
-type Awaited = Arc<Mutex<Option<HashMap<i32, oneshot::Sender<Frame>>>>>;
+type PendingRequests = Arc<Mutex<Option<HashMap<i32, oneshot::Sender<Frame>>>>>;
 
 /// A connection that multiplexes concurrent requests.
-struct Link {
+struct Connection {
     /// The write half. A request takes it out and restores it after a complete write. If the write
     /// fails or is cancelled, the connection becomes unusable, because the server would read the
     /// next request as the rest of the partial one.
     writer: tokio::sync::Mutex<Option<BufWriter<Writer>>>,
     /// The requests that await a response.
-    awaited: Awaited,
-    next: AtomicI32,
+    pending: PendingRequests,
+    next_opaque: AtomicI32,
 }
 
-impl Link {
+impl Connection {
     async fn connect(address: &str) -> io::Result<Self> {
         let connecting = raftmq_listener::stream(address.to_owned());
         let connection = tokio::time::timeout(Duration::from_secs(3), connecting).await??;
         let (reader, writer) = tokio::io::split(connection);
         let writer = BufWriter::with_capacity(BUFFER_BYTES, Box::new(writer) as Writer);
-        let awaited = Awaited::new(Mutex::new(Some(HashMap::new())));
-        tokio::spawn(listen(reader, awaited.clone()));
-        Ok(Self { writer: Some(writer).into(), awaited, next: AtomicI32::new(1) })
+        let pending = PendingRequests::new(Mutex::new(Some(HashMap::new())));
+        tokio::spawn(read_responses(reader, pending.clone()));
+        Ok(Self { writer: Some(writer).into(), pending, next_opaque: AtomicI32::new(1) })
     }
 
     fn is_closed(&self) -> bool {
-        self.awaited.lock().is_none()
+        self.pending.lock().is_none()
     }
 
     /// Sends `request` and awaits its response. Returns `None` if nothing was sent because the
     /// connection is unusable.
     async fn call(&self, mut request: Frame) -> io::Result<Option<Frame>> {
-        request.opaque = self.next.fetch_add(1, Ordering::Relaxed);
-        let (sender, answer) = oneshot::channel();
-        match &mut *self.awaited.lock() {
-            Some(awaited) => awaited.insert(request.opaque, sender),
+        request.opaque = self.next_opaque.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
+        match &mut *self.pending.lock() {
+            Some(pending) => pending.insert(request.opaque, sender),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
         let request = request.encode();
         let mut writer = self.writer.lock().await;
-        let Some(mut open) = writer.take() else { return Ok(None) };
+        let Some(mut stream) = writer.take() else { return Ok(None) };
         // A write to a dead host could wait for many minutes.
-        tokio::time::timeout(ANSWER_LIMIT, open.write_all(&request)).await??;
-        *writer = Some(open);
+        tokio::time::timeout(RESPONSE_TIMEOUT, stream.write_all(&request)).await??;
+        *writer = Some(stream);
         drop(writer);
         // Yield so that other ready requests are written first and share one flush.
         tokio::task::yield_now().await;
         let mut writer = self.writer.lock().await;
-        let mut open = writer.take().ok_or(io::ErrorKind::ConnectionReset)?;
-        tokio::time::timeout(ANSWER_LIMIT, open.flush()).await??;
-        *writer = Some(open);
+        let mut stream = writer.take().ok_or(io::ErrorKind::ConnectionReset)?;
+        tokio::time::timeout(RESPONSE_TIMEOUT, stream.flush()).await??;
+        *writer = Some(stream);
         drop(writer);
-        let answer = tokio::time::timeout(ANSWER_LIMIT, answer).await?;
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, receiver).await?;
         // A dropped sender means that the reader task has exited.
-        answer.map(Some).map_err(|_| io::ErrorKind::ConnectionReset.into())
+        response.map(Some).map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 }
 
-async fn listen(reader: impl AsyncRead + Unpin, awaited: Awaited) {
+async fn read_responses(reader: impl AsyncRead + Unpin, pending: PendingRequests) {
     let mut reader = BufReader::new(reader);
     while let Ok(Some(frame)) = read_frame(&mut reader, |_| true).await {
-        let sender = awaited.lock().as_mut().and_then(|awaited| awaited.remove(&frame.opaque));
+        let sender = pending.lock().as_mut().and_then(|pending| pending.remove(&frame.opaque));
         if let Some(sender) = sender {
             // Sending fails if the caller is no longer waiting.
             let _ = sender.send(frame);
         }
     }
     // Dropping the senders fails all pending requests immediately.
-    *awaited.lock() = None;
+    *pending.lock() = None;
 }
 
 #[cfg(test)]
@@ -406,84 +407,85 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
     async fn bind() -> TcpListener {
         TcpListener::bind("127.0.0.1:0").await.unwrap()
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_connection_holds_up_nobody_else() {
-        let [silent, gone] = [bind().await, bind().await];
-        let [one, other] = [&silent, &gone].map(|it| it.local_addr().unwrap().to_string());
-        drop(gone);
+    async fn pending_connection_does_not_block_other_addresses() {
+        let [unresponsive, closed] = [bind().await, bind().await];
+        let [one, other] =
+            [&unresponsive, &closed].map(|listener| listener.local_addr().unwrap().to_string());
+        drop(closed);
         let cluster = Cluster::new(String::new());
         let mut connecting = Box::pin(cluster.call(&one, Frame::request(codes::GET_MIN_OFFSET)));
         assert!(connecting.as_mut().now_or_never().is_none());
         let refused = cluster.call(&other, Frame::request(codes::GET_MIN_OFFSET));
-        let refused = tokio::time::timeout(PATIENCE, refused).await;
-        assert!(matches!(refused, Ok(Err(CallError::Broken { .. }))));
+        let refused = tokio::time::timeout(TEST_TIMEOUT, refused).await;
+        assert!(matches!(refused, Ok(Err(RemotingError::Transport { .. }))));
     }
 
     /// Otherwise the server would complete a large message with the bytes of later requests.
     #[tokio::test]
-    async fn nothing_follows_a_request_that_was_cut_off() {
+    async fn connection_is_not_reused_after_a_partial_write() {
         let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
         let cluster = Cluster::new(String::new());
         // The body exceeds the kernel's socket buffers.
         let large = Frame::request(codes::SEND_MESSAGE_V2).with_body(vec![0_u8; 64 << 20]);
-        let begun = async {
+        let write_started = async {
             let (mut stream, _) = listener.accept().await.unwrap();
             stream.read_u8().await.unwrap();
             stream
         };
-        let _cut_off = tokio::select! {
+        let _truncated_stream = tokio::select! {
             _ = cluster.call(&address, large) => panic!("the unread request must not complete"),
-            stream = begun => stream,
+            stream = write_started => stream,
         };
-        let answer = async {
+        let server = async {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             let request = read_frame(&mut stream, |_| true).await.unwrap().unwrap();
             stream.write_all(&request.response(codes::SUCCESS).encode()).await.unwrap();
         };
-        let ask = cluster.call(&address, Frame::request(codes::GET_MIN_OFFSET));
-        let both = async { tokio::join!(ask, answer) };
-        let (answered, ()) = tokio::time::timeout(PATIENCE, both).await.unwrap();
-        answered.unwrap();
+        let client = cluster.call(&address, Frame::request(codes::GET_MIN_OFFSET));
+        let both = async { tokio::join!(client, server) };
+        let (result, ()) = tokio::time::timeout(TEST_TIMEOUT, both).await.unwrap();
+        result.unwrap();
     }
 
     /// Otherwise the first request after a server restart would wait for its timeout.
     #[tokio::test]
-    async fn a_connection_that_the_server_has_closed_is_not_used() {
+    async fn connection_closed_by_the_server_is_not_reused() {
         let listener = bind().await;
         let address = listener.local_addr().unwrap().to_string();
         let cluster = Cluster::new(String::new());
-        let (link, accepted) = tokio::join!(cluster.link(&address), listener.accept());
+        let (connection, accepted) = tokio::join!(cluster.connection(&address), listener.accept());
         drop(accepted);
-        let link = link.unwrap();
+        let connection = connection.unwrap();
         let closed = async {
-            while !link.is_closed() {
+            while !connection.is_closed() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, closed).await.unwrap();
-        let answer = async {
+        tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap();
+        let server = async {
             let mut stream = BufReader::new(listener.accept().await.unwrap().0);
             let request = read_frame(&mut stream, |_| true).await.unwrap().unwrap();
             stream.write_all(&request.response(codes::SUCCESS).encode()).await.unwrap();
         };
-        let ask = cluster.call(&address, Frame::request(codes::GET_MIN_OFFSET));
-        let both = async { tokio::join!(ask, answer) };
-        let (answered, ()) = tokio::time::timeout(PATIENCE, both).await.unwrap();
-        answered.unwrap();
+        let client = cluster.call(&address, Frame::request(codes::GET_MIN_OFFSET));
+        let both = async { tokio::join!(client, server) };
+        let (result, ()) = tokio::time::timeout(TEST_TIMEOUT, both).await.unwrap();
+        result.unwrap();
     }
 
     #[test]
-    fn numbers_that_are_keys_are_quoted() {
+    fn numeric_keys_are_quoted() {
         let text = r#"{"a":{0:"1,2:3",1:"x\"{3:"},"b":[4,5]}"#;
         let quoted = r#"{"a":{"0":"1,2:3","1":"x\"{3:"},"b":[4,5]}"#;
-        assert_eq!(quote_numbers(text), quoted);
-        assert_eq!(quote_numbers(quoted), quoted);
+        assert_eq!(quote_numeric_keys(text), quoted);
+        assert_eq!(quote_numeric_keys(quoted), quoted);
     }
 }

@@ -12,14 +12,14 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::debug;
 
-use super::CallError;
-use super::link::Link;
-use super::links::first_answer;
+use super::RpcError;
+use super::connection::Connection;
+use super::pool::call_with_failover;
 
 /// The interval between route refreshes, as in the official clients.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// The minimum interval between two refreshes, regardless of how many requests fail.
-const REFRESH_PAUSE: Duration = Duration::from_millis(200);
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// The queues of one topic, in the order that the server returned.
 #[derive(Clone, Debug)]
@@ -108,7 +108,7 @@ pub(crate) struct RouteWatch {
 
 impl RouteWatch {
     /// Queries the endpoints in order until one responds, and starts the refresh task.
-    pub(crate) async fn start(endpoints: Vec<Link>, topic: String) -> Result<Self, CallError> {
+    pub(crate) async fn start(endpoints: Vec<Connection>, topic: String) -> Result<Self, RpcError> {
         let route = query(&endpoints, &topic).await?;
         let current = Arc::new(RwLock::new(Arc::new(route)));
         let outdated = Arc::new(Notify::new());
@@ -134,7 +134,7 @@ impl Drop for RouteWatch {
 }
 
 async fn refresh(
-    endpoints: Vec<Link>,
+    endpoints: Vec<Connection>,
     topic: String,
     current: Arc<RwLock<Arc<Route>>>,
     outdated: Arc<Notify>,
@@ -147,13 +147,13 @@ async fn refresh(
             // Keep the previous route, which may still be correct.
             Err(error) => debug!(%error, topic, "failed to refresh the route"),
         }
-        tokio::time::sleep(REFRESH_PAUSE).await;
+        tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
     }
 }
 
-async fn query(endpoints: &[Link], topic: &str) -> Result<Route, CallError> {
-    let query = |endpoint: Link| async move { endpoint.query_route(topic).await };
-    first_answer(endpoints.iter().cloned(), query).await
+async fn query(endpoints: &[Connection], topic: &str) -> Result<Route, RpcError> {
+    let query = |endpoint: Connection| async move { endpoint.query_route(topic).await };
+    call_with_failover(endpoints.iter().cloned(), query).await
 }
 
 #[cfg(test)]
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_can_not_use_is_left_out() {
+    fn queues_without_a_usable_broker_are_skipped() {
         let mut follower = MessageQueue::default();
         follower.broker.get_or_insert_default().id = 1;
         let route = Route::from_wire(vec![MessageQueue::default(), follower]);

@@ -29,7 +29,7 @@ use tonic::Streaming;
 use tonic::transport::Channel;
 use tracing::debug;
 
-use super::CallError;
+use super::RpcError;
 use super::identity::Identity;
 
 /// The interval between heartbeats, as in the official clients.
@@ -37,13 +37,13 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An open telemetry stream. Dropping it closes the stream.
 pub(crate) struct Session {
-    granted: Settings,
+    server_settings: Settings,
     alive: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
 /// The parameters for opening a session with a broker.
-pub(crate) struct Peer<'a> {
+pub(crate) struct SessionTarget<'a> {
     pub(crate) address: &'a str,
     pub(crate) identity: &'a Identity,
     pub(crate) client: MessagingServiceClient<Channel>,
@@ -54,46 +54,49 @@ impl Session {
     const RPC: &'static str = "Telemetry";
 
     /// Opens the stream, sends `settings` and waits for the server's settings.
-    pub(crate) async fn open(peer: Peer<'_>, settings: Settings) -> Result<Self, CallError> {
-        let (address, timeout) = (peer.address.to_owned(), peer.timeout);
-        match tokio::time::timeout(timeout, Self::exchange(peer, settings)).await {
+    pub(crate) async fn open(
+        target: SessionTarget<'_>,
+        settings: Settings,
+    ) -> Result<Self, RpcError> {
+        let (address, timeout) = (target.address.to_owned(), target.timeout);
+        match tokio::time::timeout(timeout, Self::exchange(target, settings)).await {
             Ok(opened) => opened,
-            Err(_) => Err(CallError::Timeout { address, rpc: Self::RPC, timeout }),
+            Err(_) => Err(RpcError::Timeout { address, rpc: Self::RPC, timeout }),
         }
     }
 
     /// Returns the settings with which the server responded.
-    pub(crate) fn granted(&self) -> &Settings {
-        &self.granted
+    pub(crate) fn server_settings(&self) -> &Settings {
+        &self.server_settings
     }
 
     pub(crate) fn is_alive(&self) -> bool {
         self.alive.load(Ordering::Acquire)
     }
 
-    async fn exchange(mut peer: Peer<'_>, settings: Settings) -> Result<Self, CallError> {
+    async fn exchange(mut target: SessionTarget<'_>, settings: Settings) -> Result<Self, RpcError> {
         let heartbeat = heartbeat(&settings);
         let (commands, outgoing) = mpsc::channel(8);
         let first = TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
         // This cannot fail, because the channel is empty and its receiver is alive.
         let _sent = commands.try_send(first);
         // The stream has no deadline, because it lives as long as the client.
-        let request = peer.identity.request(ReceiverStream::new(outgoing), None);
-        let broken = |status: tonic::Status| match status.code() {
+        let request = target.identity.request(ReceiverStream::new(outgoing), None);
+        let to_error = |status: tonic::Status| match status.code() {
             // The broker rejected the settings, for example because the consumer group does not
             // exist.
-            tonic::Code::InvalidArgument => CallError::Refused {
-                address: peer.address.to_owned(),
+            tonic::Code::InvalidArgument => RpcError::Rejected {
+                address: target.address.to_owned(),
                 rpc: Self::RPC,
-                code: refusal_code(&status),
+                code: rejection_code(&status),
                 message: status.message().to_owned(),
             },
-            _ => CallError::from_grpc(peer.address, Self::RPC, peer.timeout, &status),
+            _ => RpcError::from_grpc(target.address, Self::RPC, target.timeout, &status),
         };
-        let mut incoming = peer.client.telemetry(request).await.map_err(broken)?.into_inner();
-        let granted = loop {
-            let command = incoming.message().await.map_err(broken)?;
-            match settings_of(peer.address, command)? {
+        let mut incoming = target.client.telemetry(request).await.map_err(to_error)?.into_inner();
+        let server_settings = loop {
+            let command = incoming.message().await.map_err(to_error)?;
+            match extract_settings(target.address, command)? {
                 Some(settings) => break settings,
                 None => continue,
             }
@@ -103,12 +106,12 @@ impl Session {
             incoming,
             commands,
             alive: Arc::clone(&alive),
-            identity: peer.identity.clone(),
-            client: peer.client,
+            identity: target.identity.clone(),
+            client: target.client,
             heartbeat,
         };
-        let task = tokio::spawn(stream.run(peer.timeout)).abort_handle();
-        Ok(Self { granted, alive, task })
+        let task = tokio::spawn(stream.run(target.timeout)).abort_handle();
+        Ok(Self { server_settings, alive, task })
     }
 }
 
@@ -120,26 +123,26 @@ impl Drop for Session {
 
 /// Returns the status code from RaftMQ's trailer. Apache's brokers send no specific code, so the
 /// default is `BadRequest`.
-fn refusal_code(status: &tonic::Status) -> Code {
+fn rejection_code(status: &tonic::Status) -> Code {
     let code = header(status.metadata(), CODE_TRAILER).parse::<i32>().ok();
     code.and_then(|code| Code::try_from(code).ok()).unwrap_or(Code::BadRequest)
 }
 
 /// Extracts the settings from the server's response, or returns `None` for any other command that
 /// precedes them.
-fn settings_of(
+fn extract_settings(
     address: &str,
     command: Option<TelemetryCommand>,
-) -> Result<Option<Settings>, CallError> {
+) -> Result<Option<Settings>, RpcError> {
     let Some(TelemetryCommand { status, command }) = command else {
-        return Err(CallError::Malformed {
+        return Err(RpcError::Malformed {
             address: address.to_owned(),
             rpc: Session::RPC,
             problem: "the stream ended without settings".to_owned(),
         });
     };
     if status.is_some() {
-        CallError::check(address, Session::RPC, status)?;
+        RpcError::check(address, Session::RPC, status)?;
     }
     match command {
         Some(Command::Settings(settings)) => Ok(Some(settings)),
@@ -172,7 +175,7 @@ impl OpenStream {
         loop {
             tokio::select! {
                 command = self.incoming.message() => match command {
-                    Ok(Some(command)) if self.obey(&command) => {}
+                    Ok(Some(command)) if self.handle_command(&command) => {}
                     Ok(_) => break,
                     Err(status) => {
                         debug!(%status, "telemetry stream ended");
@@ -192,8 +195,8 @@ impl OpenStream {
     }
 
     /// Handles a command from the server. Returns `false` if the server requests a reconnect.
-    fn obey(&self, command: &TelemetryCommand) -> bool {
-        let answer = match &command.command {
+    fn handle_command(&self, command: &TelemetryCommand) -> bool {
+        let response = match &command.command {
             Some(Command::ReconnectEndpointsCommand(_)) => return false,
             Some(Command::PrintThreadStackTraceCommand(_) | Command::VerifyMessageCommand(_)) => {
                 let code = Code::NotImplemented.into();
@@ -203,7 +206,7 @@ impl OpenStream {
             _ => return true,
         };
         // The response is dropped if the server does not read the stream.
-        let _answered = self.commands.try_send(answer);
+        let _sent = self.commands.try_send(response);
         true
     }
 }

@@ -28,4 +28,4 @@ pub use self::simulated::*;
 /// The panic payload that terminates a process whose state store is corrupt. It contains the cause.
 /// The state store is rebuilt on the next start.
 #[derive(Debug)]
-pub struct DamagedTables(pub String);
+pub struct CorruptStateStore(pub String);

@@ -10,7 +10,7 @@ use prost::Message;
 use prost::Name;
 use raftmq_proto::Codec;
 use raftmq_proto::raftmq;
-use raftmq_proto::signature::Signed;
+use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2;
 use tonic::Streaming;
 use tonic::codec::Codec as _;
@@ -40,6 +40,6 @@ fuzz_target!(|data: &[u8]| {
         let mut headers = HeaderMap::new();
         headers.insert("authorization", authorization);
         headers.insert("x-mq-date-time", HeaderValue::from_static("20260301T120000Z"));
-        let _ = Signed::of_headers(&headers).map(|signed| signed.is_by("secret"));
+        let _ = SignedRequest::from_headers(&headers).map(|signed| signed.verify("secret"));
     }
 });

@@ -8,7 +8,7 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::properties;
 use raftmq_proto::remoting::read_frame;
 use raftmq_proto::remoting::record;
-use raftmq_proto::signature::Signed;
+use raftmq_proto::signature::SignedRequest;
 
 fuzz_target!(|data: &[u8]| {
     // JSON bodies are fuzzed without a frame, because most mutations would invalidate the frame
@@ -16,7 +16,7 @@ fuzz_target!(|data: &[u8]| {
     raftmq_broker::fuzzing::json_body(data);
     let mut stream = data;
     while let Some(Ok(Some(frame))) = read_frame(&mut stream, |_| true).now_or_never() {
-        let _ = Signed::of_frame(&frame).map(|signed| signed.is_by("secret"));
+        let _ = SignedRequest::from_frame(&frame).map(|signed| signed.verify("secret"));
         let _ = properties::parse(frame.text("properties"));
         let _ = record::decode_batch(frame.body.clone());
         let _ = record::Record::decode_all(frame.body.clone());

@@ -20,14 +20,14 @@ use tracing::debug;
 use tracing::warn;
 
 use crate::connection::Connection;
+use crate::connection_slots::ConnectionSlot;
+use crate::connection_slots::ConnectionSlots;
 use crate::handshake::HandshakeError;
 use crate::handshake::Protocol;
 use crate::handshake::handshake;
 use crate::limits::Limits;
 use crate::metrics::PortMetrics;
-use crate::metrics::Refusal;
-use crate::places::ConnectionSlot;
-use crate::places::ConnectionSlots;
+use crate::metrics::RejectReason;
 use crate::tls;
 use crate::tls::Certificates;
 use crate::tls::Role;
@@ -38,9 +38,9 @@ pub struct Listener {
     tls: Option<Certificates>,
     role: Option<Role>,
     limits: Limits,
-    places: Arc<ConnectionSlots>,
+    slots: Arc<ConnectionSlots>,
     name: &'static str,
-    classic: Option<mpsc::Sender<Connection>>,
+    remoting: Option<mpsc::Sender<Connection>>,
 }
 
 impl Listener {
@@ -60,25 +60,25 @@ impl Listener {
     /// Returns an error if the socket cannot be made non-blocking or registered with the runtime.
     pub fn from_std(tcp: std::net::TcpListener) -> io::Result<Self> {
         tcp.set_nonblocking(true)?;
-        Ok(Self::new(TcpListener::from_std(tcp)?, tls::own()).role(Role::Node))
+        Ok(Self::new(TcpListener::from_std(tcp)?, tls::process_certificates()).role(Role::Node))
     }
 
     fn new(tcp: TcpListener, tls: Option<Certificates>) -> Self {
         let limits = Limits::default();
-        let places = ConnectionSlots::new(limits.connections_max);
-        Self { tcp, tls, role: None, limits, places, name: "clients", classic: None }
+        let slots = ConnectionSlots::new(limits.connections_max);
+        Self { tcp, tls, role: None, limits, slots, name: "clients", remoting: None }
     }
 
     /// Replaces the default limits.
     pub fn limits(mut self, limits: Limits) -> Self {
-        self.places = ConnectionSlots::new(limits.connections_max);
+        self.slots = ConnectionSlots::new(limits.connections_max);
         self.limits = limits;
         self
     }
 
     /// Shares the connection slots of `other`, so that its limit applies to both ports together.
-    pub fn sharing_places(mut self, other: &Self) -> Self {
-        self.places = other.places.clone();
+    pub fn share_slots_with(mut self, other: &Self) -> Self {
+        self.slots = other.slots.clone();
         self
     }
 
@@ -98,8 +98,8 @@ impl Listener {
 
     /// Sends connections that use the remoting protocol to `connections`. By default, they are
     /// rejected.
-    pub fn classic(mut self, connections: mpsc::Sender<Connection>) -> Self {
-        self.classic = Some(connections);
+    pub fn route_remoting_to(mut self, connections: mpsc::Sender<Connection>) -> Self {
+        self.remoting = Some(connections);
         self
     }
 
@@ -119,12 +119,12 @@ impl Listener {
     }
 
     /// Starts accepting remoting connections only. Otherwise behaves like [`Self::into_incoming`].
-    pub fn into_classic(self) -> Incoming {
+    pub fn into_remoting_incoming(self) -> Incoming {
         self.accept(Protocol::Remoting)
     }
 
-    pub(crate) fn silence_max(&self) -> Duration {
-        self.limits.silence_max
+    pub(crate) fn handshake_timeout(&self) -> Duration {
+        self.limits.handshake_timeout
     }
 
     pub(crate) fn accept(self, protocol: Protocol) -> Incoming {
@@ -135,10 +135,10 @@ impl Listener {
             tls: self.tls,
             role: self.role,
             protocol,
-            places: self.places,
+            slots: self.slots,
             limits: self.limits,
             metrics: PortMetrics::new(self.name),
-            classic: self.classic,
+            remoting: self.remoting,
             ready,
         };
         // The task exits when the stream is dropped, which closes the channel.
@@ -167,10 +167,10 @@ struct Acceptor {
     tls: Option<Certificates>,
     role: Option<Role>,
     protocol: Protocol,
-    places: Arc<ConnectionSlots>,
+    slots: Arc<ConnectionSlots>,
     limits: Limits,
     metrics: PortMetrics,
-    classic: Option<mpsc::Sender<Connection>>,
+    remoting: Option<mpsc::Sender<Connection>>,
     ready: mpsc::Sender<Connection>,
 }
 
@@ -189,10 +189,10 @@ impl Acceptor {
                     self.admit(tcp, peer).await;
                 }
                 // The client disconnected while it was in the listen backlog.
-                Err(error) if is_about_one_client(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    self.metrics.accept_failed();
-                    let pause = backoff.next().min(self.limits.accept_pause_max);
+                    self.metrics.record_accept_error();
+                    let pause = backoff.next().min(self.limits.accept_backoff_max);
                     warn!(%error, port = self.metrics.port, ?pause, "failed to accept connections");
                     tokio::select! {
                         () = self.ready.closed() => return,
@@ -206,40 +206,45 @@ impl Acceptor {
     /// Acquires a slot and spawns the handshake task. Closes the connection if the port is full and
     /// no connection can be evicted.
     async fn admit(self: &Arc<Self>, tcp: TcpStream, peer: SocketAddr) {
-        let place = match self.places.take(peer) {
-            Some(place) => place,
+        let slot = match self.slots.try_acquire(peer) {
+            Some(slot) => slot,
             None => {
-                self.metrics.refused(Refusal::TooManyConnections);
-                match self.places.take_over(peer).await {
-                    Some(place) => place,
+                self.metrics.record_rejection(RejectReason::TooManyConnections);
+                match self.slots.acquire_by_eviction(peer).await {
+                    Some(slot) => slot,
                     None => return debug!(%peer, "connection rejected: connection limit reached"),
                 }
             }
         };
         // The slots bound the number of these tasks, and the handshake timeout bounds their
         // duration.
-        tokio::spawn(self.clone().open(tcp, peer, place));
+        tokio::spawn(self.clone().establish(tcp, peer, slot));
     }
 
     /// Performs the handshake and sends the connection to the queue for its protocol.
-    async fn open(self: Arc<Self>, tcp: TcpStream, peer: SocketAddr, mut place: ConnectionSlot) {
+    async fn establish(
+        self: Arc<Self>,
+        tcp: TcpStream,
+        peer: SocketAddr,
+        mut slot: ConnectionSlot,
+    ) {
         let Self { protocol, metrics, ready, .. } = &*self;
         // Responses are small and latency-sensitive, so Nagle's algorithm must not delay them.
         let Ok(()) = tcp.set_nodelay(true) else { return };
         let Ok(mut local_address) = tcp.local_addr() else { return };
         local_address.set_ip(local_address.ip().to_canonical());
-        let silence_max = self.limits.silence_max;
+        let handshake_timeout = self.limits.handshake_timeout;
         let handshake = handshake(tcp, *protocol, self.tls.clone(), self.role);
-        let opened = tokio::select! {
+        let result = tokio::select! {
             () = ready.closed() => return,
-            () = place.replaced() => return,
-            done = tokio::time::timeout(silence_max, handshake) => done,
+            () = slot.wait_for_eviction() => return,
+            result = tokio::time::timeout(handshake_timeout, handshake) => result,
         };
-        let opened = match opened {
-            Ok(Ok(opened)) => opened,
-            Ok(Err(HandshakeError::Silent)) => return,
+        let negotiated = match result {
+            Ok(Ok(negotiated)) => negotiated,
+            Ok(Err(HandshakeError::ClosedWithoutData)) => return,
             Ok(Err(error)) => {
-                if error.is_about_tls() && metrics.refusal_log.is_due() {
+                if error.is_tls_error() && metrics.rejection_log.should_log() {
                     warn!(
                         %peer, port = metrics.port, %error,
                         "connection rejected (logged once a minute)"
@@ -247,20 +252,20 @@ impl Acceptor {
                 } else {
                     debug!(%peer, %error, "connection rejected");
                 }
-                return metrics.refused(Refusal::Malformed);
+                return metrics.record_rejection(RejectReason::Malformed);
             }
             Err(_) => {
-                debug!(%peer, ?silence_max, "connection rejected: handshake timed out");
-                return metrics.refused(Refusal::Timeout);
+                debug!(%peer, ?handshake_timeout, "connection rejected: handshake timed out");
+                return metrics.record_rejection(RejectReason::Timeout);
             }
         };
-        let ready = match &self.classic {
-            _ if opened.protocol == *protocol => ready,
-            Some(classic) if opened.protocol == Protocol::Remoting => classic,
-            _ => return metrics.refused(Refusal::Malformed),
+        let ready = match &self.remoting {
+            _ if negotiated.protocol == *protocol => ready,
+            Some(remoting) if negotiated.protocol == Protocol::Remoting => remoting,
+            _ => return metrics.record_rejection(RejectReason::Malformed),
         };
-        let open = metrics.open(opened.transport.name());
-        let connection = Connection::new(opened, local_address, place, open);
+        let open_guard = metrics.track_open(negotiated.transport.name());
+        let connection = Connection::new(negotiated, local_address, slot, open_guard);
         // Sending fails only if the port has been closed, in which case the connection is dropped.
         let _closed = ready.send(connection).await;
     }
@@ -268,7 +273,7 @@ impl Acceptor {
 
 /// Returns whether an `accept(2)` error affects only the pending connection, not the listening
 /// socket.
-fn is_about_one_client(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted
@@ -286,13 +291,13 @@ struct Backoff {
 }
 
 impl Backoff {
-    const FIRST: Duration = Duration::from_millis(10);
-    const LONGEST: Duration = Duration::from_secs(1);
+    const INITIAL: Duration = Duration::from_millis(10);
+    const MAX: Duration = Duration::from_secs(1);
 
     fn next(&mut self) -> Duration {
-        let pause = Self::FIRST.saturating_mul(2_u32.saturating_pow(self.failures));
+        let pause = Self::INITIAL.saturating_mul(2_u32.saturating_pow(self.failures));
         self.failures = self.failures.saturating_add(1);
-        pause.min(Self::LONGEST)
+        pause.min(Self::MAX)
     }
 
     fn reset(&mut self) {
@@ -305,19 +310,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_grows_to_its_bound_and_starts_over() {
+    fn backoff_doubles_up_to_the_maximum_and_resets() {
         let mut backoff = Backoff::default();
         let pauses: Vec<_> = (0..9).map(|_| backoff.next().as_millis()).collect();
         assert_eq!(pauses, [10, 20, 40, 80, 160, 320, 640, 1000, 1000]);
         backoff.reset();
-        assert_eq!(backoff.next(), Backoff::FIRST);
+        assert_eq!(backoff.next(), Backoff::INITIAL);
     }
 
     #[test]
-    fn a_lack_of_descriptors_is_about_the_port() {
+    fn emfile_is_not_a_connection_error() {
         let emfile = io::Error::from_raw_os_error(24);
         let aborted = io::Error::from(io::ErrorKind::ConnectionAborted);
-        assert!(!is_about_one_client(&emfile));
-        assert!(is_about_one_client(&aborted));
+        assert!(!is_connection_error(&emfile));
+        assert!(is_connection_error(&aborted));
     }
 }

@@ -23,17 +23,17 @@ use crate::tls::TlsError;
 
 const NAME: &str = "RaftMQ CA";
 const DAY: Duration = Duration::from_secs(86_400);
-const AUTHORITY_LASTS: Duration = DAY.saturating_mul(3650);
+const CA_VALIDITY: Duration = DAY.saturating_mul(3650);
 /// The validity period of node and operator certificates.
-const CERTIFICATE_LASTS: Duration = DAY.saturating_mul(365);
+const CERTIFICATE_VALIDITY: Duration = DAY.saturating_mul(365);
 /// The time by which `not_before` is backdated to tolerate clock skew.
-const BEGAN_BEFORE: Duration = DAY;
+const BACKDATE: Duration = DAY;
 
 /// A certificate authority that issues node and operator certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
 /// A certificate and its private key.
-pub struct Issued {
+pub struct IssuedCertificate {
     /// The PEM-encoded certificate.
     pub certificate: String,
     /// The PEM-encoded private key.
@@ -58,7 +58,7 @@ impl Authority {
     }
 
     fn with_key(key: KeyPair) -> Self {
-        Self(Issuer::new(own_params(), key))
+        Self(Issuer::new(root_params(), key))
     }
 
     /// Returns the CA's self-signed root certificate, which all nodes and operators must trust, and
@@ -66,13 +66,13 @@ impl Authority {
     ///
     /// # Errors
     /// Returns [`TlsError::Generate`] if the system's random number generator fails.
-    pub fn own(&self) -> Result<Issued, TlsError> {
-        let certificate = own_params().self_signed(self.0.key())?.pem();
-        Ok(Issued { certificate, key: self.0.key().serialize_pem() })
+    pub fn root_certificate(&self) -> Result<IssuedCertificate, TlsError> {
+        let certificate = root_params().self_signed(self.0.key())?.pem();
+        Ok(IssuedCertificate { certificate, key: self.0.key().serialize_pem() })
     }
 
     /// Returns whether any certificate in `pem` contains this CA's public key.
-    pub fn is_in(&self, pem: &str) -> bool {
+    pub fn is_in_bundle(&self, pem: &str) -> bool {
         let key = self.0.key().public_key_raw();
         let certificates =
             CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
@@ -86,48 +86,52 @@ impl Authority {
     ///
     /// # Errors
     /// Returns [`TlsError::Generate`] if a name is not valid in a certificate.
-    pub fn node(&self, names: &[String]) -> Result<Issued, TlsError> {
+    pub fn issue_node(&self, names: &[String]) -> Result<IssuedCertificate, TlsError> {
         let mut params = CertificateParams::new([&[NODE_NAME.to_owned()], names].concat())?;
-        name(&mut params, NODE_NAME, CERTIFICATE_LASTS);
+        set_subject_and_validity(&mut params, NODE_NAME, CERTIFICATE_VALIDITY);
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(params)
     }
 
-    /// Issues a client certificate for a person or program that runs admin commands. `operator`
+    /// Issues a client certificate for a person or program that runs admin commands. `issue_operator`
     /// becomes the common name.
     ///
     /// # Errors
     /// Returns [`TlsError::Generate`] if the system's random number generator fails.
-    pub fn operator(&self, operator: &str) -> Result<Issued, TlsError> {
+    pub fn issue_operator(&self, issue_operator: &str) -> Result<IssuedCertificate, TlsError> {
         let mut params = CertificateParams::default();
-        name(&mut params, operator, CERTIFICATE_LASTS);
+        set_subject_and_validity(&mut params, issue_operator, CERTIFICATE_VALIDITY);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(params)
     }
 
-    fn issue(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {
+    fn issue(&self, mut params: CertificateParams) -> Result<IssuedCertificate, TlsError> {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.0)?.pem();
-        Ok(Issued { certificate, key: key.serialize_pem() })
+        Ok(IssuedCertificate { certificate, key: key.serialize_pem() })
     }
 }
 
 /// Returns the parameters of the CA's root certificate.
-fn own_params() -> CertificateParams {
+fn root_params() -> CertificateParams {
     let mut params = CertificateParams::default();
-    name(&mut params, NAME, AUTHORITY_LASTS);
+    set_subject_and_validity(&mut params, NAME, CA_VALIDITY);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
-fn name(params: &mut CertificateParams, name: &str, lasts: Duration) {
+fn set_subject_and_validity(
+    params: &mut CertificateParams,
+    set_subject_and_validity: &str,
+    validity: Duration,
+) {
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, name);
+    params.distinguished_name.push(DnType::CommonName, set_subject_and_validity);
     let now = SystemTime::now();
-    params.not_before = (now - BEGAN_BEFORE).into();
-    params.not_after = (now + lasts).into();
+    params.not_before = (now - BACKDATE).into();
+    params.not_after = (now + validity).into();
 }

@@ -28,20 +28,20 @@ use tonic::transport::Uri;
 use tower::service_fn;
 use tracing::debug;
 
-use crate::checked;
+use crate::crc_stream;
 use crate::tls::NODE_NAME;
 
 /// The delay before the next address of a host is tried in parallel. It is shorter than the
 /// callers' timeouts.
-const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// The TLS configuration for this process's outbound connections, or `None` for plaintext.
-static TLS: RwLock<Option<Tls>> = RwLock::new(None);
+static TLS: RwLock<Option<ClientTls>> = RwLock::new(None);
 
 #[derive(Clone)]
-struct Tls {
+struct ClientTls {
     config: Arc<ClientConfig>,
-    or_plaintext: bool,
+    plaintext_fallback: bool,
 }
 
 /// A bidirectional byte stream that can be used as a trait object.
@@ -56,25 +56,25 @@ pub fn is_loopback(address: &str) -> bool {
     host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Enables TLS for all new outbound connections. If `or_plaintext` is set, they fall back to
+/// Enables TLS for all new outbound connections. If `plaintext_fallback` is set, they fall back to
 /// plaintext when TLS fails.
-pub(crate) fn use_tls(config: Arc<ClientConfig>, or_plaintext: bool) {
-    *TLS.write() = Some(Tls { config, or_plaintext });
+pub(crate) fn use_tls(config: Arc<ClientConfig>, plaintext_fallback: bool) {
+    *TLS.write() = Some(ClientTls { config, plaintext_fallback });
 }
 
 /// Returns a gRPC channel that connects on first use and resolves the host name again on every
 /// reconnect.
 pub fn channel(endpoint: &Endpoint) -> Channel {
     match TLS.read().is_some() {
-        true => connecting(endpoint, tcp),
+        true => lazy_channel(endpoint, connect_tcp),
         false => endpoint.connect_lazy(),
     }
 }
 
 /// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects
 /// the data with CRC-32C checksums.
-pub fn checked_channel(endpoint: &Endpoint) -> Channel {
-    connecting(endpoint, checked::connect)
+pub fn crc_channel(endpoint: &Endpoint) -> Channel {
+    lazy_channel(endpoint, crc_stream::connect)
 }
 
 /// Opens a connection to `host:port` for a protocol other than gRPC.
@@ -82,43 +82,46 @@ pub fn checked_channel(endpoint: &Endpoint) -> Channel {
 /// # Errors
 /// Returns an error if the server is unreachable or its certificate was not issued by the CA.
 pub async fn stream(address: String) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin> {
-    connect(address, tcp).await
+    connect(address, connect_tcp).await
 }
 
-/// Returns a lazily connected channel that calls `plaintext` to connect when TLS is not used.
-fn connecting<S, F>(endpoint: &Endpoint, plaintext: fn(String) -> F) -> Channel
+/// Returns a lazily connected channel that calls `connect_plaintext` to connect when TLS is not used.
+fn lazy_channel<S, F>(endpoint: &Endpoint, connect_plaintext: fn(String) -> F) -> Channel
 where
     S: Stream + 'static,
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| async move {
         let address = uri.authority().map_or_else(String::new, ToString::to_string);
-        connect(address, plaintext).await.map(TokioIo::new)
+        connect(address, connect_plaintext).await.map(TokioIo::new)
     }))
 }
 
-async fn connect<S, F>(address: String, plaintext: fn(String) -> F) -> io::Result<Box<dyn Stream>>
+async fn connect<S, F>(
+    address: String,
+    connect_plaintext: fn(String) -> F,
+) -> io::Result<Box<dyn Stream>>
 where
     S: Stream + 'static,
     F: Future<Output = io::Result<S>> + Send + 'static,
 {
-    let stream: Box<dyn Stream> = match encrypted(&address).await {
+    let stream: Box<dyn Stream> = match try_connect_tls(&address).await {
         Some(stream) => Box::new(stream?),
-        None => Box::new(plaintext(address).await?),
+        None => Box::new(connect_plaintext(address).await?),
     };
     Ok(stream)
 }
 
 /// Connects with TLS. Returns `None` if the caller should connect in plaintext instead.
-async fn encrypted(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
-    let Tls { config, or_plaintext } = TLS.read().clone()?;
+async fn try_connect_tls(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
+    let ClientTls { config, plaintext_fallback } = TLS.read().clone()?;
     let connected = async {
         let name = ServerName::try_from(NODE_NAME).map_err(io::Error::other)?;
-        let tcp = tcp(address.to_owned()).await?;
+        let tcp = connect_tcp(address.to_owned()).await?;
         TlsConnector::from(config).connect(name, tcp).await
     };
     match connected.await {
-        Err(error) if or_plaintext => {
+        Err(error) if plaintext_fallback => {
             debug!(address, %error, "TLS connection failed; falling back to plaintext");
             None
         }
@@ -127,29 +130,29 @@ async fn encrypted(address: &str) -> Option<io::Result<TlsStream<TcpStream>>> {
 }
 
 /// Opens a TCP connection to `host:port` with `TCP_NODELAY` set.
-pub(crate) async fn tcp(address: String) -> io::Result<TcpStream> {
-    let tcp = first_of(lookup_host(address).await?).await?;
+pub(crate) async fn connect_tcp(address: String) -> io::Result<TcpStream> {
+    let tcp = connect_any(lookup_host(address).await?).await?;
     tcp.set_nodelay(true)?;
     Ok(tcp)
 }
 
 /// Connects to the first of `addresses` that accepts. If an attempt stalls, for example on IPv6
 /// behind a firewall, the next address is tried in parallel, as in Happy Eyeballs (RFC 8305).
-async fn first_of(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let (mut attempts, mut failure) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
+async fn connect_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let (mut attempts, mut last_error) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
     loop {
         match addresses.next() {
             Some(address) => {
                 attempts.spawn(TcpStream::connect(address));
             }
-            None if attempts.is_empty() => return Err(failure),
+            None if attempts.is_empty() => return Err(last_error),
             None => (),
         }
-        let ended = tokio::time::timeout(NEXT_ADDRESS_AFTER, attempts.join_next()).await;
-        if let Ok(Some(ended)) = ended {
-            match ended? {
+        let finished = tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, attempts.join_next()).await;
+        if let Ok(Some(attempt)) = finished {
+            match attempt? {
                 Ok(tcp) => return Ok(tcp),
-                Err(error) => failure = error,
+                Err(error) => last_error = error,
             }
         }
     }
@@ -163,26 +166,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_that_does_not_answer_does_not_hide_the_next() {
+    async fn unresponsive_address_does_not_block_the_next_address() {
         // A port with a full listen backlog does not respond to connection attempts.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let full = socket.listen(0).unwrap();
-        let silent = full.local_addr().unwrap();
+        let unresponsive = full.local_addr().unwrap();
         let mut waiting = Vec::new();
         while let Ok(connected) =
-            tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(silent)).await
+            tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(unresponsive)).await
         {
             waiting.push(connected.unwrap());
         }
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();
-        let connecting = first_of([silent, open].into_iter());
+        let connecting = connect_any([unresponsive, open].into_iter());
         let connected = tokio::time::timeout(Duration::from_secs(10), connecting).await.unwrap();
         assert_eq!(connected.unwrap().peer_addr().unwrap(), open);
 
         drop(listener);
-        let refused = first_of([open].into_iter()).await.unwrap_err();
+        let refused = connect_any([open].into_iter()).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     }
 }

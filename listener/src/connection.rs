@@ -19,12 +19,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use crate::checked::Checked;
 use crate::connect::Stream;
-use crate::handshake::Opened;
+use crate::connection_slots::ConnectionInfo;
+use crate::connection_slots::ConnectionSlot;
+use crate::crc_stream::CrcStream;
+use crate::handshake::Negotiated;
 use crate::metrics::OpenGuard;
-use crate::places::Caller;
-use crate::places::ConnectionSlot;
 use crate::tls;
 
 /// The HTTP/2 client connection preface (RFC 9113, section 3.4).
@@ -35,19 +35,19 @@ pub struct Connection {
     // Declared first, so that the socket is closed before the slot is released.
     transport: Transport,
     /// Bytes that protocol detection consumed and that the reader has not received yet.
-    read: Bytes,
+    prefix: Bytes,
     local_address: SocketAddr,
     /// Whether [`Self::reset_unless_shut_down`] is in effect.
-    resets: bool,
-    place: ConnectionSlot,
-    _open: OpenGuard,
+    resets_on_drop: bool,
+    slot: ConnectionSlot,
+    _open_guard: OpenGuard,
 }
 
 /// The underlying byte stream of a connection.
 pub(crate) enum Transport {
     Plain(TcpStream),
     /// A CRC-protected connection from a node that forwards client requests.
-    Checked(Box<Checked<TcpStream>>),
+    Crc(Box<CrcStream<TcpStream>>),
     /// A TLS connection, boxed because rustls stores more than a kilobyte of state inline.
     Tls(Box<TlsStream<TcpStream>>),
 }
@@ -57,16 +57,16 @@ impl Transport {
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Transport::Plain(_) => "plaintext",
-            Transport::Checked(_) => "checked",
+            Transport::Crc(_) => "checked",
             Transport::Tls(_) => "tls",
         }
     }
 
     /// Returns the TCP socket, or `None` for a CRC-protected connection from another node.
-    fn of_client(&self) -> Option<&TcpStream> {
+    fn client_socket(&self) -> Option<&TcpStream> {
         match self {
             Transport::Plain(stream) => Some(stream),
-            Transport::Checked(_) => None,
+            Transport::Crc(_) => None,
             Transport::Tls(stream) => Some(stream.get_ref().0),
         }
     }
@@ -74,7 +74,7 @@ impl Transport {
     fn stream(&mut self) -> Pin<&mut dyn Stream> {
         match self {
             Transport::Plain(stream) => Pin::new(stream),
-            Transport::Checked(stream) => Pin::new(stream),
+            Transport::Crc(stream) => Pin::new(stream),
             Transport::Tls(stream) => Pin::new(stream),
         }
     }
@@ -82,18 +82,27 @@ impl Transport {
 
 impl Connection {
     pub(crate) fn new(
-        opened: Opened,
+        negotiated: Negotiated,
         local_address: SocketAddr,
-        mut place: ConnectionSlot,
-        open: OpenGuard,
+        mut slot: ConnectionSlot,
+        open_guard: OpenGuard,
     ) -> Self {
-        let Opened { transport, role, read, .. } = opened;
-        let certified = match &transport {
-            Transport::Tls(stream) => Some(tls::role(stream.get_ref().1.peer_certificates())),
-            Transport::Plain(_) | Transport::Checked(_) => None,
+        let Negotiated { transport, role, prefix, .. } = negotiated;
+        let certified_role = match &transport {
+            Transport::Tls(stream) => {
+                Some(tls::role_from_chain(stream.get_ref().1.peer_certificates()))
+            }
+            Transport::Plain(_) | Transport::Crc(_) => None,
         };
-        place.note_handshake(role, certified);
-        Self { transport, read, local_address, resets: false, place, _open: open }
+        slot.record_handshake(role, certified_role);
+        Self {
+            transport,
+            prefix,
+            local_address,
+            resets_on_drop: false,
+            slot,
+            _open_guard: open_guard,
+        }
     }
 
     /// Returns the local address of the connection.
@@ -102,22 +111,23 @@ impl Connection {
     }
 
     /// Returns the remote address and identity of the connection.
-    pub fn caller(&self) -> &Caller {
-        self.place.caller()
+    pub fn connection_info(&self) -> &ConnectionInfo {
+        self.slot.connection_info()
     }
 
     /// Sets `SO_LINGER` to zero, so that the client receives a TCP reset if the connection is
     /// dropped or the process dies before a shutdown.
     pub fn reset_unless_shut_down(&mut self) {
-        self.resets = self.transport.of_client().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
+        self.resets_on_drop =
+            self.transport.client_socket().is_some_and(|tcp| tcp.set_zero_linger().is_ok());
     }
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Caller;
+    type ConnectInfo = ConnectionInfo;
 
-    fn connect_info(&self) -> Caller {
-        self.place.caller().clone()
+    fn connect_info(&self) -> ConnectionInfo {
+        self.slot.connection_info().clone()
     }
 }
 
@@ -127,11 +137,11 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.place.check(cx)?;
-        if !self.read.is_empty() {
-            let len = self.read.len().min(buf.remaining());
-            buf.put_slice(&self.read[..len]);
-            self.read.advance(len);
+        self.slot.check(cx)?;
+        if !self.prefix.is_empty() {
+            let len = self.prefix.len().min(buf.remaining());
+            buf.put_slice(&self.prefix[..len]);
+            self.prefix.advance(len);
             return Poll::Ready(Ok(()));
         }
         self.transport.stream().poll_read(cx, buf)
@@ -144,7 +154,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.place.check(cx)?;
+        self.slot.check(cx)?;
         self.transport.stream().poll_write(cx, buf)
     }
 
@@ -153,26 +163,26 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.place.check(cx)?;
+        self.slot.check(cx)?;
         self.transport.stream().poll_write_vectored(cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
         match &self.transport {
             Transport::Plain(stream) => stream.is_write_vectored(),
-            Transport::Checked(stream) => stream.is_write_vectored(),
+            Transport::Crc(stream) => stream.is_write_vectored(),
             Transport::Tls(stream) => stream.is_write_vectored(),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.place.check(cx)?;
+        self.slot.check(cx)?;
         self.transport.stream().poll_flush(cx)
     }
 
     #[allow(deprecated, reason = "only a linger timeout blocks the thread, and this clears it")]
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Some(tcp) = self.transport.of_client().filter(|_| self.resets) {
+        if let Some(tcp) = self.transport.client_socket().filter(|_| self.resets_on_drop) {
             // A reset would discard unsent data.
             tcp.set_linger(None)?;
         }

@@ -10,10 +10,10 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
-use crate::checked::Checked;
-use crate::checked::GREETING;
 use crate::connection::PREFACE;
 use crate::connection::Transport;
+use crate::crc_stream::CRC_MAGIC;
+use crate::crc_stream::CrcStream;
 use crate::tls;
 use crate::tls::Certificates;
 use crate::tls::Role;
@@ -33,12 +33,12 @@ pub(crate) enum Protocol {
 }
 
 /// A connection whose transport, protocol and role have been determined.
-pub(crate) struct Opened {
+pub(crate) struct Negotiated {
     pub(crate) transport: Transport,
     pub(crate) protocol: Protocol,
     pub(crate) role: Role,
     /// The bytes that protocol detection consumed.
-    pub(crate) read: Bytes,
+    pub(crate) prefix: Bytes,
 }
 
 /// The reason why a handshake failed.
@@ -47,13 +47,13 @@ pub(crate) enum HandshakeError {
     /// The client disconnected without sending data. This is typical of port probes and is not
     /// logged.
     #[error("the connection was closed before any data was received")]
-    Silent,
+    ClosedWithoutData,
     #[error("unknown protocol: expected HTTP/2 or the remoting protocol")]
-    Unknown,
+    UnknownProtocol,
     #[error("the client requested TLS, which is disabled on this port")]
-    TlsOff,
+    TlsDisabled,
     #[error("the client connected without TLS, which this port requires")]
-    Plaintext,
+    TlsRequired,
     #[error("the certificate does not belong to a broker or name server")]
     NotANode,
     #[error("TLS handshake failed: {0}")]
@@ -64,8 +64,8 @@ pub(crate) enum HandshakeError {
 
 impl HandshakeError {
     /// Returns whether the error may be caused by misconfigured TLS or certificates.
-    pub(crate) fn is_about_tls(&self) -> bool {
-        matches!(self, Self::TlsOff | Self::Plaintext | Self::NotANode | Self::Tls(_))
+    pub(crate) fn is_tls_error(&self) -> bool {
+        matches!(self, Self::TlsDisabled | Self::TlsRequired | Self::NotANode | Self::Tls(_))
     }
 }
 
@@ -80,62 +80,64 @@ pub(crate) async fn handshake(
     tcp: TcpStream,
     protocol: Protocol,
     tls: Option<Certificates>,
-    role: Option<Role>,
-) -> Result<Opened, HandshakeError> {
-    let mut first = [0];
-    if tcp.peek(&mut first).await.map_err(HandshakeError::Io)? == 0 {
-        return Err(HandshakeError::Silent);
+    required_role: Option<Role>,
+) -> Result<Negotiated, HandshakeError> {
+    let mut first_byte = [0];
+    if tcp.peek(&mut first_byte).await.map_err(HandshakeError::Io)? == 0 {
+        return Err(HandshakeError::ClosedWithoutData);
     }
-    let trusts_everybody = tls.as_ref().is_none_or(Certificates::trusts_everybody);
-    let own_role = if trusts_everybody { Role::Node } else { Role::Stranger };
-    let opened = |transport, (protocol, read), role| Opened { transport, protocol, role, read };
+    let trusts_all = tls.as_ref().is_none_or(Certificates::trusts_all);
+    let granted_role = if trusts_all { Role::Node } else { Role::Anonymous };
+    let negotiated =
+        |transport, (protocol, prefix), role| Negotiated { transport, protocol, role, prefix };
     if protocol == Protocol::Http1 {
         let transport = match tls {
-            Some(tls) if first == [TLS_HANDSHAKE] => {
-                let acceptor = TlsAcceptor::from(tls.for_browsers());
+            Some(tls) if first_byte == [TLS_HANDSHAKE] => {
+                let acceptor = TlsAcceptor::from(tls.http1_server_config());
                 let stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
                 Transport::Tls(Box::new(stream))
             }
             _ => Transport::Plain(tcp),
         };
-        return Ok(opened(transport, (protocol, Bytes::new()), own_role));
+        return Ok(negotiated(transport, (protocol, Bytes::new()), granted_role));
     }
-    if first == [TLS_HANDSHAKE] {
-        let tls = tls.ok_or(HandshakeError::TlsOff)?;
-        let acceptor = TlsAcceptor::from(tls.server_config(role));
+    if first_byte == [TLS_HANDSHAKE] {
+        let tls = tls.ok_or(HandshakeError::TlsDisabled)?;
+        let acceptor = TlsAcceptor::from(tls.server_config(required_role));
         let mut stream = acceptor.accept(tcp).await.map_err(HandshakeError::Tls)?;
-        let own_role = own_role.max(tls::role(stream.get_ref().1.peer_certificates()));
-        if role.is_some_and(|role| own_role < role) {
+        let granted_role =
+            granted_role.max(tls::role_from_chain(stream.get_ref().1.peer_certificates()));
+        if required_role.is_some_and(|role| granted_role < role) {
             return Err(HandshakeError::NotANode);
         }
-        let heard = listen(&mut stream).await?;
-        return Ok(opened(Transport::Tls(Box::new(stream)), heard, own_role));
+        let detected = detect_protocol(&mut stream).await?;
+        return Ok(negotiated(Transport::Tls(Box::new(stream)), detected, granted_role));
     }
-    if tls.is_some_and(|tls| !tls.allow_plaintext(role)) {
-        return Err(HandshakeError::Plaintext);
+    if tls.is_some_and(|tls| !tls.allow_plaintext(required_role)) {
+        return Err(HandshakeError::TlsRequired);
     }
-    if first == GREETING[..1] {
-        let mut stream = greeted(tcp).await?;
-        let heard = listen(&mut stream).await?;
-        return Ok(opened(Transport::Checked(Box::new(stream)), heard, own_role));
+    if first_byte == CRC_MAGIC[..1] {
+        let mut stream = accept_crc_stream(tcp).await?;
+        let detected = detect_protocol(&mut stream).await?;
+        return Ok(negotiated(Transport::Crc(Box::new(stream)), detected, granted_role));
     }
     let mut tcp = tcp;
-    let heard = listen(&mut tcp).await?;
-    Ok(opened(Transport::Plain(tcp), heard, own_role))
+    let detected = detect_protocol(&mut tcp).await?;
+    Ok(negotiated(Transport::Plain(tcp), detected, granted_role))
 }
 
 /// Reads the magic prefix that a forwarding node sends, and wraps the socket in CRC framing.
-async fn greeted(mut tcp: TcpStream) -> Result<Checked<TcpStream>, HandshakeError> {
-    let mut greeting = [0; GREETING.len()];
-    tcp.read_exact(&mut greeting).await.map_err(HandshakeError::Io)?;
-    match greeting == *GREETING {
-        true => Ok(Checked::new(tcp)),
-        false => Err(HandshakeError::Unknown),
+async fn accept_crc_stream(mut tcp: TcpStream) -> Result<CrcStream<TcpStream>, HandshakeError> {
+    let mut magic = [0; CRC_MAGIC.len()];
+    tcp.read_exact(&mut magic).await.map_err(HandshakeError::Io)?;
+    match magic == *CRC_MAGIC {
+        true => Ok(CrcStream::new(tcp)),
+        false => Err(HandshakeError::UnknownProtocol),
     }
 }
 
 /// Detects HTTP/2 or the remoting protocol, and returns it with the bytes that were consumed.
-async fn listen(
+async fn detect_protocol(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<(Protocol, Bytes), HandshakeError> {
     let mut received = [0; PREFACE.len()];
@@ -150,7 +152,7 @@ async fn listen(
         // Compare incrementally, so that an unknown protocol is rejected at once instead of timing
         // out.
         if read == 0 || received[len..len + read] != PREFACE[len..len + read] {
-            return Err(HandshakeError::Unknown);
+            return Err(HandshakeError::UnknownProtocol);
         }
         len += read;
     }

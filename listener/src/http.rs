@@ -22,40 +22,40 @@ use crate::handshake::Protocol;
 /// Serves `router` until `stop` is cancelled, and then waits for in-flight requests to complete.
 /// Each request has a [`crate::Caller`] extension.
 ///
-/// A connection that sends no request for [`crate::Limits::silence_max`] is closed.
+/// A connection that sends no request for [`crate::Limits::handshake_timeout`] is closed.
 pub async fn serve_http(listener: Listener, router: Router, stop: CancellationToken) {
-    let silence_max = listener.silence_max();
+    let idle_timeout = listener.handshake_timeout();
     let mut incoming = listener.accept(Protocol::Http1);
     let connections = TaskTracker::new();
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.next()).await {
-        connections.spawn(answer(connection, router.clone(), silence_max, stop.clone()));
+        connections.spawn(serve_connection(connection, router.clone(), idle_timeout, stop.clone()));
     }
     drop(incoming);
     connections.close();
     connections.wait().await;
 }
 
-async fn answer(
+async fn serve_connection(
     connection: Connection,
     router: Router,
-    silence_max: Duration,
+    idle_timeout: Duration,
     stop: CancellationToken,
 ) {
-    let caller = connection.caller().clone();
+    let connection_info = connection.connection_info().clone();
     let service = MapRequest::new(router, move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(caller.clone());
+        request.extensions_mut().insert(connection_info.clone());
         request
     });
-    let answered = http1::Builder::new()
+    let serving = http1::Builder::new()
         .timer(TokioTimer::new())
         // The timeout also applies between two requests.
-        .header_read_timeout(silence_max)
+        .header_read_timeout(idle_timeout)
         .serve_connection(TokioIo::new(connection), TowerToHyperService::new(service));
-    let mut answered = pin!(answered);
+    let mut serving = pin!(serving);
     // Errors are ignored, because they mean that the client disconnected or timed out.
     tokio::select! {
-        _ = answered.as_mut() => return,
-        () = stop.cancelled() => answered.as_mut().graceful_shutdown(),
+        _ = serving.as_mut() => return,
+        () = stop.cancelled() => serving.as_mut().graceful_shutdown(),
     }
-    let _ = answered.await;
+    let _ = serving.await;
 }

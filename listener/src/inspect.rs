@@ -18,7 +18,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::pki_types::UnixTime;
 
-use crate::connect::tcp;
+use crate::connect::connect_tcp;
 use crate::tls::provider;
 use crate::tls::read_expiry;
 
@@ -29,7 +29,7 @@ use crate::tls::read_expiry;
 /// # Errors
 /// Returns an error if the connection or the TLS handshake fails, or if no certificate can be
 /// parsed.
-pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
+pub async fn fetch_certificate_expiry(address: &str) -> io::Result<u64> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
@@ -40,12 +40,16 @@ pub async fn certificate_end_at(address: &str) -> io::Result<u64> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let host = host.trim_matches(['[', ']']).to_owned();
     let name = ServerName::try_from(host).map_err(io::Error::other)?;
-    let connection = tcp(address.to_owned()).await?;
+    let connection = connect_tcp(address.to_owned()).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, connection).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let ends = chain.iter().filter_map(|it| yasna::parse_der(it, read_expiry).ok()).min();
-    let ends = ends.ok_or_else(|| io::Error::other("failed to parse the server's certificate"))?;
-    Ok(u64::try_from(ends).unwrap_or(0) * 1000)
+    let expiry = chain
+        .iter()
+        .filter_map(|certificate| yasna::parse_der(certificate, read_expiry).ok())
+        .min();
+    let expiry =
+        expiry.ok_or_else(|| io::Error::other("failed to parse the server's certificate"))?;
+    Ok(u64::try_from(expiry).unwrap_or(0) * 1000)
 }
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@
 //! defaults: Java and Go use TLS, Node and Rust do not. The server detects the protocol from the
 //! first byte of a connection (22 starts a TLS handshake). A node that forwards client requests
 //! without TLS starts with a magic prefix and then sends CRC-protected records; see
-//! [`checked_channel`].
+//! [`crc_channel`].
 //!
 //! ```text
 //! bind -> accept loop -> handshake task per connection -> Incoming -> tonic, remoting or HTTP/1
@@ -13,7 +13,7 @@
 //!       connection limit      handshake timeout
 //! ```
 //!
-//! [`Listener`] binds a port and applies its [`Limits`]. [`Requests`] bounds the memory of
+//! [`Listener`] binds a port and applies its [`Limits`]. [`RequestBudget`] bounds the memory of
 //! in-flight requests. If a CA is configured, the servers and operators of a cluster authenticate
 //! each other with mutual TLS, and a port can require a minimum [`Role`]. [`channel`] opens the
 //! corresponding outbound connections.
@@ -29,51 +29,51 @@
 
 mod accept;
 mod authority;
-mod checked;
 mod connect;
 mod connection;
+mod connection_slots;
+mod crc_stream;
 mod handshake;
 mod http;
 mod inspect;
 mod limits;
 mod metrics;
-mod places;
 mod requests;
+mod response_body;
 mod tls;
-mod unsent;
 
-pub use self::metrics::RefusalLog;
+pub use self::metrics::RejectionLogLimiter;
 pub use accept::Incoming;
 pub use accept::Listener;
 pub use authority::Authority;
-pub use authority::Issued;
+pub use authority::IssuedCertificate;
 pub use connect::channel;
-pub use connect::checked_channel;
+pub use connect::crc_channel;
 pub use connect::is_loopback;
 pub use connect::stream;
 pub use connection::Connection;
+pub use connection_slots::ConnectionInfo;
+pub use connection_slots::RequestGuard;
 pub use http::serve_http;
-pub use inspect::certificate_end_at;
+pub use inspect::fetch_certificate_expiry;
+pub use limits::ConnectionBudget;
 pub use limits::Limits;
-pub use limits::Shares;
-pub use places::BegunCall;
-pub use places::Caller;
-pub use requests::ARRIVAL_MAX;
-pub use requests::ByOwner;
-pub use requests::Counted;
-pub use requests::HeldBytes;
-pub use requests::HeldRequest;
-pub use requests::Hindrance;
-pub use requests::Requests;
+pub use requests::AdmissionError;
+pub use requests::BudgetedService;
+pub use requests::BytesByOwner;
+pub use requests::MemoryUsage;
+pub use requests::RequestBudget;
+pub use requests::RequestPermit;
+pub use requests::TRANSFER_TIMEOUT;
+pub use response_body::hold_data_until_sent;
+pub use response_body::hold_until_sent;
+pub use response_body::track_response;
 pub use tls::Certificates;
 pub use tls::NODE_NAME;
 pub use tls::Plaintext;
 pub use tls::Role;
 pub use tls::Tls;
 pub use tls::TlsError;
-pub use tls::connect_as_operator;
-pub use tls::first_certificate_to_end;
+pub use tls::earliest_certificate_expiry;
+pub use tls::init_operator_tls;
 pub use tls::reload;
-pub use unsent::answered_at_end;
-pub use unsent::hold_data_until_sent;
-pub use unsent::hold_until_sent;

@@ -11,22 +11,22 @@ use std::time::Duration;
 pub struct Limits {
     /// The maximum number of open connections. Each uses a file descriptor and about 50 KiB of
     /// buffers. At the limit, a new connection evicts the oldest connection that was not marked
-    /// with [`crate::Caller::keep`], or else the oldest without an in-flight request. If neither
+    /// with [`crate::Caller::protect`], or else the oldest without an in-flight request. If neither
     /// exists, the new connection is rejected.
     pub connections_max: usize,
     /// The time a client has to complete the handshake and identify its protocol. Even an
     /// intercontinental client needs less than a second.
-    pub silence_max: Duration,
+    pub handshake_timeout: Duration,
     /// The maximum backoff after `accept` fails.
-    pub accept_pause_max: Duration,
+    pub accept_backoff_max: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
             connections_max: CLIENTS_MAX,
-            silence_max: Duration::from_secs(10),
-            accept_pause_max: Duration::from_secs(1),
+            handshake_timeout: Duration::from_secs(10),
+            accept_backoff_max: Duration::from_secs(1),
         }
     }
 }
@@ -43,30 +43,30 @@ const OTHERS_MIN: usize = 4;
 const PEERS_MIN: usize = 16;
 /// The descriptors reserved for log segments (64), outbound connections and the files that every
 /// process has open. The state store gets another eighth of all descriptors.
-const KEPT_FREE: usize = 128;
+const RESERVED_DESCRIPTORS: usize = 128;
 
 /// The maximum number of connections for each port of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shares {
+pub struct ConnectionBudget {
     /// The limit that all client ports share.
     pub clients: usize,
     /// The limit of the peer port, to which the other nodes connect.
     pub peers: usize,
     /// The limit of the admin port.
-    pub operators: usize,
+    pub admin: usize,
     /// The limit of the HTTP port for metrics and health probes.
     pub http: usize,
 }
 
-impl Shares {
+impl ConnectionBudget {
     /// Computes the limits for a process that may open `descriptors` file descriptors.
-    pub fn of(descriptors: usize) -> Self {
+    pub fn from_descriptor_limit(descriptors: usize) -> Self {
         let peers = (descriptors / 16).clamp(PEERS_MIN, OTHERS_MAX);
         let others = (descriptors / 32).clamp(OTHERS_MIN, OTHERS_MAX);
-        let kept_free = KEPT_FREE + descriptors / 8;
-        let clients = descriptors.saturating_sub(kept_free + peers + 2 * others);
+        let reserved = RESERVED_DESCRIPTORS + descriptors / 8;
+        let clients = descriptors.saturating_sub(reserved + peers + 2 * others);
         let clients = clients.clamp(CLIENTS_MIN, CLIENTS_MAX);
-        Self { clients, peers, operators: others, http: others }
+        Self { clients, peers, admin: others, http: others }
     }
 }
 
@@ -75,14 +75,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_find_descriptors_when_all_ports_are_full() {
+    fn descriptors_remain_for_files_when_all_ports_are_full() {
         for descriptors in [256, 1_024, 4_096, 65_536, 1 << 30] {
-            let Shares { clients, peers, operators, http } = Shares::of(descriptors);
-            let free = descriptors - clients - peers - operators - http;
-            assert!(free >= KEPT_FREE + descriptors / 8, "{descriptors}: {free}");
+            let ConnectionBudget { clients, peers, admin, http } =
+                ConnectionBudget::from_descriptor_limit(descriptors);
+            let free = descriptors - clients - peers - admin - http;
+            assert!(free >= RESERVED_DESCRIPTORS + descriptors / 8, "{descriptors}: {free}");
         }
-        let expected = Shares { clients: 640, peers: 64, operators: 32, http: 32 };
-        assert_eq!(Shares::of(1_024), expected);
-        assert_eq!(Shares::of(1 << 20).clients, CLIENTS_MAX);
+        let expected = ConnectionBudget { clients: 640, peers: 64, admin: 32, http: 32 };
+        assert_eq!(ConnectionBudget::from_descriptor_limit(1_024), expected);
+        assert_eq!(ConnectionBudget::from_descriptor_limit(1 << 20).clients, CLIENTS_MAX);
     }
 }

@@ -5,16 +5,16 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-/// The minimum interval between two log lines that a [`RefusalLog`] allows.
-const LOGGED_EVERY: Duration = Duration::from_secs(60);
+/// The minimum interval between two log lines that a [`RejectionLogLimiter`] allows.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 const CONNECTIONS: &str = "raftmq_connections";
-const REFUSED: &str = "raftmq_connections_refused_total";
+const REJECTED: &str = "raftmq_connections_refused_total";
 const ACCEPT_ERRORS: &str = "raftmq_accept_errors_total";
 
 /// The reason why a port closed a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum RejectReason {
     /// The port reached `connections_max`, so the new connection was rejected or an older one was
     /// evicted.
     TooManyConnections,
@@ -24,12 +24,12 @@ pub(crate) enum Refusal {
     Timeout,
 }
 
-impl Refusal {
+impl RejectReason {
     fn label(self) -> &'static str {
         match self {
-            Refusal::TooManyConnections => "too_many_connections",
-            Refusal::Malformed => "malformed",
-            Refusal::Timeout => "timeout",
+            RejectReason::TooManyConnections => "too_many_connections",
+            RejectReason::Malformed => "malformed",
+            RejectReason::Timeout => "timeout",
         }
     }
 }
@@ -37,50 +37,50 @@ impl Refusal {
 /// A rate limiter for log lines about connections rejected because of TLS or a certificate. It does
 /// not affect metrics, which count every rejection.
 #[derive(Default)]
-pub struct RefusalLog(Mutex<Option<Instant>>);
+pub struct RejectionLogLimiter(Mutex<Option<Instant>>);
 
-impl RefusalLog {
+impl RejectionLogLimiter {
     /// Returns whether to log this rejection: the first is logged, and then at most one per minute.
-    pub fn is_due(&self) -> bool {
-        let mut logged = self.0.lock();
-        let is_due = logged.is_none_or(|at| at.elapsed() >= LOGGED_EVERY);
-        if is_due {
-            *logged = Some(Instant::now());
+    pub fn should_log(&self) -> bool {
+        let mut last_logged = self.0.lock();
+        let should_log = last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if should_log {
+            *last_logged = Some(Instant::now());
         }
-        is_due
+        should_log
     }
 }
 
 /// The metrics of one port.
 pub(crate) struct PortMetrics {
     pub(crate) port: &'static str,
-    pub(crate) refusal_log: RefusalLog,
+    pub(crate) rejection_log: RejectionLogLimiter,
 }
 
 impl PortMetrics {
     pub(crate) fn new(port: &'static str) -> Self {
         metrics::describe_gauge!(CONNECTIONS, "Open connections, by port and transport.");
         metrics::describe_counter!(
-            REFUSED,
+            REJECTED,
             "Connections rejected or evicted because of a limit, a timeout or a failed handshake."
         );
         metrics::describe_counter!(
             ACCEPT_ERRORS,
             "Failures to accept a connection, for example because no file descriptor is left."
         );
-        Self { port, refusal_log: RefusalLog::default() }
+        Self { port, rejection_log: RejectionLogLimiter::default() }
     }
 
-    pub(crate) fn refused(&self, refusal: Refusal) {
-        metrics::counter!(REFUSED, "port" => self.port, "reason" => refusal.label()).increment(1);
+    pub(crate) fn record_rejection(&self, reason: RejectReason) {
+        metrics::counter!(REJECTED, "port" => self.port, "reason" => reason.label()).increment(1);
     }
 
-    pub(crate) fn accept_failed(&self) {
+    pub(crate) fn record_accept_error(&self) {
         metrics::counter!(ACCEPT_ERRORS, "port" => self.port).increment(1);
     }
 
     /// Counts a connection as open until the returned guard is dropped.
-    pub(crate) fn open(&self, transport: &'static str) -> OpenGuard {
+    pub(crate) fn track_open(&self, transport: &'static str) -> OpenGuard {
         let gauge = metrics::gauge!(CONNECTIONS, "port" => self.port, "transport" => transport);
         gauge.increment(1.0);
         OpenGuard(gauge)

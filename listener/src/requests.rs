@@ -3,7 +3,7 @@
 //!
 //! Requests that exceed the budget are rejected. One IP address may use at most as much as it
 //! leaves free, so that a client cannot starve others by opening many connections. The connections
-//! of an address share its allowance; see [`HeldBytes::is_fair`]. Small requests have an additional
+//! of an address share its allowance; see [`MemoryUsage::is_fair`]. Small requests have an additional
 //! reserve, so that heartbeats and acknowledgements still pass while large sends wait for a leader.
 
 use std::collections::HashMap;
@@ -31,68 +31,68 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-use crate::places::Caller;
+use crate::connection_slots::ConnectionInfo;
 
 /// The time allowed for a request to arrive, or for the client to read a response chunk. It bounds
 /// how long a slow client holds memory.
-pub const ARRIVAL_MAX: Duration = Duration::from_secs(60);
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a request that may use the reserve.
-const SMALL_BYTES: usize = 16 << 10;
+const SMALL_REQUEST_BYTES: usize = 16 << 10;
 
 /// Byte counts per owner, and their total.
 #[derive(Debug)]
-pub struct ByOwner<K> {
+pub struct BytesByOwner<K> {
     /// The total number of bytes of all owners.
     pub bytes: usize,
-    of: HashMap<K, usize>,
+    per_owner: HashMap<K, usize>,
 }
 
-impl<K> Default for ByOwner<K> {
+impl<K> Default for BytesByOwner<K> {
     fn default() -> Self {
-        Self { bytes: 0, of: HashMap::new() }
+        Self { bytes: 0, per_owner: HashMap::new() }
     }
 }
 
-impl<K: Clone + Eq + Hash> ByOwner<K> {
+impl<K: Clone + Eq + Hash> BytesByOwner<K> {
     /// Returns the number of bytes that `owner` holds.
-    pub fn of(&self, owner: &K) -> usize {
-        self.of.get(owner).copied().unwrap_or(0)
+    pub fn get(&self, owner: &K) -> usize {
+        self.per_owner.get(owner).copied().unwrap_or(0)
     }
 
     /// Records that an allocation of `owner` changed from `before` to `after` bytes.
-    pub fn change(&mut self, owner: &K, before: usize, after: usize) {
+    pub fn update(&mut self, owner: &K, before: usize, after: usize) {
         self.bytes = self.bytes + after - before;
-        let own = self.of(owner) + after - before;
-        if own == 0 {
-            self.of.remove(owner);
+        let owner_bytes = self.get(owner) + after - before;
+        if owner_bytes == 0 {
+            self.per_owner.remove(owner);
         } else {
-            self.of.insert(owner.clone(), own);
+            self.per_owner.insert(owner.clone(), owner_bytes);
         }
     }
 }
 
 /// A server's memory budget for in-flight requests.
 #[derive(Debug)]
-pub struct Requests {
+pub struct RequestBudget {
     bytes_max: usize,
     connection_bytes_max: usize,
     reserve_bytes: usize,
-    held: Mutex<HeldBytes>,
+    usage: Mutex<MemoryUsage>,
 }
 
 /// The memory that requests or responses use, per connection and per IP address. Bytes without a
 /// connection are attributed to one shared owner.
 #[derive(Debug, Default)]
-pub struct HeldBytes {
-    by_connection: ByOwner<Option<SocketAddr>>,
-    by_address: ByOwner<Option<IpAddr>>,
+pub struct MemoryUsage {
+    by_connection: BytesByOwner<Option<SocketAddr>>,
+    by_address: BytesByOwner<Option<IpAddr>>,
 }
 
-impl HeldBytes {
+impl MemoryUsage {
     /// Records that an allocation of `connection` changed from `before` to `after` bytes.
-    pub fn change(&mut self, connection: Option<SocketAddr>, before: usize, after: usize) {
-        self.by_connection.change(&connection, before, after);
-        self.by_address.change(&connection.map(|it| it.ip()), before, after);
+    pub fn update(&mut self, connection: Option<SocketAddr>, before: usize, after: usize) {
+        self.by_connection.update(&connection, before, after);
+        self.by_address.update(&connection.map(|address| address.ip()), before, after);
     }
 
     /// Returns whether `connection` is within its fair share of `bytes_max`.
@@ -101,64 +101,65 @@ impl HeldBytes {
     /// the less each connection may use, so large requests are rejected while capacity remains for
     /// small ones.
     pub fn is_fair(&self, connection: Option<SocketAddr>, bytes_max: usize) -> bool {
-        let of_address = self.by_address.of(&connection.map(|it| it.ip()));
-        let (used, own) = (self.by_address.bytes + of_address, self.by_connection.of(&connection));
+        let address_bytes = self.by_address.get(&connection.map(|address| address.ip()));
+        let (used, connection_bytes) =
+            (self.by_address.bytes + address_bytes, self.by_connection.get(&connection));
         // Exclude the connection's own bytes, which `used` counts twice.
-        let free = (bytes_max + 2 * own).saturating_sub(used);
-        used <= bytes_max && own.saturating_mul(bytes_max) <= free.saturating_mul(free)
+        let free = (bytes_max + 2 * connection_bytes).saturating_sub(used);
+        used <= bytes_max && connection_bytes.saturating_mul(bytes_max) <= free.saturating_mul(free)
     }
 }
 
-impl Requests {
+impl RequestBudget {
     /// Creates a budget of `bytes_max` in total and `connection_bytes_max` per connection. Requests
     /// of up to 16 KiB may exceed both limits by `reserve_bytes`.
     pub fn new(bytes_max: usize, connection_bytes_max: usize, reserve_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, connection_bytes_max, reserve_bytes, held: Mutex::default() })
+        Arc::new(Self { bytes_max, connection_bytes_max, reserve_bytes, usage: Mutex::default() })
     }
 
     /// Returns the total size in bytes of the requests that are being received, queued or handled.
     pub fn bytes(&self) -> usize {
-        self.held.lock().by_connection.bytes
+        self.usage.lock().by_connection.bytes
     }
 
     /// Starts accounting for a request that arrives on `connection`.
-    pub fn begin(self: &Arc<Self>, connection: Option<SocketAddr>) -> HeldRequest {
-        HeldRequest { requests: self.clone(), connection, bytes: AtomicUsize::new(0) }
+    pub fn begin(self: &Arc<Self>, connection: Option<SocketAddr>) -> RequestPermit {
+        RequestPermit { budget: self.clone(), connection, bytes: AtomicUsize::new(0) }
     }
 }
 
 /// A request's share of the memory budget, held from its first byte until its response is ready.
 #[derive(Debug)]
-pub struct HeldRequest {
-    requests: Arc<Requests>,
+pub struct RequestPermit {
+    budget: Arc<RequestBudget>,
     connection: Option<SocketAddr>,
     bytes: AtomicUsize,
 }
 
-impl HeldRequest {
+impl RequestPermit {
     /// Returns the permit attached to `request`, or `None` if the request did not arrive over a
     /// connection.
-    pub fn of<T>(request: &tonic::Request<T>) -> Option<Arc<Self>> {
+    pub fn from_request<T>(request: &tonic::Request<T>) -> Option<Arc<Self>> {
         request.extensions().get::<Arc<Self>>().cloned()
     }
 
     /// Adds received bytes to the permit. Returns `false` if the server, the connection or its IP
     /// address is now over its limit; the bytes are counted in either case.
     pub fn add(&self, bytes: usize) -> bool {
-        let Requests { bytes_max, connection_bytes_max, reserve_bytes, held } = &*self.requests;
-        let mut held = held.lock();
+        let RequestBudget { bytes_max, connection_bytes_max, reserve_bytes, usage } = &*self.budget;
+        let mut usage = usage.lock();
         let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        held.change(self.connection, before, before + bytes);
-        let reserve = if before + bytes > SMALL_BYTES { 0 } else { *reserve_bytes };
-        held.is_fair(self.connection, bytes_max + reserve)
-            && held.by_connection.of(&self.connection) <= connection_bytes_max + reserve
+        usage.update(self.connection, before, before + bytes);
+        let reserve = if before + bytes > SMALL_REQUEST_BYTES { 0 } else { *reserve_bytes };
+        usage.is_fair(self.connection, bytes_max + reserve)
+            && usage.by_connection.get(&self.connection) <= connection_bytes_max + reserve
     }
 
     /// Releases the bytes counted so far, for example after a message of a stream has been handled.
     pub fn clear(&self) {
-        let mut held = self.requests.held.lock();
+        let mut usage = self.budget.usage.lock();
         let before = self.bytes.swap(0, Ordering::Relaxed);
-        held.change(self.connection, before, 0);
+        usage.update(self.connection, before, 0);
     }
 
     fn is_empty(&self) -> bool {
@@ -166,7 +167,7 @@ impl HeldRequest {
     }
 }
 
-impl Drop for HeldRequest {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.clear();
     }
@@ -174,42 +175,42 @@ impl Drop for HeldRequest {
 
 /// The reason why a request was rejected while its body was being received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum AdmissionError {
     /// The server, the connection or its IP address exceeded its memory limit.
     TooManyBytes,
-    /// The request did not arrive within [`ARRIVAL_MAX`]. Contains the error message.
-    TooSlow(String),
+    /// The request did not arrive within [`TRANSFER_TIMEOUT`]. Contains the error message.
+    Timeout(String),
 }
 
 /// A callback that creates the permit for a new request.
-type Begin = dyn Fn(Option<&Caller>) -> HeldRequest + Send + Sync;
+type BeginRequest = dyn Fn(Option<&ConnectionInfo>) -> RequestPermit + Send + Sync;
 
 /// A gRPC middleware that charges each request to a memory budget from its first byte until its
-/// response is ready. It adds the [`HeldRequest`] to the request's extensions.
+/// response is ready. It adds the [`RequestPermit`] to the request's extensions.
 #[derive(Clone)]
-pub struct Counted<S> {
+pub struct BudgetedService<S> {
     service: S,
-    begin: Arc<Begin>,
-    refuse: fn(Hindrance) -> Status,
+    begin: Arc<BeginRequest>,
+    reject: fn(AdmissionError) -> Status,
 }
 
-impl<S> Counted<S> {
-    /// Wraps `service`. `begin` creates the permit for each request, and `refuse` converts a
-    /// [`Hindrance`] into the server's gRPC status.
+impl<S> BudgetedService<S> {
+    /// Wraps `service`. `begin` creates the permit for each request, and `reject` converts a
+    /// [`AdmissionError`] into the server's gRPC status.
     pub fn new(
         service: S,
-        begin: impl Fn(Option<&Caller>) -> HeldRequest + Send + Sync + 'static,
-        refuse: fn(Hindrance) -> Status,
+        begin: impl Fn(Option<&ConnectionInfo>) -> RequestPermit + Send + Sync + 'static,
+        reject: fn(AdmissionError) -> Status,
     ) -> Self {
-        Self { service, begin: Arc::new(begin), refuse }
+        Self { service, begin: Arc::new(begin), reject }
     }
 }
 
-impl<S: NamedService> NamedService for Counted<S> {
+impl<S: NamedService> NamedService for BudgetedService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for Counted<S>
+impl<S> Service<Request<Body>> for BudgetedService<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -224,47 +225,47 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         // This comes first, so that limits, ACL policies and logs all see the same address.
-        Caller::use_relayed_address(&mut request);
-        let held = Arc::new((self.begin)(request.extensions().get::<Caller>()));
+        ConnectionInfo::apply_forwarded_address(&mut request);
+        let permit = Arc::new((self.begin)(request.extensions().get::<ConnectionInfo>()));
         // `Telemetry` is the only client-facing RPC whose request is a stream.
-        let has_pauses = request.uri().path().ends_with("/Telemetry");
-        let refuse = self.refuse;
-        let mut request =
-            request.map(|body| Body::new(Arriving::new(body, held.clone(), refuse, has_pauses)));
-        request.extensions_mut().insert(held.clone());
-        let answer = self.service.call(request);
+        let is_streaming = request.uri().path().ends_with("/Telemetry");
+        let reject = self.reject;
+        let mut request = request
+            .map(|body| Body::new(BudgetedBody::new(body, permit.clone(), reject, is_streaming)));
+        request.extensions_mut().insert(permit.clone());
+        let response = self.service.call(request);
         Box::pin(async move {
-            let answer = answer.await;
-            drop(held);
-            answer
+            let response = response.await;
+            drop(permit);
+            response
         })
     }
 }
 
 /// A request body that charges its bytes to a permit as they arrive, and enforces the transfer
 /// timeout.
-struct Arriving {
+struct BudgetedBody {
     body: Body,
-    held: Arc<HeldRequest>,
-    refuse: fn(Hindrance) -> Status,
+    permit: Arc<RequestPermit>,
+    reject: fn(AdmissionError) -> Status,
     /// Whether the body is a stream of messages, between which the client may be idle indefinitely.
-    has_pauses: bool,
+    is_streaming: bool,
     /// The timer that runs while a message is incomplete.
-    limit: Option<Pin<Box<Sleep>>>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Arriving {
+impl BudgetedBody {
     fn new(
         body: Body,
-        held: Arc<HeldRequest>,
-        refuse: fn(Hindrance) -> Status,
-        has_pauses: bool,
+        permit: Arc<RequestPermit>,
+        reject: fn(AdmissionError) -> Status,
+        is_streaming: bool,
     ) -> Self {
-        Self { body, held, refuse, has_pauses, limit: None }
+        Self { body, permit, reject, is_streaming, timer: None }
     }
 }
 
-impl hyper::body::Body for Arriving {
+impl hyper::body::Body for BudgetedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -275,20 +276,21 @@ impl hyper::body::Body for Arriving {
         let frame = Pin::new(&mut self.body).poll_frame(context);
         match &frame {
             Poll::Ready(Some(Ok(frame))) => {
-                if !self.held.add(frame.data_ref().map_or(0, Bytes::len)) {
-                    return Poll::Ready(Some(Err((self.refuse)(Hindrance::TooManyBytes))));
+                if !self.permit.add(frame.data_ref().map_or(0, Bytes::len)) {
+                    return Poll::Ready(Some(Err((self.reject)(AdmissionError::TooManyBytes))));
                 }
             }
-            Poll::Pending if self.has_pauses && self.held.is_empty() => self.limit = None,
+            Poll::Pending if self.is_streaming && self.permit.is_empty() => self.timer = None,
             Poll::Pending => {
-                let refuse = self.refuse;
-                let limit =
-                    self.limit.get_or_insert_with(|| Box::pin(tokio::time::sleep(ARRIVAL_MAX)));
-                let ended = limit.as_mut().poll(context);
-                return ended.map(|()| {
-                    let limit_s = ARRIVAL_MAX.as_secs();
+                let reject = self.reject;
+                let timer = self
+                    .timer
+                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(TRANSFER_TIMEOUT)));
+                let expired = timer.as_mut().poll(context);
+                return expired.map(|()| {
+                    let limit_s = TRANSFER_TIMEOUT.as_secs();
                     let text = format!("the request did not arrive within {limit_s} s");
-                    Some(Err(refuse(Hindrance::TooSlow(text))))
+                    Some(Err(reject(AdmissionError::Timeout(text))))
                 });
             }
             Poll::Ready(_) => (),
@@ -320,62 +322,66 @@ mod tests {
     }
 
     #[test]
-    fn small_requests_pass_while_large_ones_fill_the_memory() {
-        let requests = Requests::new(4 * MIB, MIB, MIB);
-        let large: Vec<_> = (0..2).map(|port| requests.begin(connection(port))).collect();
+    fn small_requests_use_the_reserve_when_the_budget_is_full() {
+        let budget = RequestBudget::new(4 * MIB, MIB, MIB);
+        let large: Vec<_> = (0..2).map(|port| budget.begin(connection(port))).collect();
         assert!(large.iter().all(|request| request.add(MIB)));
-        let other = requests.begin(connection(5));
-        assert!(other.add(SMALL_BYTES));
+        let other = budget.begin(connection(5));
+        assert!(other.add(SMALL_REQUEST_BYTES));
         assert!(!other.add(1), "the request is too large for the reserve");
         drop((other, large));
-        assert_eq!(requests.bytes(), 0);
-        let held = requests.held.lock();
-        assert!(held.by_connection.of.is_empty() && held.by_address.of.is_empty());
+        assert_eq!(budget.bytes(), 0);
+        let usage = budget.usage.lock();
+        assert!(usage.by_connection.per_owner.is_empty() && usage.by_address.per_owner.is_empty());
     }
 
     #[test]
-    fn an_address_with_many_connections_leaves_room_for_others() {
-        let requests = Requests::new(4 * MIB, MIB, 0);
-        let greedy: Vec<_> = (0..9).map(|port| requests.begin(connection(port))).collect();
+    fn one_address_with_many_connections_cannot_starve_others() {
+        let budget = RequestBudget::new(4 * MIB, MIB, 0);
+        let greedy: Vec<_> = (0..9).map(|port| budget.begin(connection(port))).collect();
         // Rejected requests are dropped, which releases their bytes.
-        let held: Vec<_> = greedy.into_iter().filter(|request| request.add(MIB)).collect();
-        assert_eq!(held.len(), 2);
-        assert!(requests.begin(Some(SocketAddr::from(([127, 0, 0, 2], 1)))).add(MIB));
+        let admitted: Vec<_> = greedy.into_iter().filter(|request| request.add(MIB)).collect();
+        assert_eq!(admitted.len(), 2);
+        assert!(budget.begin(Some(SocketAddr::from(([127, 0, 0, 2], 1)))).add(MIB));
     }
 
     #[test]
-    fn large_requests_leave_room_for_a_neighbour_at_the_same_address() {
-        let requests = Requests::new(256 * MIB, 64 * MIB, 0);
-        let mut large: Vec<_> = (0..50).map(|port| requests.begin(connection(port))).collect();
+    fn large_requests_do_not_starve_connections_of_the_same_address() {
+        let budget = RequestBudget::new(256 * MIB, 64 * MIB, 0);
+        let mut large: Vec<_> = (0..50).map(|port| budget.begin(connection(port))).collect();
         // Rejected requests are dropped, which releases their bytes.
         large.retain(|request| (0..64).all(|_| request.add(MIB / 16)));
         assert!(large.len() > 25, "{}", large.len());
-        assert!(requests.begin(connection(99)).add(MIB / 16));
+        assert!(budget.begin(connection(99)).add(MIB / 16));
     }
 
     #[tokio::test]
-    async fn only_a_stream_may_be_silent_without_end() {
-        for has_pauses in [false, true] {
-            let nothing = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
-            let held = Arc::new(Requests::new(MIB, MIB, 0).begin(None));
-            let body = Body::new(StreamBody::new(nothing));
-            let mut arriving = Arriving::new(body, held, |_| Status::cancelled(""), has_pauses);
+    async fn only_streaming_requests_may_be_idle_indefinitely() {
+        for is_streaming in [false, true] {
+            let idle_stream = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
+            let permit = Arc::new(RequestBudget::new(MIB, MIB, 0).begin(None));
+            let body = Body::new(StreamBody::new(idle_stream));
+            let mut budgeted =
+                BudgetedBody::new(body, permit, |_| Status::cancelled(""), is_streaming);
             let is_pending = poll_fn(|context| {
-                let frame = hyper::body::Body::poll_frame(Pin::new(&mut arriving), context);
+                let frame = hyper::body::Body::poll_frame(Pin::new(&mut budgeted), context);
                 Poll::Ready(frame.is_pending())
             });
             assert!(is_pending.await);
-            assert_eq!(arriving.limit.is_none(), has_pauses);
+            assert_eq!(budgeted.timer.is_none(), is_streaming);
         }
     }
 
     #[test]
-    fn one_connection_does_not_take_all() {
-        let requests = Requests::new(4 * MIB, MIB, MIB);
-        let greedy = requests.begin(connection(1));
+    fn one_connection_cannot_exhaust_the_budget() {
+        let budget = RequestBudget::new(4 * MIB, MIB, MIB);
+        let greedy = budget.begin(connection(1));
         assert!(greedy.add(MIB));
-        assert!(!requests.begin(connection(1)).add(SMALL_BYTES + 1));
-        assert!(requests.begin(connection(1)).add(SMALL_BYTES), "small requests use the reserve");
-        assert!(requests.begin(connection(2)).add(SMALL_BYTES + 1));
+        assert!(!budget.begin(connection(1)).add(SMALL_REQUEST_BYTES + 1));
+        assert!(
+            budget.begin(connection(1)).add(SMALL_REQUEST_BYTES),
+            "small requests use the reserve"
+        );
+        assert!(budget.begin(connection(2)).add(SMALL_REQUEST_BYTES + 1));
     }
 }

@@ -50,13 +50,13 @@ use crate::connect;
 pub const NODE_NAME: &str = "raftmq-node";
 
 /// The interval at which certificate files are checked for changes.
-const LOOK_INTERVAL: Duration = Duration::from_secs(30);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The server certificates of this process, if they were loaded from files.
-static OWN: RwLock<Option<Certificates>> = RwLock::new(None);
+static PROCESS_CERTIFICATES: RwLock<Option<Certificates>> = RwLock::new(None);
 
 /// The TLS files for outbound connections, if this process is an admin command.
-static OPERATOR: OnceLock<Operator> = OnceLock::new();
+static OPERATOR: OnceLock<OperatorTls> = OnceLock::new();
 
 /// The TLS mode of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,7 +95,7 @@ pub enum Plaintext {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// No certificate was presented.
-    Stranger,
+    Anonymous,
     /// The certificate was issued by the CA.
     Operator,
     /// The certificate was issued by the CA and contains [`NODE_NAME`]. Under
@@ -110,25 +110,25 @@ pub struct Certificates(Arc<Inner>);
 struct Inner {
     tls: Tls,
     plaintext: Plaintext,
-    settings: RwLock<Settings>,
+    configs: RwLock<TlsConfigs>,
 }
 
 /// The rustls configurations that are built from the certificate files.
-struct Settings {
+struct TlsConfigs {
     /// The contents of the chain, key and CA files, used to detect changes.
     files: Vec<Vec<u8>>,
     /// The configuration for ports that do not request a client certificate.
     clients: Arc<ServerConfig>,
-    ours: Option<Ours>,
+    mutual: Option<MutualTls>,
 }
 
 /// The mutual TLS configurations for connections inside the cluster.
-struct Ours {
+struct MutualTls {
     /// The configuration for ports that request a client certificate but do not require one.
-    asking: Arc<ServerConfig>,
+    optional_auth: Arc<ServerConfig>,
     /// The configuration for ports that require a client certificate.
-    demanding: Arc<ServerConfig>,
-    connecting: Arc<ClientConfig>,
+    required_auth: Arc<ServerConfig>,
+    outbound: Arc<ClientConfig>,
 }
 
 impl Tls {
@@ -146,29 +146,29 @@ impl Tls {
         names: &[String],
         plaintext: Option<Plaintext>,
     ) -> Result<Option<Certificates>, TlsError> {
-        let settings = match self {
+        let configs = match self {
             Tls::Off => return Ok(None),
             Tls::SelfSigned => {
                 let (certificate, key) = self_signed(names)?;
                 let clients = WebPkiClientVerifier::no_client_auth();
                 let clients = server_config(vec![certificate], &key, clients)?;
-                Settings { files: Vec::new(), clients, ours: None }
+                TlsConfigs { files: Vec::new(), clients, mutual: None }
             }
             Tls::Files { certificate, key, ca } => {
-                Settings::make(certificate, key, ca.as_deref(), read(certificate, key, ca)?)?
+                TlsConfigs::new(certificate, key, ca.as_deref(), read_files(certificate, key, ca)?)?
             }
         };
         let default =
-            if settings.ours.is_some() { Plaintext::Clients } else { Plaintext::Everybody };
+            if configs.mutual.is_some() { Plaintext::Clients } else { Plaintext::Everybody };
         let certificates = Certificates(Arc::new(Inner {
             tls: self.clone(),
             plaintext: plaintext.unwrap_or(default),
-            settings: RwLock::new(settings),
+            configs: RwLock::new(configs),
         }));
         if matches!(self, Tls::Files { .. }) {
-            certificates.put_to_use();
-            *OWN.write() = Some(certificates.clone());
-            tokio::spawn(look(Arc::downgrade(&certificates.0)));
+            certificates.activate();
+            *PROCESS_CERTIFICATES.write() = Some(certificates.clone());
+            tokio::spawn(reload_periodically(Arc::downgrade(&certificates.0)));
         }
         Ok(Some(certificates))
     }
@@ -179,36 +179,38 @@ impl Tls {
     /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
     pub fn check(&self) -> Result<(), TlsError> {
         let Tls::Files { certificate, key, ca } = self else { return Ok(()) };
-        Settings::make(certificate, key, ca.as_deref(), read(certificate, key, ca)?).map(drop)
+        TlsConfigs::new(certificate, key, ca.as_deref(), read_files(certificate, key, ca)?)
+            .map(drop)
     }
 }
 
 /// Returns the server certificates of this process, if they were loaded from files.
-pub(crate) fn own() -> Option<Certificates> {
-    OWN.read().clone()
+pub(crate) fn process_certificates() -> Option<Certificates> {
+    PROCESS_CERTIFICATES.read().clone()
 }
 
 /// Reloads the certificate files of this process, if it has any.
 pub fn reload() {
-    if let Some(own) = own() {
-        own.reload();
+    if let Some(certificates) = process_certificates() {
+        certificates.reload();
     }
-    if let Some(Err(error)) = OPERATOR.get().map(Operator::put_to_use) {
+    if let Some(Err(error)) = OPERATOR.get().map(OperatorTls::activate) {
         error!(%error, "failed to reload certificates; keeping the old ones");
     }
 }
 
 /// Returns the certificate file of this process that expires first, and its expiry as Unix time in
 /// milliseconds. Returns `None` if the process uses no certificate files.
-pub fn first_certificate_to_end() -> Option<(PathBuf, u64)> {
-    let (path, ends) = own()?.ends().into_iter().min_by_key(|(_, ends)| *ends)?;
-    Some((path, u64::try_from(ends).unwrap_or(0) * 1000))
+pub fn earliest_certificate_expiry() -> Option<(PathBuf, u64)> {
+    let (path, expiry) =
+        process_certificates()?.expiries().into_iter().min_by_key(|(_, expiry)| *expiry)?;
+    Some((path, u64::try_from(expiry).unwrap_or(0) * 1000))
 }
 
 /// Reloads the certificate files periodically, until the last `Certificates` handle is dropped.
-async fn look(certificates: Weak<Inner>) {
+async fn reload_periodically(certificates: Weak<Inner>) {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(RELOAD_INTERVAL).await;
         let Some(inner) = certificates.upgrade() else { return };
         Certificates(inner).reload();
     }
@@ -219,21 +221,21 @@ impl Certificates {
     /// invalid, for example because a new key was written before its certificate.
     pub fn reload(&self) {
         let Tls::Files { certificate, key, ca } = &self.0.tls else { return };
-        let made = read(certificate, key, ca).and_then(|files| {
-            let known = self.0.settings.read();
-            if known.files == files {
+        let reloaded = read_files(certificate, key, ca).and_then(|files| {
+            let current = self.0.configs.read();
+            if current.files == files {
                 return Ok(None);
             }
-            if has_ended(&files[0]) && !has_ended(&known.files[0]) {
-                return Err(TlsError::Ended(certificate.clone()));
+            if has_expired(&files[0]) && !has_expired(&current.files[0]) {
+                return Err(TlsError::Expired(certificate.clone()));
             }
-            Settings::make(certificate, key, ca.as_deref(), files).map(Some)
+            TlsConfigs::new(certificate, key, ca.as_deref(), files).map(Some)
         });
-        match made {
+        match reloaded {
             Ok(None) => (),
-            Ok(Some(settings)) => {
-                *self.0.settings.write() = settings;
-                self.put_to_use();
+            Ok(Some(configs)) => {
+                *self.0.configs.write() = configs;
+                self.activate();
                 info!(certificate = %certificate.display(), "reloaded the certificates");
             }
             Err(error) => error!(%error, "failed to reload certificates; keeping the old ones"),
@@ -241,41 +243,41 @@ impl Certificates {
     }
 
     /// Returns the earliest certificate expiry in each file, as Unix time in seconds.
-    fn ends(&self) -> Vec<(PathBuf, i64)> {
+    fn expiries(&self) -> Vec<(PathBuf, i64)> {
         let Tls::Files { certificate, ca, .. } = &self.0.tls else { return Vec::new() };
-        let settings = self.0.settings.read();
-        let files = [Some(certificate), None, ca.as_ref()].into_iter().zip(&settings.files);
-        files.filter_map(|(path, file)| Some((path?.clone(), first_end(file)?))).collect()
+        let configs = self.0.configs.read();
+        let files = [Some(certificate), None, ca.as_ref()].into_iter().zip(&configs.files);
+        files.filter_map(|(path, file)| Some((path?.clone(), earliest_expiry(file)?))).collect()
     }
 
-    fn put_to_use(&self) {
-        self.ends().iter().for_each(|(path, ends)| note_end(path, *ends));
-        if let Some(ours) = &self.0.settings.read().ours {
-            connect::use_tls(ours.connecting.clone(), self.trusts_everybody());
+    fn activate(&self) {
+        self.expiries().iter().for_each(|(path, expiry)| record_expiry(path, *expiry));
+        if let Some(mutual) = &self.0.configs.read().mutual {
+            connect::use_tls(mutual.outbound.clone(), self.trusts_all());
         }
     }
 
     /// Returns the current configuration for a port that requires `role`. `None` denotes a client
     /// port, which requests no certificate.
     pub(crate) fn server_config(&self, role: Option<Role>) -> Arc<ServerConfig> {
-        let settings = self.0.settings.read();
-        match (&settings.ours, role) {
-            (None, _) | (_, None) => settings.clients.clone(),
-            (Some(ours), Some(Role::Stranger)) => ours.asking.clone(),
-            (Some(ours), Some(_)) => ours.demanding.clone(),
+        let configs = self.0.configs.read();
+        match (&configs.mutual, role) {
+            (None, _) | (_, None) => configs.clients.clone(),
+            (Some(mutual), Some(Role::Anonymous)) => mutual.optional_auth.clone(),
+            (Some(mutual), Some(_)) => mutual.required_auth.clone(),
         }
     }
 
     /// Returns the current configuration for an HTTP/1 port.
-    pub(crate) fn for_browsers(&self) -> Arc<ServerConfig> {
-        let mut config = ServerConfig::clone(&self.0.settings.read().clients);
+    pub(crate) fn http1_server_config(&self) -> Arc<ServerConfig> {
+        let mut config = ServerConfig::clone(&self.0.configs.read().clients);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Arc::new(config)
     }
 
     /// Returns whether a port that requires `role` accepts plaintext connections.
     pub(crate) fn allow_plaintext(&self, role: Option<Role>) -> bool {
-        let is_for_clients = role.is_none_or(|role| role == Role::Stranger);
+        let is_for_clients = role.is_none_or(|role| role == Role::Anonymous);
         match self.0.plaintext {
             Plaintext::Everybody => true,
             Plaintext::Clients => is_for_clients,
@@ -284,14 +286,14 @@ impl Certificates {
     }
 
     /// Returns whether every connection is trusted, with or without a certificate.
-    pub(crate) fn trusts_everybody(&self) -> bool {
+    pub(crate) fn trusts_all(&self) -> bool {
         self.0.plaintext == Plaintext::Everybody
     }
 }
 
 /// Returns the role that the leaf certificate of a verified `chain` proves.
-pub(crate) fn role(chain: Option<&[CertificateDer<'static>]>) -> Role {
-    let Some(certificate) = chain.and_then(|chain| chain.first()) else { return Role::Stranger };
+pub(crate) fn role_from_chain(chain: Option<&[CertificateDer<'static>]>) -> Role {
+    let Some(certificate) = chain.and_then(|chain| chain.first()) else { return Role::Anonymous };
     let is_node = ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
         let name = ServerName::try_from(NODE_NAME);
         name.is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
@@ -325,10 +327,10 @@ pub enum TlsError {
          key usage)",
         path = .0.display()
     )]
-    Foreign(PathBuf),
+    Untrusted(PathBuf),
     /// The reloaded certificate has expired, while the certificate in use is still valid.
     #[error("the certificate {} has expired", .0.display())]
-    Ended(PathBuf),
+    Expired(PathBuf),
 }
 
 const CHAIN: &str = "the certificate chain";
@@ -336,21 +338,25 @@ const KEY: &str = "the private key";
 const CA: &str = "the CA certificate";
 
 /// Returns the contents of the chain, key and optional CA files, in that order.
-fn read(certificate: &Path, key: &Path, ca: &Option<PathBuf>) -> Result<Vec<Vec<u8>>, TlsError> {
+fn read_files(
+    certificate: &Path,
+    key: &Path,
+    ca: &Option<PathBuf>,
+) -> Result<Vec<Vec<u8>>, TlsError> {
     let files = [(CHAIN, certificate), (KEY, key)].into_iter();
     let files = files.chain(ca.iter().map(|ca| (CA, ca.as_path())));
     files.map(|(what, path)| read_file(what, path)).collect()
 }
 
 fn read_file(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| unreadable(what, path)(pem::Error::Io(error)))
+    std::fs::read(path).map_err(|error| read_error(what, path)(pem::Error::Io(error)))
 }
 
-fn unreadable(what: &'static str, path: &Path) -> impl FnOnce(pem::Error) -> TlsError {
+fn read_error(what: &'static str, path: &Path) -> impl FnOnce(pem::Error) -> TlsError {
     move |source| TlsError::Read { what, path: path.to_owned(), source }
 }
 
-fn certificates(
+fn parse_certificates(
     what: &'static str,
     path: &Path,
     file: &[u8],
@@ -360,7 +366,7 @@ fn certificates(
         true => Err(pem::Error::NoItemsFound),
         false => Ok(found),
     });
-    found.map_err(unreadable(what, path))
+    found.map_err(read_error(what, path))
 }
 
 /// Parses the certificate chain and the private key from the contents that [`read`] returned.
@@ -369,21 +375,21 @@ fn chain_and_key(
     key: &Path,
     files: &[Vec<u8>],
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsError> {
-    let chain = certificates(CHAIN, certificate, &files[0])?;
-    let key = PrivateKeyDer::from_pem_slice(&files[1]).map_err(unreadable(KEY, key))?;
+    let chain = parse_certificates(CHAIN, certificate, &files[0])?;
+    let key = PrivateKeyDer::from_pem_slice(&files[1]).map_err(read_error(KEY, key))?;
     Ok((chain, key))
 }
 
 fn root_certificates(path: &Path, file: &[u8]) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(CA, path, file)? {
+    for certificate in parse_certificates(CA, path, file)? {
         roots.add(certificate)?;
     }
     Ok(Arc::new(roots))
 }
 
-impl Settings {
-    fn make(
+impl TlsConfigs {
+    fn new(
         certificate: &Path,
         key: &Path,
         ca: Option<&Path>,
@@ -392,18 +398,18 @@ impl Settings {
         let (chain, key) = chain_and_key(certificate, key, &files)?;
         let clients = WebPkiClientVerifier::no_client_auth();
         let clients = server_config(chain.clone(), &key, clients)?;
-        let ours = match ca {
+        let mutual = match ca {
             None => None,
             Some(ca) => {
-                Some(Ours::make(certificate, chain, &key, root_certificates(ca, &files[2])?)?)
+                Some(MutualTls::new(certificate, chain, &key, root_certificates(ca, &files[2])?)?)
             }
         };
-        Ok(Self { files, clients, ours })
+        Ok(Self { files, clients, mutual })
     }
 }
 
-impl Ours {
-    fn make(
+impl MutualTls {
+    fn new(
         certificate: &Path,
         chain: Vec<CertificateDer<'static>>,
         key: &PrivateKeyDer<'static>,
@@ -413,50 +419,50 @@ impl Ours {
         let unusable = |error: rustls::server::VerifierBuilderError| {
             TlsError::Unusable(rustls::Error::General(error.to_string()))
         };
-        let asking = verifier.clone().allow_unauthenticated().build().map_err(unusable)?;
-        let demanding = verifier.build().map_err(unusable)?;
-        if is_foreign(&*demanding, &chain) {
-            return Err(TlsError::Foreign(certificate.to_owned()));
+        let optional_auth = verifier.clone().allow_unauthenticated().build().map_err(unusable)?;
+        let required_auth = verifier.build().map_err(unusable)?;
+        if is_untrusted(&*required_auth, &chain) {
+            return Err(TlsError::Untrusted(certificate.to_owned()));
         }
         Ok(Self {
-            asking: server_config(chain.clone(), key, asking)?,
-            demanding: server_config(chain.clone(), key, demanding)?,
-            connecting: client_config(roots, Some((chain, key.clone_key())))?,
+            optional_auth: server_config(chain.clone(), key, optional_auth)?,
+            required_auth: server_config(chain.clone(), key, required_auth)?,
+            outbound: client_config(roots, Some((chain, key.clone_key())))?,
         })
     }
 }
 
 /// Returns whether other servers would reject `chain` regardless of the current time. Expiry is
 /// ignored, because clients that do not check it can still connect.
-fn is_foreign(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> bool {
+fn is_untrusted(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'static>]) -> bool {
     use CertificateError::{BadSignature, InvalidPurpose, InvalidPurposeContext, UnknownIssuer};
     let verified = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
-    let is_refused = matches!(
+    let is_rejected = matches!(
         verified,
         Err(rustls::Error::InvalidCertificate(
             BadSignature | InvalidPurpose | InvalidPurposeContext { .. } | UnknownIssuer
         ))
     );
-    is_refused || role(Some(chain)) != Role::Node
+    is_rejected || role_from_chain(Some(chain)) != Role::Node
 }
 
 /// The TLS files with which an admin command connects to servers.
-struct Operator {
+struct OperatorTls {
     ca: PathBuf,
     /// The paths of the client certificate and its key.
-    own: Option<(PathBuf, PathBuf)>,
-    or_plaintext: bool,
+    identity: Option<(PathBuf, PathBuf)>,
+    plaintext_fallback: bool,
 }
 
-impl Operator {
+impl OperatorTls {
     /// Reads the files and applies them to new outbound connections.
-    fn put_to_use(&self) -> Result<(), TlsError> {
+    fn activate(&self) -> Result<(), TlsError> {
         let roots = root_certificates(&self.ca, &read_file(CA, &self.ca)?)?;
-        let own = self.own.as_ref().map(|(certificate, key)| {
-            let files = read(certificate, key, &None)?;
+        let identity = self.identity.as_ref().map(|(certificate, key)| {
+            let files = read_files(certificate, key, &None)?;
             chain_and_key(certificate, key, &files)
         });
-        connect::use_tls(client_config(roots, own.transpose()?)?, self.or_plaintext);
+        connect::use_tls(client_config(roots, identity.transpose()?)?, self.plaintext_fallback);
         Ok(())
     }
 }
@@ -470,20 +476,20 @@ impl Operator {
 ///
 /// # Errors
 /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
-pub fn connect_as_operator(
+pub fn init_operator_tls(
     ca: PathBuf,
-    own: Option<(PathBuf, PathBuf)>,
+    identity: Option<(PathBuf, PathBuf)>,
     plaintext: Option<Plaintext>,
 ) -> Result<(), TlsError> {
-    let or_plaintext = plaintext == Some(Plaintext::Everybody);
-    OPERATOR.get_or_init(|| Operator { ca, own, or_plaintext }).put_to_use()?;
-    tokio::spawn(look_as_operator());
+    let plaintext_fallback = plaintext == Some(Plaintext::Everybody);
+    OPERATOR.get_or_init(|| OperatorTls { ca, identity, plaintext_fallback }).activate()?;
+    tokio::spawn(reload_operator_tls_periodically());
     Ok(())
 }
 
-async fn look_as_operator() {
+async fn reload_operator_tls_periodically() {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(RELOAD_INTERVAL).await;
         reload();
     }
 }
@@ -495,20 +501,20 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 fn self_signed(
     names: &[String],
 ) -> Result<(CertificateDer<'static>, PrivateKeyDer<'static>), TlsError> {
-    let made = rcgen::generate_simple_self_signed(names)?;
-    let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
+    let generated = rcgen::generate_simple_self_signed(names)?;
+    let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der())
         .map_err(|cause| rustls::Error::General(cause.to_owned()))?;
-    Ok((made.cert.into(), key))
+    Ok((generated.cert.into(), key))
 }
 
 fn server_config(
     chain: Vec<CertificateDer<'static>>,
     key: &PrivateKeyDer<'static>,
-    clients: Arc<dyn ClientCertVerifier>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
-        .with_client_cert_verifier(clients)
+        .with_client_cert_verifier(client_verifier)
         .with_single_cert(chain, key.clone_key())?;
     // gRPC clients require `h2` to be negotiated through ALPN.
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -517,12 +523,12 @@ fn server_config(
 
 fn client_config(
     roots: Arc<RootCertStore>,
-    own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+    identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
-    let mut config = match own {
+    let mut config = match identity {
         Some((chain, key)) => config.with_client_auth_cert(chain, key)?,
         None => config.with_no_client_auth(),
     };
@@ -532,50 +538,50 @@ fn client_config(
 
 const EXPIRY: &str = "raftmq_certificate_expiry_seconds";
 
-fn note_end(path: &Path, ends: i64) {
+fn record_expiry(path: &Path, expiry: i64) {
     let file = path.display().to_string();
     metrics::describe_gauge!(EXPIRY, "Expiry time of a certificate, as Unix time in seconds.");
-    metrics::gauge!(EXPIRY, "file" => file).set(ends as f64);
+    metrics::gauge!(EXPIRY, "file" => file).set(expiry as f64);
 }
 
 /// Returns whether the leaf certificate, which is the first in `file`, has expired.
-fn has_ended(file: &[u8]) -> bool {
-    let own = CertificateDer::pem_slice_iter(file).map_while(Result::ok).next();
-    let ends = own.and_then(|it| yasna::parse_der(&it, read_expiry).ok());
-    ends.is_some_and(|ends| u64::try_from(ends).unwrap_or(0) < UnixTime::now().as_secs())
+fn has_expired(file: &[u8]) -> bool {
+    let leaf = CertificateDer::pem_slice_iter(file).map_while(Result::ok).next();
+    let expiry = leaf.and_then(|certificate| yasna::parse_der(&certificate, read_expiry).ok());
+    expiry.is_some_and(|expiry| u64::try_from(expiry).unwrap_or(0) < UnixTime::now().as_secs())
 }
 
 /// Returns the earliest expiry of the certificates in `file`, as Unix time in seconds.
-fn first_end(file: &[u8]) -> Option<i64> {
+fn earliest_expiry(file: &[u8]) -> Option<i64> {
     let certificates = CertificateDer::pem_slice_iter(file).map_while(Result::ok);
-    certificates.filter_map(|it| yasna::parse_der(&it, read_expiry).ok()).min()
+    certificates.filter_map(|certificate| yasna::parse_der(&certificate, read_expiry).ok()).min()
 }
 
 /// Parses the `notAfter` field of a certificate (RFC 5280, section 4.1) as Unix time in seconds.
 pub(crate) fn read_expiry(certificate: BERReader<'_, '_>) -> ASN1Result<i64> {
     certificate.read_sequence(|parts| {
-        let ends = parts.next().read_sequence(|fields| {
-            fields.read_optional(|it| {
-                it.read_tagged(Tag::context(0), |version| version.read_der())
+        let expiry = parts.next().read_sequence(|fields| {
+            fields.read_optional(|reader| {
+                reader.read_tagged(Tag::context(0), |version| version.read_der())
             })?;
             for _ in ["serial number", "algorithm", "issuer"] {
                 fields.next().read_der()?;
             }
-            let ends = fields.next().read_sequence(|validity| {
+            let expiry = fields.next().read_sequence(|validity| {
                 validity.next().read_der()?;
-                let end = validity.next();
-                Ok(match end.lookahead_tag()? {
-                    TAG_UTCTIME => end.read_utctime()?.datetime().unix_timestamp(),
-                    _ => end.read_generalized_time()?.datetime().unix_timestamp(),
+                let not_after = validity.next();
+                Ok(match not_after.lookahead_tag()? {
+                    TAG_UTCTIME => not_after.read_utctime()?.datetime().unix_timestamp(),
+                    _ => not_after.read_generalized_time()?.datetime().unix_timestamp(),
                 })
             })?;
             while fields.read_optional(|rest| rest.read_der())?.is_some() {}
-            Ok(ends)
+            Ok(expiry)
         })?;
         for _ in ["algorithm", "signature"] {
             parts.next().read_der()?;
         }
-        Ok(ends)
+        Ok(expiry)
     })
 }
 
@@ -592,31 +598,31 @@ mod tests {
     async fn a_self_signed_certificate_offers_http2() {
         let certificates = Tls::SelfSigned.load(&names(), None).unwrap().unwrap();
         assert_eq!(certificates.server_config(None).alpn_protocols, [b"h2"]);
-        assert!(certificates.trusts_everybody());
+        assert!(certificates.trusts_all());
     }
 
     #[test]
-    fn files_that_are_of_no_use_are_named() {
+    fn read_errors_name_the_file() {
         let missing = Path::new("/nonexistent/cert.pem");
-        let text = read(missing, missing, &None).unwrap_err().to_string();
+        let text = read_files(missing, missing, &None).unwrap_err().to_string();
         assert!(
             text.starts_with("failed to read the certificate chain from /nonexistent"),
             "{text}"
         );
-        let text = certificates(CA, missing, b"").unwrap_err().to_string();
+        let text = parse_certificates(CA, missing, b"").unwrap_err().to_string();
         assert!(text.starts_with("failed to read the CA certificate"), "{text}");
     }
 
     #[test]
-    fn a_key_of_another_certificate_is_refused() {
+    fn mismatched_key_is_rejected() {
         let [one, other] = [(); 2].map(|()| self_signed(&names()).unwrap());
-        let nobody = WebPkiClientVerifier::no_client_auth();
-        let mixed = server_config(vec![one.0], &other.1, nobody);
+        let no_client_auth = WebPkiClientVerifier::no_client_auth();
+        let mixed = server_config(vec![one.0], &other.1, no_client_auth);
         assert!(matches!(mixed, Err(TlsError::Unusable(_))));
     }
 
     #[test]
-    fn a_certificate_for_servers_alone_is_refused() {
+    fn certificate_without_client_auth_usage_is_rejected() {
         use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
         let directory = tempfile::tempdir().unwrap();
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
@@ -634,27 +640,28 @@ mod tests {
             let checked = tls.check().map_err(|error| error.to_string());
             assert_eq!(checked.is_ok(), is_usable);
             let path = certificate.display().to_string();
-            assert!(checked.err().is_none_or(|told| told.contains(&path)));
+            assert!(checked.err().is_none_or(|message| message.contains(&path)));
         }
     }
 
     #[tokio::test]
-    async fn a_new_certificate_counts_when_its_key_is_there() {
+    async fn reload_applies_a_new_certificate_only_with_its_key() {
         let (authority, directory) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
-        let (used, longer) = (authority.node(&names()).unwrap(), authority.own().unwrap());
+        let (initial, longer_lived) =
+            (authority.issue_node(&names()).unwrap(), authority.root_certificate().unwrap());
         let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.path().join(name));
-        std::fs::write(&certificate, used.certificate).unwrap();
-        std::fs::write(&key, used.key).unwrap();
+        std::fs::write(&certificate, initial.certificate).unwrap();
+        std::fs::write(&key, initial.key).unwrap();
         let tls = Tls::Files { certificate: certificate.clone(), key: key.clone(), ca: None };
         let certificates = tls.load(&[], None).unwrap().unwrap();
-        let end = || certificates.ends()[0].1;
-        let before = end();
-        std::fs::write(&certificate, longer.certificate).unwrap();
+        let expiry = || certificates.expiries()[0].1;
+        let before = expiry();
+        std::fs::write(&certificate, longer_lived.certificate).unwrap();
         certificates.reload();
-        assert_eq!(end(), before);
-        std::fs::write(&key, longer.key).unwrap();
+        assert_eq!(expiry(), before);
+        std::fs::write(&key, longer_lived.key).unwrap();
         certificates.reload();
-        assert!(end() > before);
+        assert!(expiry() > before);
 
         // An expired certificate does not replace a valid one.
         let mut params = rcgen::CertificateParams::new(names()).unwrap();
@@ -663,24 +670,25 @@ mod tests {
         std::fs::write(&certificate, params.self_signed(&pair).unwrap().pem()).unwrap();
         std::fs::write(&key, pair.serialize_pem()).unwrap();
         certificates.reload();
-        assert!(end() > before);
+        assert!(expiry() > before);
     }
 
     #[test]
-    fn a_certificate_tells_who_has_it_and_when_it_ends() {
+    fn role_and_expiry_are_parsed_from_a_certificate() {
         let authority = Authority::new().unwrap();
-        let issued = [authority.node(&names()).unwrap(), authority.operator("me").unwrap()];
-        let chains =
-            issued.map(|it| certificates(CHAIN, Path::new("x"), it.certificate.as_bytes()));
+        let issued =
+            [authority.issue_node(&names()).unwrap(), authority.issue_operator("me").unwrap()];
+        let chains = issued
+            .map(|issued| parse_certificates(CHAIN, Path::new("x"), issued.certificate.as_bytes()));
         let [node, operator] = chains.map(Result::unwrap);
-        assert_eq!(role(Some(&node)), Role::Node);
-        assert_eq!(role(Some(&operator)), Role::Operator);
-        assert_eq!(role(None), Role::Stranger);
+        assert_eq!(role_from_chain(Some(&node)), Role::Node);
+        assert_eq!(role_from_chain(Some(&operator)), Role::Operator);
+        assert_eq!(role_from_chain(None), Role::Anonymous);
         let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64;
         let days = (yasna::parse_der(&node[0], read_expiry).unwrap() - now) / 86_400;
         assert!((360..=370).contains(&days), "{days}");
         // Dates after 2049 are encoded as `GeneralizedTime` instead of `UTCTime`.
-        let (endless, _) = self_signed(&names()).unwrap();
-        assert!(yasna::parse_der(&endless, read_expiry).unwrap() > 2_524_608_000);
+        let (long_lived, _) = self_signed(&names()).unwrap();
+        assert!(yasna::parse_der(&long_lived, read_expiry).unwrap() > 2_524_608_000);
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use raftmq_listener::Authority;
 use raftmq_listener::Certificates;
-use raftmq_listener::Issued;
+use raftmq_listener::IssuedCertificate;
 use raftmq_listener::Listener;
 use raftmq_listener::NODE_NAME;
 use raftmq_listener::Plaintext;
@@ -40,7 +40,11 @@ impl Files {
     fn new() -> Self {
         let (authority, directory) = (Authority::new().unwrap(), tempfile::tempdir().unwrap());
         let files = Self { authority, directory };
-        std::fs::write(files.path("ca.crt"), files.authority.own().unwrap().certificate).unwrap();
+        std::fs::write(
+            files.path("ca.crt"),
+            files.authority.root_certificate().unwrap().certificate,
+        )
+        .unwrap();
         files.renew(&files.authority);
         files
     }
@@ -51,7 +55,8 @@ impl Files {
 
     /// Replaces the server's certificate and key with new ones issued by `authority`.
     fn renew(&self, authority: &Authority) {
-        let Issued { certificate, key } = authority.node(&["localhost".to_owned()]).unwrap();
+        let IssuedCertificate { certificate, key } =
+            authority.issue_node(&["localhost".to_owned()]).unwrap();
         std::fs::write(self.path("tls.crt"), certificate).unwrap();
         std::fs::write(self.path("tls.key"), key).unwrap();
     }
@@ -71,7 +76,7 @@ async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
     let mut incoming = listener.into_incoming();
     tokio::spawn(async move {
         while let Some(Ok(mut connection)) = incoming.next().await {
-            let role = connection.caller().role as u8;
+            let role = connection.connection_info().role as u8;
             // The client may have disconnected.
             let _ = connection.write_all(&[role]).await;
             let _ = connection.shutdown().await;
@@ -82,18 +87,23 @@ async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
 
 /// Connects with the client certificate `own`, and returns the role that the port granted. The
 /// server's certificate must be issued by the CA in the file `ca`.
-async fn connect(port: SocketAddr, ca: &Path, own: Option<&Issued>) -> io::Result<u8> {
+async fn connect(
+    port: SocketAddr,
+    ca: &Path,
+    identity: Option<&IssuedCertificate>,
+) -> io::Result<u8> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
-    let config = match own {
+    let config = match identity {
         None => config.with_no_client_auth(),
-        Some(own) => {
-            let certificate = CertificateDer::from_pem_slice(own.certificate.as_bytes()).unwrap();
-            let key = PrivateKeyDer::from_pem_slice(own.key.as_bytes()).unwrap();
+        Some(identity) => {
+            let certificate =
+                CertificateDer::from_pem_slice(identity.certificate.as_bytes()).unwrap();
+            let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes()).unwrap();
             config.with_client_auth_cert(vec![certificate], key).unwrap()
         }
     };
@@ -111,38 +121,38 @@ async fn connect_without_tls(port: SocketAddr) -> io::Result<u8> {
 }
 
 #[tokio::test]
-async fn ports_take_those_for_whom_they_are() {
+async fn ports_admit_only_the_required_role() {
     let files = Files::new();
     let (certificates, ca) = (files.load(None), files.path("ca.crt"));
-    let node = files.authority.node(&[]).unwrap();
-    let operator = files.authority.operator("me").unwrap();
-    let foreign = Authority::new().unwrap().node(&[]).unwrap();
-    let [stranger, known, trusted] =
-        [Role::Stranger, Role::Operator, Role::Node].map(|it| it as u8);
+    let node = files.authority.issue_node(&[]).unwrap();
+    let operator = files.authority.issue_operator("me").unwrap();
+    let untrusted = Authority::new().unwrap().issue_node(&[]).unwrap();
+    let [anonymous, operator_role, node_role] =
+        [Role::Anonymous, Role::Operator, Role::Node].map(|role| role as u8);
     // Each row is a port (client, name server, admin, peer) with the role that it grants for no
     // certificate, an operator certificate and a node certificate.
     for (port, expected) in [
-        (None, [Some(stranger); 3]),
-        (Some(Role::Stranger), [Some(stranger), Some(known), Some(trusted)]),
-        (Some(Role::Operator), [None, Some(known), Some(trusted)]),
-        (Some(Role::Node), [None, None, Some(trusted)]),
+        (None, [Some(anonymous); 3]),
+        (Some(Role::Anonymous), [Some(anonymous), Some(operator_role), Some(node_role)]),
+        (Some(Role::Operator), [None, Some(operator_role), Some(node_role)]),
+        (Some(Role::Node), [None, None, Some(node_role)]),
     ] {
         let address = serve(&certificates, port).await;
-        for (own, expected) in [None, Some(&operator), Some(&node)].into_iter().zip(expected) {
-            assert_eq!(connect(address, &ca, own).await.ok(), expected, "{port:?}");
+        for (identity, expected) in [None, Some(&operator), Some(&node)].into_iter().zip(expected) {
+            assert_eq!(connect(address, &ca, identity).await.ok(), expected, "{port:?}");
         }
-        let is_for_clients = port.is_none_or(|port| port == Role::Stranger);
+        let is_for_clients = port.is_none_or(|port| port == Role::Anonymous);
         assert_eq!(connect_without_tls(address).await.is_ok(), is_for_clients, "{port:?}");
-        assert_eq!(connect(address, &ca, Some(&foreign)).await.is_ok(), port.is_none());
+        assert_eq!(connect(address, &ca, Some(&untrusted)).await.is_ok(), port.is_none());
     }
 }
 
 #[tokio::test]
-async fn plaintext_is_for_everybody_clients_or_nobody() {
+async fn plaintext_policy_is_enforced_per_port() {
     let files = Files::new();
     for (plaintext, expected) in [
         (Plaintext::Everybody, [Some(Role::Node as u8); 2]),
-        (Plaintext::Clients, [Some(Role::Stranger as u8), None]),
+        (Plaintext::Clients, [Some(Role::Anonymous as u8), None]),
         (Plaintext::Nobody, [None; 2]),
     ] {
         let certificates = files.load(Some(plaintext));
@@ -154,16 +164,16 @@ async fn plaintext_is_for_everybody_clients_or_nobody() {
 }
 
 #[tokio::test]
-async fn renewed_files_are_in_use_without_a_restart() {
+async fn renewed_certificates_apply_without_a_restart() {
     let files = Files::new();
     let certificates = files.load(None);
     let port = serve(&certificates, None).await;
     let (ca, next_ca) = (files.path("ca.crt"), files.path("next.crt"));
     let next = Authority::new().unwrap();
-    std::fs::write(&next_ca, next.own().unwrap().certificate).unwrap();
+    std::fs::write(&next_ca, next.root_certificate().unwrap().certificate).unwrap();
 
     // A new key without its certificate is ignored.
-    std::fs::write(files.path("tls.key"), next.node(&[]).unwrap().key).unwrap();
+    std::fs::write(files.path("tls.key"), next.issue_node(&[]).unwrap().key).unwrap();
     certificates.reload();
     connect(port, &ca, None).await.unwrap();
 

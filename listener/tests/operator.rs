@@ -6,18 +6,18 @@
 use raftmq_listener::Authority;
 use raftmq_listener::Listener;
 use raftmq_listener::Tls;
-use raftmq_listener::connect_as_operator;
+use raftmq_listener::init_operator_tls;
 use raftmq_listener::reload;
 use raftmq_listener::stream;
 use tokio_stream::StreamExt;
 
 #[tokio::test]
-async fn a_command_that_runs_for_years_uses_renewed_files() {
+async fn admin_command_reloads_a_renewed_ca_certificate() {
     let directory = tempfile::tempdir().unwrap();
     let [ca, certificate, key] =
         ["ca.crt", "tls.crt", "tls.key"].map(|name| directory.path().join(name));
     let [old, new] = [(); 2].map(|()| Authority::new().unwrap());
-    let issued = new.node(&[]).unwrap();
+    let issued = new.issue_node(&[]).unwrap();
     std::fs::write(&certificate, issued.certificate).unwrap();
     std::fs::write(&key, issued.key).unwrap();
     let certificates = Tls::Files { certificate, key, ca: None }.load(&[], None).unwrap();
@@ -26,10 +26,10 @@ async fn a_command_that_runs_for_years_uses_renewed_files() {
     let mut incoming = listener.into_incoming();
     tokio::spawn(async move { while incoming.next().await.is_some() {} });
 
-    std::fs::write(&ca, old.own().unwrap().certificate).unwrap();
-    connect_as_operator(ca.clone(), None, None).unwrap();
+    std::fs::write(&ca, old.root_certificate().unwrap().certificate).unwrap();
+    init_operator_tls(ca.clone(), None, None).unwrap();
     assert!(stream(address.clone()).await.is_err());
-    std::fs::write(&ca, new.own().unwrap().certificate).unwrap();
+    std::fs::write(&ca, new.root_certificate().unwrap().certificate).unwrap();
     reload();
     assert!(stream(address).await.is_ok());
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use raftmq_listener::Caller;
+use raftmq_listener::ConnectionInfo;
 use raftmq_listener::Limits;
 use raftmq_listener::Listener;
 use raftmq_listener::Tls;
@@ -34,9 +34,9 @@ use tonic_health::pb::health_client::HealthClient;
 use tower::service_fn;
 
 /// A timeout that is long enough for a loaded machine. Passing tests never reach it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// A handshake timeout that active clients meet even on a loaded machine.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 async fn plaintext_and_tls_share_the_port() {
@@ -47,7 +47,7 @@ async fn plaintext_and_tls_share_the_port() {
 }
 
 #[tokio::test]
-async fn a_tls_client_is_refused_at_once_where_tls_is_off() {
+async fn tls_client_is_rejected_immediately_when_tls_is_off() {
     let (_, certificate, _files) = certificate_files();
     let port = serve(Tls::Off, Limits::default()).await;
     check_health(encrypted(port, &certificate)).await.unwrap_err();
@@ -55,7 +55,7 @@ async fn a_tls_client_is_refused_at_once_where_tls_is_off() {
 }
 
 #[tokio::test]
-async fn the_log_says_why_tls_clients_are_refused_but_not_each_time() {
+async fn tls_rejections_are_logged_with_a_rate_limit() {
     let log = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
     let _logging = tracing::subscriber::set_default(subscriber);
@@ -70,20 +70,20 @@ async fn the_log_says_why_tls_clients_are_refused_but_not_each_time() {
 }
 
 #[tokio::test]
-async fn silent_clients_do_not_keep_others_waiting_and_are_closed() {
-    let limits = Limits { silence_max: SILENCE_MAX, ..Limits::default() };
+async fn stalled_handshakes_time_out_without_blocking_other_clients() {
+    let limits = Limits { handshake_timeout: HANDSHAKE_TIMEOUT, ..Limits::default() };
     let (tls, certificate, _files) = certificate_files();
     let port = serve(tls, limits).await;
 
-    let mut silent = Vec::new();
+    let mut stalled = Vec::new();
     for opening in [&b""[..], b"PRI * HT", b"\x16\x03\x01"] {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(opening).await.unwrap();
-        silent.push(stream);
+        stalled.push(stream);
     }
     check_health(plaintext(port)).await.unwrap();
     check_health(encrypted(port, &certificate)).await.unwrap();
-    for stream in silent {
+    for stream in stalled {
         assert_closed(stream).await;
     }
 }
@@ -101,26 +101,26 @@ async fn garbage_is_closed_without_waiting_for_more() {
 }
 
 #[tokio::test]
-async fn silent_strangers_make_room_for_newcomers() {
+async fn idle_unprotected_connections_are_evicted_for_new_ones() {
     let limits = Limits { connections_max: 2, ..Limits::default() };
     let port = serve(Tls::Off, limits).await;
-    let mut strangers = Vec::new();
+    let mut idle_streams = Vec::new();
     // The last three connections send the HTTP/2 preface but no request.
     for opening in [&b""[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"] {
         for _ in 0..3 {
             let mut stream = TcpStream::connect(port).await.unwrap();
             stream.write_all(opening).await.unwrap();
-            strangers.push(stream);
+            idle_streams.push(stream);
         }
     }
     check_health(plaintext(port)).await.unwrap();
-    for stream in strangers.into_iter().take(4) {
+    for stream in idle_streams.into_iter().take(4) {
         assert_closed(stream).await;
     }
 }
 
 #[tokio::test]
-async fn kept_clients_stay_when_the_port_is_full() {
+async fn protected_connections_survive_when_the_port_is_full() {
     let limits = Limits { connections_max: 1, ..Limits::default() };
     let port = serve(Tls::Off, limits).await;
     let client = plaintext(port);
@@ -132,32 +132,33 @@ async fn kept_clients_stay_when_the_port_is_full() {
 }
 
 #[tokio::test]
-async fn http_answers_although_strangers_hold_its_port() {
+async fn http_responds_when_idle_connections_fill_the_port() {
     let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-    let limits = Limits { connections_max: 2, silence_max: SILENCE_MAX, ..Limits::default() };
+    let limits =
+        Limits { connections_max: 2, handshake_timeout: HANDSHAKE_TIMEOUT, ..Limits::default() };
     let port = listener.local_addr().unwrap();
     let router = axum::Router::new().route("/", axum::routing::get("here"));
     let stop = CancellationToken::new();
     let served = tokio::spawn(serve_http(listener.limits(limits), router, stop.clone()));
 
-    let mut strangers = Vec::new();
+    let mut idle_streams = Vec::new();
     for opening in [&b""[..], b"GET / HT", b""] {
         let mut stream = TcpStream::connect(port).await.unwrap();
         stream.write_all(opening).await.unwrap();
-        strangers.push(stream);
+        idle_streams.push(stream);
     }
     let mut client = TcpStream::connect(port).await.unwrap();
     client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
+    let mut response = String::new();
     // The read completes when the server closes the idle connection.
-    let read = client.read_to_string(&mut answer);
-    tokio::time::timeout(PATIENCE, read).await.unwrap().unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("here"), "{answer}");
-    for stream in strangers {
+    let read = client.read_to_string(&mut response);
+    tokio::time::timeout(TEST_TIMEOUT, read).await.unwrap().unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("here"), "{response}");
+    for stream in idle_streams {
         assert_closed(stream).await;
     }
     stop.cancel();
-    tokio::time::timeout(PATIENCE, served).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, served).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -170,7 +171,7 @@ async fn dropping_the_stream_closes_the_port() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, closed).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap();
 }
 
 async fn serve(tls: Tls, limits: Limits) -> SocketAddr {
@@ -179,7 +180,7 @@ async fn serve(tls: Tls, limits: Limits) -> SocketAddr {
     let port = listener.local_addr().unwrap();
     let (_, health) = tonic_health::server::health_reporter();
     let keep = InterceptorLayer::new(|request| {
-        Caller::keep(&request);
+        ConnectionInfo::protect(&request);
         Ok(request)
     });
     let server = tonic::transport::Server::builder().layer(keep).add_service(health);
@@ -215,7 +216,7 @@ fn encrypted(port: SocketAddr, certificate: &Path) -> Channel {
 async fn check_health(channel: Channel) -> Result<(), tonic::Status> {
     let request = HealthCheckRequest { service: String::new() };
     let call = async move { HealthClient::new(channel).check(request).await };
-    tokio::time::timeout(PATIENCE, call).await.unwrap().map(drop)
+    tokio::time::timeout(TEST_TIMEOUT, call).await.unwrap().map(drop)
 }
 
 async fn wait_for_health(port: SocketAddr) {
@@ -224,24 +225,24 @@ async fn wait_for_health(port: SocketAddr) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, served).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, served).await.unwrap();
 }
 
 /// Asserts that the server closes `stream`. A TLS alert or a TCP reset also counts as closing.
 async fn assert_closed(mut stream: TcpStream) {
     let mut rest = Vec::new();
-    let _end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut rest)).await.unwrap();
+    let _end = tokio::time::timeout(TEST_TIMEOUT, stream.read_to_end(&mut rest)).await.unwrap();
     assert!(rest.len() < 64, "unexpected response: {rest:?}");
 }
 
 /// Writes a self-signed certificate for `localhost`. The files exist until the returned directory
 /// is dropped.
 fn certificate_files() -> (Tls, PathBuf, tempfile::TempDir) {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
+    let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let certificate = dir.path().join("cert.pem");
     let key = dir.path().join("key.pem");
-    std::fs::write(&certificate, made.cert.pem()).unwrap();
-    std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(&certificate, generated.cert.pem()).unwrap();
+    std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
     (Tls::Files { certificate: certificate.clone(), key, ca: None }, certificate, dir)
 }

@@ -32,8 +32,8 @@ impl Config {
     /// Returns whether a remote peer can register as a broker without authenticating.
     pub fn is_open(&self) -> bool {
         let has_ca = matches!(&self.tls, Tls::Files { ca: Some(_), .. });
-        let knows_brokers = has_ca && self.plaintext != Some(Plaintext::Everybody);
-        !knows_brokers && !is_loopback(&self.listen)
+        let authenticates_brokers = has_ca && self.plaintext != Some(Plaintext::Everybody);
+        !authenticates_brokers && !is_loopback(&self.listen)
     }
 }
 

@@ -19,12 +19,12 @@
 //! Name servers do not communicate with each other. Route queries are not authenticated. If a CA is
 //! configured, registration requires a broker certificate.
 
-mod answers;
+mod admission;
 pub mod config;
 pub mod http;
-mod intake;
 mod metrics;
 mod remoting;
+mod response_budget;
 pub mod route_table;
 mod rpc;
 mod server;

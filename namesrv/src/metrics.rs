@@ -4,7 +4,7 @@ use raftmq_proto::remoting::codes;
 use raftmq_proto::v2::Code;
 
 use crate::route_table::Accepted;
-use crate::route_table::Refusal;
+use crate::route_table::RegisterError;
 
 const GROUPS: &str = "raftmq_namesrv_groups";
 const TOPICS: &str = "raftmq_namesrv_topics";
@@ -31,14 +31,14 @@ pub(crate) fn query(rpc: &'static str, code: Code) {
 }
 
 /// Counts a remoting request, mapping its numeric request and response codes to label values.
-pub(crate) fn remoting_query(request: i32, answer: i32) {
+pub(crate) fn remoting_query(request: i32, response: i32) {
     let rpc = match request {
         codes::GET_ROUTEINFO_BY_TOPIC => "remoting_topic_route",
         codes::GET_BROKER_CLUSTER_INFO => "remoting_clusters",
         codes::GET_ALL_TOPIC_LIST_FROM_NAMESERVER => "remoting_topics",
         _ => "remoting_other",
     };
-    let code = match answer {
+    let code = match response {
         codes::SUCCESS => "OK",
         codes::TOPIC_NOT_EXIST => "TOPIC_NOT_FOUND",
         _ => "REFUSED",
@@ -47,20 +47,24 @@ pub(crate) fn remoting_query(request: i32, answer: i32) {
 }
 
 /// Counts a registration that was rejected because the peer has no broker certificate.
-pub(crate) fn stranger_refused() {
+pub(crate) fn unauthenticated_registration() {
     metrics::counter!(REGISTRATIONS, "result" => "refused_stranger").increment(1);
 }
 
-pub(crate) fn registration(result: &Result<Accepted, Refusal>) {
+pub(crate) fn registration(result: &Result<Accepted, RegisterError>) {
     let result = match result {
         Ok(Accepted::Changed | Accepted::NewTopics) => "changed",
         Ok(Accepted::Renewed) => "renewed",
-        Err(Refusal::OlderTerm { .. } | Refusal::OtherLeader { .. }) => "refused_deposed",
-        Err(Refusal::OlderRevision { .. }) => "refused_overtaken",
-        Err(Refusal::NameTaken { .. } | Refusal::Copy { .. }) => "refused_name_taken",
-        Err(Refusal::OtherCluster { .. }) => "refused_other_cluster",
-        Err(Refusal::NeedsTopics) => "needs_topics",
-        Err(Refusal::TooMany(_) | Refusal::Malformed(_)) => "refused_invalid",
+        Err(RegisterError::OlderTerm { .. } | RegisterError::OtherLeader { .. }) => {
+            "refused_deposed"
+        }
+        Err(RegisterError::OlderRevision { .. }) => "refused_overtaken",
+        Err(RegisterError::NameTaken { .. } | RegisterError::DuplicateGroup { .. }) => {
+            "refused_name_taken"
+        }
+        Err(RegisterError::OtherCluster { .. }) => "refused_other_cluster",
+        Err(RegisterError::NeedsTopics) => "needs_topics",
+        Err(RegisterError::TooMany(_) | RegisterError::Malformed(_)) => "refused_invalid",
     };
     metrics::counter!(REGISTRATIONS, "result" => result).increment(1);
 }

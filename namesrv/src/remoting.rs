@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::metrics;
-use crate::route_table::Listed;
 use crate::route_table::NoRoute;
+use crate::route_table::RouteSnapshot;
 use crate::route_table::RouteTable;
 use crate::rpc::SharedTable;
 
@@ -31,11 +31,11 @@ use crate::rpc::SharedTable;
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// The idle timeout of a connection. Clients poll every 30 s and close idle connections after the
 /// same timeout.
-const IDLE_MAX: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for the first supported request, which clients send right after connecting.
-const FIRST_WITHIN: Duration = Duration::from_secs(10);
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a client may take to read a response.
-const READ_WITHIN: Duration = Duration::from_secs(30);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves remoting connections until `stop` is cancelled.
 pub(crate) async fn serve(
@@ -46,49 +46,49 @@ pub(crate) async fn serve(
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
         let (table, stop) = (table.clone(), stop.clone());
         tokio::spawn(async move {
-            let address = connection.caller().address;
-            let answered = stop.run_until_cancelled(answer_all(&table, connection)).await;
-            if let Some(Err(error)) = answered {
+            let address = connection.connection_info().address;
+            let result = stop.run_until_cancelled(serve_connection(&table, connection)).await;
+            if let Some(Err(error)) = result {
                 debug!(%error, %address, "remoting connection closed with an error");
             }
         });
     }
 }
 
-async fn answer_all(table: &SharedTable, connection: Connection) -> io::Result<()> {
+async fn serve_connection(table: &SharedTable, connection: Connection) -> io::Result<()> {
     let mut connection = BufReader::new(connection);
-    let mut asks_within = FIRST_WITHIN;
+    let mut read_timeout = FIRST_REQUEST_TIMEOUT;
     loop {
         let mut bytes = 0;
         let is_small = |read| {
             bytes += read;
             bytes <= REQUEST_BYTES_MAX
         };
-        let read = tokio::time::timeout(asks_within, read_frame(&mut connection, is_small));
+        let read = tokio::time::timeout(read_timeout, read_frame(&mut connection, is_small));
         let Some(request) = read.await?? else { return Ok(()) };
         let response = if lists_topics(&request) {
             let request = request.clone();
             table.list(move |groups| topics(&groups, &request)).await?
         } else {
-            table.read(|table, now| answer(table, &request, now))
+            table.read(|table, now| handle(table, &request, now))
         };
         if response.code != codes::REQUEST_CODE_NOT_SUPPORTED {
             // Protect the connection from eviction when the listener is at its connection limit.
-            connection.get_ref().caller().keep_connection();
-            asks_within = IDLE_MAX;
+            connection.get_ref().connection_info().protect_connection();
+            read_timeout = IDLE_TIMEOUT;
         }
         metrics::remoting_query(request.code, response.code);
         if !request.is_one_way() {
             let response = response.encode();
-            let address = connection.get_ref().caller().address;
-            let Some(_held) = table.answers.hold(Some(address), response.len()) else {
+            let address = connection.get_ref().connection_info().address;
+            let Some(_permit) = table.responses.try_reserve(Some(address), response.len()) else {
                 return Ok(());
             };
             let written = async {
                 connection.write_all(&response).await?;
                 connection.flush().await
             };
-            tokio::time::timeout(READ_WITHIN, written).await??;
+            tokio::time::timeout(WRITE_TIMEOUT, written).await??;
         }
     }
 }
@@ -100,48 +100,50 @@ fn lists_topics(request: &Frame) -> bool {
             | codes::GET_TOPICS_BY_CLUSTER
             | codes::GET_SYSTEM_TOPIC_LIST_FROM_NS
     );
-    is_known && request.foreign_namespace().is_none()
+    is_known && request.unsupported_namespace_error().is_none()
 }
 
 /// Lists all topics, the topics of one cluster, or the system topics, depending on the request
 /// code.
-fn topics(groups: &[Listed], request: &Frame) -> Frame {
+fn topics(groups: &[RouteSnapshot], request: &Frame) -> Frame {
     let is_wanted = |(cluster, topic): &(&str, &str)| match request.code {
-        codes::GET_TOPICS_BY_CLUSTER => *cluster == request.text("cluster"),
+        codes::GET_TOPICS_BY_CLUSTER => *cluster == request.field("cluster"),
         codes::GET_SYSTEM_TOPIC_LIST_FROM_NS => names::is_system_topic(topic),
         _ => true,
     };
-    let all = groups.iter().flat_map(Listed::topics).filter(is_wanted);
+    let all = groups.iter().flat_map(RouteSnapshot::topics).filter(is_wanted);
     let names: BTreeSet<&str> = all.map(|(_, topic)| topic).collect();
     request.response(codes::SUCCESS).with_body(json!({ "topicList": names }).to_string())
 }
 
-fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
-    if let Some(refusal) = request.foreign_namespace() {
-        return request.refusal(codes::SYSTEM_ERROR, refusal);
+fn handle(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
+    if let Some(reason) = request.unsupported_namespace_error() {
+        return request.response_with_remark(codes::SYSTEM_ERROR, reason);
     }
-    let standard = request.reads_standard_json();
-    let with = |body: Vec<u8>| request.response(codes::SUCCESS).with_body(body);
+    let standard = request.accepts_standard_json();
+    let success = |body: Vec<u8>| request.response(codes::SUCCESS).with_body(body);
     match request.code {
         codes::GET_ROUTEINFO_BY_TOPIC => {
-            let topic = request.text("topic");
+            let topic = request.field("topic");
             match table.groups(topic, now) {
-                Ok(groups) => with(route::topic(&groups, standard)),
+                Ok(groups) => success(route::topic_route_data(&groups, standard)),
                 Err(reason) => {
                     let code = match reason {
                         NoRoute::UnknownTopic => codes::TOPIC_NOT_EXIST,
                         // Clients keep using their current route.
                         NoRoute::NoGroup | NoRoute::Leaderless => codes::SYSTEM_ERROR,
                     };
-                    request.refusal(code, reason.text(topic))
+                    request.response_with_remark(code, reason.text(topic))
                 }
             }
         }
-        codes::GET_BROKER_CLUSTER_INFO => with(route::clusters(&table.all_groups(now), standard)),
+        codes::GET_BROKER_CLUSTER_INFO => {
+            success(route::cluster_info(&table.all_groups(now), standard))
+        }
         // The body consists of `key=value` lines. There are no settings that the admin tools could
         // change.
         codes::GET_NAMESRV_CONFIG => {
-            with(format!("version=RaftMQ {}\n", env!("CARGO_PKG_VERSION")).into())
+            success(format!("version=RaftMQ {}\n", env!("CARGO_PKG_VERSION")).into())
         }
         // No action is needed: a topic disappears once no broker registers it.
         codes::DELETE_TOPIC_IN_NAME_SERVER => request.response(codes::SUCCESS),
@@ -149,14 +151,18 @@ fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
         // `mqadmin deleteSubGroup` deletes the setting before it handles the dead-letter topic, so
         // the request must succeed.
         codes::PUT_KV_CONFIG | codes::DELETE_KV_CONFIG
-            if request.text("namespace") == "ORDER_TOPIC_CONFIG" =>
+            if request.field("namespace") == "ORDER_TOPIC_CONFIG" =>
         {
             request.response(codes::SUCCESS)
         }
-        codes::GET_KV_CONFIG | codes::GET_KV_LIST => {
-            request.refusal(codes::QUERY_NOT_FOUND, "KV configuration is not supported".to_owned())
-        }
-        code => request.refusal(codes::REQUEST_CODE_NOT_SUPPORTED, codes::not_served(code)),
+        codes::GET_KV_CONFIG | codes::GET_KV_LIST => request.response_with_remark(
+            codes::QUERY_NOT_FOUND,
+            "KV configuration is not supported".to_owned(),
+        ),
+        code => request.response_with_remark(
+            codes::REQUEST_CODE_NOT_SUPPORTED,
+            codes::unsupported_request_message(code),
+        ),
     }
 }
 
@@ -164,14 +170,14 @@ fn answer(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
 mod tests {
     use raftmq_proto::raftmq::GroupRoute;
     use raftmq_proto::raftmq::RouteMember;
-    use raftmq_proto::route::to_be_created;
+    use raftmq_proto::route::auto_created_topic;
 
     use super::*;
 
     /// The RocketMQ Dashboard displays system topics under a different name, with which its queries
     /// for retry and dead-letter topics find nothing.
     #[test]
-    fn retries_and_dead_letters_are_no_system_topics() {
+    fn retry_and_dead_letter_topics_are_not_system_topics() {
         let (mut table, now) = (RouteTable::default(), Instant::now());
         let client_address = "127.0.0.1:8081".to_owned();
         let all = ["%DLQ%g", "%RETRY%g", "RMQ_SYS_TRACE_TOPIC", "t"];
@@ -180,7 +186,7 @@ mod tests {
             group: "a".to_owned(),
             leader_id: 1,
             members: vec![RouteMember { node_id: 1, client_address, ..Default::default() }],
-            topics: all.map(to_be_created).to_vec(),
+            topics: all.map(auto_created_topic).to_vec(),
             ..Default::default()
         };
         table.register(route, Duration::from_secs(10), now).unwrap();
@@ -190,10 +196,10 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_without_an_order_does_not_stop_tools_that_delete_it() {
+    fn deleting_absent_order_topic_config_succeeds() {
         let request = Frame::request(codes::DELETE_KV_CONFIG);
         let request = request.with("namespace", "ORDER_TOPIC_CONFIG").with("key", "%RETRY%g");
-        let deleted = answer(&RouteTable::default(), &request, Instant::now());
+        let deleted = handle(&RouteTable::default(), &request, Instant::now());
         assert_eq!(deleted.code, codes::SUCCESS);
     }
 }

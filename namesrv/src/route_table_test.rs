@@ -36,7 +36,7 @@ fn heartbeat(term: u64, leader_id: u64, revision: u64) -> GroupRoute {
 }
 
 fn topic(name: &str) -> RouteTopic {
-    RouteTopic { queue_count: 4, ..route::to_be_created(name) }
+    RouteTopic { queue_count: 4, ..route::auto_created_topic(name) }
 }
 
 fn demo() -> Resource {
@@ -49,12 +49,12 @@ fn first_broker(table: &RouteTable, now: Instant) -> Option<String> {
 }
 
 #[test]
-fn the_higher_term_wins_and_a_deposed_leader_is_refused() {
+fn higher_term_wins_and_deposed_leader_is_rejected() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     assert_eq!(table.register(group("a", 3, 1, 50), TTL, now), Ok(Accepted::Changed));
     assert_eq!(table.register(group("a", 4, 2, 10), TTL, now), Ok(Accepted::Changed));
-    let refusal = table.register(group("a", 3, 1, 99), TTL, now).unwrap_err();
-    assert_eq!(refusal.to_string(), "term 3 is older than term 4, led by node 2");
+    let error = table.register(group("a", 3, 1, 99), TTL, now).unwrap_err();
+    assert_eq!(error.to_string(), "term 3 is older than term 4, led by node 2");
     assert_eq!(first_broker(&table, now).as_deref(), Some("a-2"));
 }
 
@@ -62,30 +62,30 @@ fn the_higher_term_wins_and_a_deposed_leader_is_refused() {
 fn one_term_has_one_leader() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
-    let refusal = table.register(group("a", 3, 2, 9), TTL, now).unwrap_err();
-    assert_eq!(refusal, Refusal::OtherLeader { term: 3, leader_id: 1 });
+    let error = table.register(group("a", 3, 2, 9), TTL, now).unwrap_err();
+    assert_eq!(error, RegisterError::OtherLeader { term: 3, leader_id: 1 });
 }
 
 #[test]
-fn a_group_that_falls_silent_is_told_unless_it_was_drained() {
+fn expired_group_is_listed_as_unreachable_unless_draining() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
     table.register(GroupRoute { is_draining: true, ..group("b", 3, 1, 1) }, TTL, now).unwrap();
-    assert!(table.silent_groups(now).is_empty());
+    assert!(table.unreachable_groups(now).is_empty());
     table.expire(now + TTL);
-    assert_eq!(table.silent_groups(now + TTL), ["a"]);
-    assert!(table.silent_groups(now + SILENCE_TOLD).is_empty());
+    assert_eq!(table.unreachable_groups(now + TTL), ["a"]);
+    assert!(table.unreachable_groups(now + UNREACHABLE_GROUP_TTL).is_empty());
 }
 
 #[test]
-fn a_heartbeat_that_was_overtaken_changes_nothing() {
+fn stale_heartbeat_changes_nothing() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     let mut newer = group("a", 3, 1, 7);
     newer.topics.push(topic("later"));
     table.register(group("a", 3, 1, 6), TTL, now).unwrap();
     assert_eq!(table.register(newer, TTL, now), Ok(Accepted::NewTopics));
-    let refusal = table.register(group("a", 3, 1, 6), TTL, now + TTL / 2).unwrap_err();
-    assert_eq!(refusal, Refusal::OlderRevision { revision: 6, known: 7 });
+    let error = table.register(group("a", 3, 1, 6), TTL, now + TTL / 2).unwrap_err();
+    assert_eq!(error, RegisterError::OlderRevision { revision: 6, registered: 7 });
     assert_eq!(table.size(), (1, 2));
     // The stale heartbeat does not renew the route either, so a leader whose revision went
     // backwards is accepted again after one TTL.
@@ -93,7 +93,7 @@ fn a_heartbeat_that_was_overtaken_changes_nothing() {
 }
 
 #[test]
-fn renewal_keeps_a_route_alive_and_silence_ends_it() {
+fn route_expires_unless_renewed() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let later = now + TTL - Duration::from_millis(1);
@@ -109,9 +109,9 @@ fn renewal_keeps_a_route_alive_and_silence_ends_it() {
 }
 
 #[test]
-fn a_heartbeat_without_topics_keeps_those_of_its_term_and_revision() {
+fn heartbeat_keeps_topics_of_same_term_and_revision() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
-    let needs_topics = Err(Refusal::NeedsTopics);
+    let needs_topics = Err(RegisterError::NeedsTopics);
     assert_eq!(table.register(heartbeat(3, 1, 7), TTL, now), needs_topics);
     assert_eq!(table.size(), (0, 0));
     table.register(group("a", 3, 1, 7), TTL, now).unwrap();
@@ -123,18 +123,18 @@ fn a_heartbeat_without_topics_keeps_those_of_its_term_and_revision() {
     let members = smaller.members.clone();
     let later = now + TTL / 2;
     assert_eq!(table.register(smaller, TTL, later), Ok(Accepted::Changed));
-    let known = Some(GroupRoute { members, ..group("a", 3, 1, 7) });
+    let expected = Some(GroupRoute { members, ..group("a", 3, 1, 7) });
     let listed = |table: &RouteTable, at| ListedRoute::from(table.list(at).remove(0)).route;
-    assert_eq!(listed(&table, now + TTL), known);
+    assert_eq!(listed(&table, now + TTL), expected);
 
     assert_eq!(table.register(heartbeat(3, 1, 8), TTL, later), needs_topics);
     assert_eq!(table.register(heartbeat(4, 2, 7), TTL, later), needs_topics);
-    let namesake = GroupRoute { group_id: 9, ..heartbeat(3, 1, 7) };
-    let refusal = table.register(namesake, TTL, later).unwrap_err();
-    assert!(matches!(refusal, Refusal::NameTaken { .. }), "{refusal}");
-    let refusal = table.register(heartbeat(2, 2, 7), TTL, later).unwrap_err();
-    assert_eq!(refusal, Refusal::OlderTerm { term: 2, known: 3, leader_id: 1 });
-    assert_eq!(listed(&table, later), known, "a rejected registration must change nothing");
+    let same_name = GroupRoute { group_id: 9, ..heartbeat(3, 1, 7) };
+    let error = table.register(same_name, TTL, later).unwrap_err();
+    assert!(matches!(error, RegisterError::NameTaken { .. }), "{error}");
+    let error = table.register(heartbeat(2, 2, 7), TTL, later).unwrap_err();
+    assert_eq!(error, RegisterError::OlderTerm { term: 2, registered: 3, leader_id: 1 });
+    assert_eq!(listed(&table, later), expected, "a rejected registration must change nothing");
     assert_eq!(table.register(heartbeat(3, 1, 7), TTL, later + TTL), needs_topics);
 }
 
@@ -148,7 +148,7 @@ fn topics_are_not_copied_while_the_table_is_locked() {
 }
 
 #[test]
-fn an_expired_term_no_longer_stands_in_the_way() {
+fn lower_term_is_accepted_after_route_expires() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 9, 1, 1), TTL, now).unwrap();
     assert_eq!(table.register(group("a", 1, 2, 1), TTL, now + TTL), Ok(Accepted::Changed));
@@ -184,7 +184,7 @@ fn a_topic_is_merged_over_all_groups_that_have_it() {
 }
 
 #[test]
-fn an_unknown_topic_is_not_the_same_as_knowing_nobody() {
+fn unknown_topic_is_distinguished_from_empty_table() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     let other = Resource { name: "other".to_owned(), ..Resource::default() };
     assert_eq!(table.message_queues(&other, Shape::OneAddress, now), Err(NoRoute::NoGroup));
@@ -196,7 +196,7 @@ fn an_unknown_topic_is_not_the_same_as_knowing_nobody() {
 }
 
 #[test]
-fn an_unknown_topic_is_where_it_would_be_created() {
+fn unknown_topic_routes_to_group_that_would_create_it() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     for name in ["b", "c"] {
@@ -206,8 +206,8 @@ fn an_unknown_topic_is_where_it_would_be_created() {
     let size = table.size();
     let resource = |name: &str| Resource { name: name.to_owned(), ..Resource::default() };
     let queues = table.message_queues(&resource("new"), Shape::OneAddress, now).unwrap();
-    let of_leader = queues.iter().filter(|queue| queue.broker.as_ref().unwrap().name == "b-2");
-    assert_eq!((queues.len(), of_leader.count()), (10, 8));
+    let on_leader = queues.iter().filter(|queue| queue.broker.as_ref().unwrap().name == "b-2");
+    assert_eq!((queues.len(), on_leader.count()), (10, 8));
     assert!(queues.iter().all(|queue| queue.accept_message_types == [1]));
     assert_eq!(table.assignments(&resource("new"), Shape::OneAddress, now).unwrap().len(), 3);
     assert_eq!(table.size(), size, "a query must not modify the table");
@@ -236,34 +236,35 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
     let creates = GroupRoute { auto_create_topics: true, ..group("b", 1, 1, 1) };
     table.register(creates, TTL, later).unwrap();
     let resource = Resource { name: "orders".to_owned(), ..Resource::default() };
-    let ask = |table: &RouteTable| table.message_queues(&resource, Shape::OneAddress, later);
-    assert_eq!(ask(&table), Err(NoRoute::Leaderless));
+    let query = |table: &RouteTable| table.message_queues(&resource, Shape::OneAddress, later);
+    assert_eq!(query(&table), Err(NoRoute::Leaderless));
     assert_eq!(table.expire(later), ["a"]);
-    assert_eq!(ask(&table), Err(NoRoute::Leaderless));
+    assert_eq!(query(&table), Err(NoRoute::Leaderless));
     // Admin requests create topics without a route query, so the cluster listing must report the
     // group too.
-    let having = |table: &RouteTable, cluster: &str| {
+    let owners = |table: &RouteTable, cluster: &str| {
         let (cluster, ordered_topic) = (cluster.to_owned(), "orders".to_owned());
-        let asked = ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
-        let groups = table.cluster(&asked, later).into_iter();
+        let request =
+            ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
+        let groups = table.cluster(&request, later).into_iter();
         Vec::from_iter(groups.map(|group| (group.name, group.leader_peer_address)))
     };
-    assert_eq!(having(&table, "DefaultCluster"), [("a".to_owned(), String::new())]);
-    assert!(having(&table, "other").is_empty());
+    assert_eq!(owners(&table, "DefaultCluster"), [("a".to_owned(), String::new())]);
+    assert!(owners(&table, "other").is_empty());
     table.register(first, TTL, later).unwrap();
-    assert!(ask(&table).is_ok());
-    assert_eq!(having(&table, "DefaultCluster").len(), 1);
+    assert!(query(&table).is_ok());
+    assert_eq!(owners(&table, "DefaultCluster").len(), 1);
 }
 
 #[test]
-fn producers_leave_a_group_that_is_drained_unless_no_other_has_the_topic() {
+fn draining_group_is_read_only_if_another_group_has_the_topic() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     let drained = GroupRoute { is_draining: true, ..group("a", 1, 1, 1) };
     table.register(drained, TTL, now).unwrap();
     let writable = |table: &RouteTable| {
         let queues = table.message_queues(&demo(), Shape::OneAddress, now).unwrap();
         let all = queues.len();
-        let writable = queues.iter().filter(|it| it.permission() == Permission::ReadWrite);
+        let writable = queues.iter().filter(|queue| queue.permission() == Permission::ReadWrite);
         (writable.count(), all)
     };
     assert_eq!(writable(&table), (6, 6));
@@ -273,7 +274,7 @@ fn producers_leave_a_group_that_is_drained_unless_no_other_has_the_topic() {
 }
 
 #[test]
-fn a_group_hears_of_those_that_have_what_it_lacks() {
+fn cluster_listing_returns_groups_with_newer_metadata() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     for (name, hash, newest_ms) in [("a", 1, 5), ("b", 2, 4), ("c", 3, 9)] {
         let definitions = Some(DefinitionsVersion { hash, newest_ms });
@@ -283,8 +284,8 @@ fn a_group_hears_of_those_that_have_what_it_lacks() {
     table.register(group("earlier-version", 1, 1, 1), TTL, now).unwrap();
     let names = |cluster: &str, unlike| {
         let cluster = cluster.to_owned();
-        let asked = ListClusterRequest { cluster, unlike, ..ListClusterRequest::default() };
-        Vec::from_iter(table.cluster(&asked, now).into_iter().map(|group| group.name))
+        let request = ListClusterRequest { cluster, unlike, ..ListClusterRequest::default() };
+        Vec::from_iter(table.cluster(&request, now).into_iter().map(|group| group.name))
     };
     let own = DefinitionsVersion { hash: 1, newest_ms: 5 };
     assert_eq!(names("DefaultCluster", Some(own)), ["c"]);
@@ -293,7 +294,7 @@ fn a_group_hears_of_those_that_have_what_it_lacks() {
 }
 
 /// Returns a younger group that is also named `a` but runs at other addresses.
-fn namesake(term: u64) -> GroupRoute {
+fn conflicting_group(term: u64) -> GroupRoute {
     let mut route = GroupRoute { group_id: 9, ..group("a", term, 1, 1) };
     for member in &mut route.members {
         member.client_address = format!("other-{}:8081", member.node_id);
@@ -305,16 +306,16 @@ fn namesake(term: u64) -> GroupRoute {
 fn a_name_stays_with_the_group_that_had_it_first() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    let refusal = table.register(namesake(5), TTL, now).unwrap_err().to_string();
-    assert!(refusal.contains("node 1 at 127.0.0.1:8181, cluster DefaultCluster"), "{refusal}");
+    let error = table.register(conflicting_group(5), TTL, now).unwrap_err().to_string();
+    assert!(error.contains("node 1 at 127.0.0.1:8181, cluster DefaultCluster"), "{error}");
     assert_eq!(table.list(now)[0].refused, "node 1 at other-1:8081, cluster DefaultCluster");
-    let settled = now + SETTLING;
-    table.register(group("a", 1, 1, 1), TTL, settled).unwrap();
-    assert_eq!(table.list(settled)[0].refused, "", "the conflict must no longer be listed");
+    let after_grace = now + STARTUP_GRACE_PERIOD;
+    table.register(group("a", 1, 1, 1), TTL, after_grace).unwrap();
+    assert_eq!(table.list(after_grace)[0].refused, "", "the conflict must no longer be listed");
     // The owner keeps the name after its route expires, because it may only be leaderless.
-    let later = settled + TTL;
+    let later = after_grace + TTL;
     table.expire(later);
-    assert!(table.register(namesake(5), TTL, later).is_err());
+    assert!(table.register(conflicting_group(5), TTL, later).is_err());
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, later), Ok(Accepted::Changed));
 }
 
@@ -322,12 +323,12 @@ fn a_name_stays_with_the_group_that_had_it_first() {
 fn a_copy_of_a_group_gets_no_routes_while_the_group_lives() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    let copy = GroupRoute { group_id: 0, ..namesake(5) };
-    let refusal = table.register(copy.clone(), TTL, now).unwrap_err().to_string();
-    assert!(refusal.contains("led by node 1 at 127.0.0.1:8181"), "{refusal}");
-    let mut moves = group("a", 2, 1, 1);
-    moves.members[0].client_address = "other-1:8081".to_owned();
-    assert_eq!(table.register(moves, TTL, now), Ok(Accepted::Changed));
+    let copy = GroupRoute { group_id: 0, ..conflicting_group(5) };
+    let error = table.register(copy.clone(), TTL, now).unwrap_err().to_string();
+    assert!(error.contains("led by node 1 at 127.0.0.1:8181"), "{error}");
+    let mut moved = group("a", 2, 1, 1);
+    moved.members[0].client_address = "other-1:8081".to_owned();
+    assert_eq!(table.register(moved, TTL, now), Ok(Accepted::Changed));
     assert_eq!(table.register(copy, TTL, now + TTL), Ok(Accepted::Changed), "all nodes moved");
 }
 
@@ -335,16 +336,25 @@ fn a_copy_of_a_group_gets_no_routes_while_the_group_lives() {
 fn a_name_is_free_when_its_group_is_gone() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
-    assert!(table.register(namesake(5), TTL, now + TTL).is_err(), "the owner may be restarting");
+    assert!(
+        table.register(conflicting_group(5), TTL, now + TTL).is_err(),
+        "the owner may be restarting"
+    );
     table.keep_name(&group("a", 0, 0, 1), now + TTL);
-    assert!(table.register(namesake(5), TTL, now + NAME_KEPT).is_err(), "the owner still reports");
+    assert!(
+        table.register(conflicting_group(5), TTL, now + NAME_TTL).is_err(),
+        "the owner still reports"
+    );
     // Reports with another group id do not extend the ownership.
-    table.keep_name(&namesake(0), now + NAME_KEPT);
-    assert_eq!(table.register(namesake(5), TTL, now + TTL + NAME_KEPT), Ok(Accepted::Changed));
+    table.keep_name(&conflicting_group(0), now + NAME_TTL);
+    assert_eq!(
+        table.register(conflicting_group(5), TTL, now + TTL + NAME_TTL),
+        Ok(Accepted::Changed)
+    );
 }
 
 #[test]
-fn a_group_restored_at_one_of_the_old_addresses_gets_its_name_when_the_route_expires() {
+fn group_restored_at_old_address_gets_name_after_route_expires() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 5, 1, 1), TTL, now).unwrap();
     let mut restored = GroupRoute { group_id: 9, ..group("a", 1, 1, 1) };
@@ -354,40 +364,44 @@ fn a_group_restored_at_one_of_the_old_addresses_gets_its_name_when_the_route_exp
 }
 
 #[test]
-fn after_a_restart_the_older_group_gets_the_name_whoever_comes_first() {
+fn older_group_wins_name_after_restart_in_any_order() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
-    table.register(namesake(5), TTL, now).unwrap();
+    table.register(conflicting_group(5), TTL, now).unwrap();
     assert_eq!(table.register(group("a", 1, 1, 1), TTL, now), Ok(Accepted::Changed));
-    assert!(table.register(namesake(5), TTL, now).is_err());
+    assert!(table.register(conflicting_group(5), TTL, now).is_err());
 
     // A group that was rejected before the restart must wait for the grace period to end.
     let mut table = RouteTable::default();
-    let refused = GroupRoute { was_refused: true, ..namesake(5) };
-    assert!(table.register(refused.clone(), TTL, now).is_err());
-    assert_eq!(table.register(refused, TTL, now + SETTLING), Ok(Accepted::Changed), "no conflict");
+    let rejected = GroupRoute { was_refused: true, ..conflicting_group(5) };
+    assert!(table.register(rejected.clone(), TTL, now).is_err());
+    assert_eq!(
+        table.register(rejected, TTL, now + STARTUP_GRACE_PERIOD),
+        Ok(Accepted::Changed),
+        "no conflict"
+    );
 
     let mut table = RouteTable::default();
-    table.register(namesake(5), TTL, now).unwrap();
-    let late = table.register(group("a", 1, 1, 1), TTL, now + SETTLING);
-    assert!(matches!(late, Err(Refusal::NameTaken { .. })), "{late:?}");
+    table.register(conflicting_group(5), TTL, now).unwrap();
+    let late = table.register(group("a", 1, 1, 1), TTL, now + STARTUP_GRACE_PERIOD);
+    assert!(matches!(late, Err(RegisterError::NameTaken { .. })), "{late:?}");
 }
 
-fn of_cluster(name: &str, cluster_id: u64) -> GroupRoute {
+fn group_in_cluster(name: &str, cluster_id: u64) -> GroupRoute {
     GroupRoute { cluster_id, ..group(name, 1, 1, 1) }
 }
 
 #[test]
 fn a_group_with_the_data_of_another_cluster_gets_no_routes() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
-    table.register(of_cluster("a", 7), TTL, now).unwrap();
+    table.register(group_in_cluster("a", 7), TTL, now).unwrap();
     // The cluster keeps its id while its groups are down.
-    for at in [now, now + 2 * NAME_KEPT] {
-        let refusal = table.register(of_cluster("b", 5), TTL, at).unwrap_err();
-        assert!(refusal.to_string().contains("belongs to another cluster"), "{refusal}");
+    for at in [now, now + 2 * NAME_TTL] {
+        let error = table.register(group_in_cluster("b", 5), TTL, at).unwrap_err();
+        assert!(error.to_string().contains("belongs to another cluster"), "{error}");
         assert_eq!(table.cluster_id("DefaultCluster", at), 7);
     }
-    table.register(of_cluster("fresh", 0), TTL, now).unwrap();
-    let elsewhere = GroupRoute { cluster: "other".to_owned(), ..of_cluster("b", 5) };
+    table.register(group_in_cluster("fresh", 0), TTL, now).unwrap();
+    let elsewhere = GroupRoute { cluster: "other".to_owned(), ..group_in_cluster("b", 5) };
     table.register(elsewhere, TTL, now).unwrap();
 }
 
@@ -399,44 +413,44 @@ fn groups_that_start_together_get_the_first_proposed_cluster_id() {
         table.propose_cluster_id("DefaultCluster", proposed);
         assert_eq!(table.cluster_id("DefaultCluster", now), 9);
     }
-    table.register(of_cluster("a", 7), TTL, now).unwrap();
+    table.register(group_in_cluster("a", 7), TTL, now).unwrap();
     assert_eq!(table.cluster_id("DefaultCluster", now), 7, "a registered id overrides a proposal");
 }
 
 #[test]
-fn after_a_restart_the_cluster_that_was_served_before_gets_its_routes_back() {
+fn previously_served_cluster_regains_routes_after_restart() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
-    table.register(of_cluster("b", 9), TTL, now).unwrap();
-    let served = GroupRoute { was_accepted: true, ..of_cluster("a", 7) };
+    table.register(group_in_cluster("b", 9), TTL, now).unwrap();
+    let served = GroupRoute { was_accepted: true, ..group_in_cluster("a", 7) };
     assert_eq!(table.register(served, TTL, now), Ok(Accepted::Changed));
     assert_eq!(table.list(now).len(), 1);
-    assert!(table.register(of_cluster("b", 9), TTL, now).is_err());
+    assert!(table.register(group_in_cluster("b", 9), TTL, now).is_err());
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_routes_are_rejected() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
-    let mut refuse = |change: fn(&mut GroupRoute)| {
+    let mut reject = |change: fn(&mut GroupRoute)| {
         let mut route = group("a", 1, 1, 1);
         change(&mut route);
         table.register(route, TTL, now).unwrap_err().to_string()
     };
-    assert_eq!(refuse(|route| route.group.clear()), "the group or cluster name is empty");
-    assert_eq!(refuse(|route| route.leader_id = 9), "the leader, node 9, is not among the members");
+    assert_eq!(reject(|route| route.group.clear()), "the group or cluster name is empty");
+    assert_eq!(reject(|route| route.leader_id = 9), "the leader, node 9, is not among the members");
     assert_eq!(
-        refuse(|route| route.members[1].client_address = "nowhere".to_owned()),
+        reject(|route| route.members[1].client_address = "nowhere".to_owned()),
         "the client address \"nowhere\" of node 2 is not host:port"
     );
     assert_eq!(
-        refuse(|route| route.topics[0].name = "a b".to_owned()),
+        reject(|route| route.topics[0].name = "a b".to_owned()),
         "the topic name contains ' ', allowed are letters a-z A-Z, digits and % | - _"
     );
     assert_eq!(
-        refuse(|route| route.topics[0].queue_count = 1_025),
+        reject(|route| route.topics[0].queue_count = 1_025),
         "1025 queues in topic demo exceed the limit of 1024"
     );
     assert_eq!(
-        refuse(|route| route.members = vec![RouteMember::default(); 16]),
+        reject(|route| route.members = vec![RouteMember::default(); 16]),
         "the group has 16 members; the limit is 15"
     );
     assert_eq!(table.size(), (0, 0));
@@ -448,50 +462,47 @@ fn with_topics(name: &str, count: usize) -> GroupRoute {
 }
 
 #[test]
-fn who_came_last_makes_room_and_everybody_has_some() {
+fn limits_evict_newest_group_and_guarantee_a_minimum() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(with_topics("first", 1), TTL, now).unwrap();
     let later = now + Duration::from_secs(1);
-    table.register(with_topics("greedy", TOPICS_MAX + TOPICS_OWN), TTL, later).unwrap();
+    table.register(with_topics("greedy", TOPICS_MAX + TOPICS_GUARANTEED), TTL, later).unwrap();
     let later = later + Duration::from_secs(1);
-    table.register(with_topics("small", TOPICS_OWN), TTL, later).unwrap();
-    let refusal = table.register(with_topics("late", TOPICS_OWN + 1), TTL, later).unwrap_err();
+    table.register(with_topics("small", TOPICS_GUARANTEED), TTL, later).unwrap();
+    let error = table.register(with_topics("late", TOPICS_GUARANTEED + 1), TTL, later).unwrap_err();
     let expected = "topic limit exceeded: cannot add 201 topics to the 200000 of groups that \
                     registered earlier";
-    assert_eq!(refusal.to_string(), expected);
-    let grown = GroupRoute { revision: 2, ..with_topics("first", TOPICS_OWN + 1) };
+    assert_eq!(error.to_string(), expected);
+    let grown = GroupRoute { revision: 2, ..with_topics("first", TOPICS_GUARANTEED + 1) };
     assert_eq!(table.register(grown, TTL, later), Ok(Accepted::NewTopics));
-    assert_eq!(table.size(), (2, 2 * TOPICS_OWN + 1), "the greedy group must be evicted");
+    assert_eq!(table.size(), (2, 2 * TOPICS_GUARANTEED + 1), "the greedy group must be evicted");
 
     // Duplicate topic names use memory, so each occurrence counts against the limit.
     let mut table = RouteTable::default();
-    let topics = vec![topic("same"); TOPICS_MAX + TOPICS_OWN];
+    let topics = vec![topic("same"); TOPICS_MAX + TOPICS_GUARANTEED];
     table.register(GroupRoute { topics, ..group("greedy", 1, 1, 1) }, TTL, now).unwrap();
-    assert!(table.register(with_topics("late", TOPICS_OWN + 1), TTL, later).is_err());
+    assert!(table.register(with_topics("late", TOPICS_GUARANTEED + 1), TTL, later).is_err());
 
     let mut table = RouteTable::default();
     for number in 0..GROUPS_MAX {
         table.register(group(&format!("g{number}"), 1, 1, 1), TTL, now).unwrap();
     }
-    let refusal = table.register(group("one-more", 1, 1, 1), TTL, now).unwrap_err();
-    assert_eq!(refusal.to_string(), "group limit reached (1000 groups)");
+    let error = table.register(group("one-more", 1, 1, 1), TTL, now).unwrap_err();
+    assert_eq!(error.to_string(), "group limit reached (1000 groups)");
     assert_eq!(table.register(group("g7", 2, 1, 1), TTL, now), Ok(Accepted::Changed));
 }
 
 #[test]
-fn a_term_is_believed_in_steps() {
+fn implausible_term_jump_is_rejected() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 3, 1, 1), TTL, now).unwrap();
-    let refusal = table.register(group("a", u64::MAX, 2, 1), TTL, now).unwrap_err();
-    assert_eq!(
-        refusal.to_string(),
-        format!("term {} is implausibly far ahead of term 3", u64::MAX)
-    );
+    let error = table.register(group("a", u64::MAX, 2, 1), TTL, now).unwrap_err();
+    assert_eq!(error.to_string(), format!("term {} is implausibly far ahead of term 3", u64::MAX));
     assert_eq!(table.register(group("a", 4, 1, 1), TTL, now), Ok(Accepted::Changed));
 }
 
 #[test]
-fn an_answer_has_room_for_every_group_and_fits_into_every_client() {
+fn route_response_includes_every_group_and_fits_client_limit() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     for number in 0..900 {
         let mut route = group(&format!("g{number}"), 1, 1, 1);

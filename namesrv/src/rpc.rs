@@ -1,9 +1,9 @@
 //! The gRPC services of the client port. Each handler either uses the route table or forwards the
 //! request to a broker.
 
+mod forward;
 mod messaging;
 mod registry;
-mod relay;
 
 use std::io;
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use std::time::Instant;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 
-use crate::answers::Answers;
 use crate::metrics;
-use crate::route_table::Listed;
+use crate::response_budget::ResponseBudget;
+use crate::route_table::RouteSnapshot;
 use crate::route_table::RouteTable;
 
+pub(crate) use forward::Forwarder;
 pub(crate) use messaging::Messaging;
 pub(crate) use registry::Registry;
-pub(crate) use relay::Relay;
 
 /// Allows only one listing of all topics at a time, to leave CPU and memory for other requests.
 static LISTING: Semaphore = Semaphore::const_new(1);
@@ -28,31 +28,31 @@ static LISTING: Semaphore = Semaphore::const_new(1);
 #[derive(Clone, Default)]
 pub(crate) struct SharedTable {
     table: Arc<RwLock<RouteTable>>,
-    pub(crate) answers: Answers,
+    pub(crate) responses: ResponseBudget,
 }
 
 impl SharedTable {
-    pub(crate) fn read<T>(&self, question: impl FnOnce(&RouteTable, Instant) -> T) -> T {
-        question(&self.table.read(), Instant::now())
+    pub(crate) fn read<T>(&self, query: impl FnOnce(&RouteTable, Instant) -> T) -> T {
+        query(&self.table.read(), Instant::now())
     }
 
     /// Builds a response from all groups and their topics on a blocking thread, without holding the
     /// table lock.
     ///
     /// # Errors
-    /// Fails if `make` panics or the runtime is shutting down.
+    /// Fails if `build` panics or the runtime is shutting down.
     pub(crate) async fn list<T: Send + 'static>(
         &self,
-        make: impl FnOnce(Vec<Listed>) -> T + Send + 'static,
+        build: impl FnOnce(Vec<RouteSnapshot>) -> T + Send + 'static,
     ) -> io::Result<T> {
         // Acquiring fails only if the semaphore is closed, which never happens.
-        let turn = LISTING.acquire().await;
+        let permit = LISTING.acquire().await;
         let groups = self.read(RouteTable::list);
-        let making = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
-            make(groups)
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            build(groups)
         });
-        Ok(making.await?)
+        Ok(task.await?)
     }
 
     /// Runs `change` under the write lock and updates the table size gauges.

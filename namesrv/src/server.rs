@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use raftmq_listener::Counted;
+use raftmq_listener::BudgetedService;
+use raftmq_listener::ConnectionBudget;
 use raftmq_listener::Limits;
 use raftmq_listener::Listener;
 use raftmq_listener::Role;
-use raftmq_listener::Shares;
 use raftmq_listener::TlsError;
 use raftmq_listener::hold_until_sent;
 use raftmq_listener::serve_http;
@@ -27,16 +27,16 @@ use tracing::error;
 use tracing::info;
 use tracing::warn;
 
-use crate::answers::Held;
+use crate::admission::admission_status;
+use crate::admission::permit_factory;
 use crate::config::Config;
 use crate::http;
-use crate::intake::hindered;
-use crate::intake::room;
 use crate::metrics;
 use crate::remoting;
+use crate::response_budget::ResponsePermit;
+use crate::rpc::Forwarder;
 use crate::rpc::Messaging;
 use crate::rpc::Registry;
-use crate::rpc::Relay;
 use crate::rpc::SharedTable;
 
 /// The maximum size of a client request: a 4 MiB message with its properties, to be forwarded to a
@@ -45,9 +45,9 @@ const REQUEST_BYTES_MAX: usize = 5 << 20;
 /// The maximum size of a registration, enough for about 100,000 topics with typical names.
 const REGISTER_BYTES_MAX: usize = 16 << 20;
 /// The maximum size of a health or reflection request, which contains only service names.
-const QUESTION_BYTES_MAX: usize = 4 << 10;
+const INTROSPECTION_BYTES_MAX: usize = 4 << 10;
 /// The maximum size of a response. No client could use a larger route.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum number of concurrent HTTP/2 streams per connection. Route queries are served from
 /// memory and complete immediately.
 const STREAMS_MAX: u32 = 1_024;
@@ -59,7 +59,7 @@ const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(60), Duration::from
 /// do not depend on it.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of accepted remoting connections that wait for a handler task.
-const CLASSIC_WAITING_MAX: usize = 64;
+const REMOTING_BACKLOG: usize = 64;
 /// The time for which shutdown waits for in-flight requests. Only streams, such as health watches,
 /// last that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,28 +110,28 @@ impl NameServer {
     pub async fn start(config: Config, metrics: PrometheusHandle) -> Result<Self, StartError> {
         metrics::describe();
         let tls = config.tls.load(&config.tls_names, config.plaintext)?;
-        let shares = Shares::of(config.descriptors);
+        let budget = ConnectionBudget::from_descriptor_limit(config.descriptors);
         let limits = |connections_max| Limits { connections_max, ..Limits::default() };
-        let (classic, connections) = mpsc::channel(CLASSIC_WAITING_MAX);
+        let (remoting_sender, connections) = mpsc::channel(REMOTING_BACKLOG);
         let clients = Listener::bind(&config.listen, tls.clone())
             .await
             .map_err(bind_error(&config.listen, "clients"))?
             .name("namesrv")
             // Brokers use this port too, so request a client certificate without requiring one.
-            .role(Role::Stranger)
-            .classic(classic)
-            .limits(limits(shares.clients));
-        let mut others = None;
+            .role(Role::Anonymous)
+            .route_remoting_to(remoting_sender)
+            .limits(limits(budget.clients));
+        let mut remoting_listener = None;
         if let Some(address) = &config.remoting_listen {
             let listener = Listener::bind(address, tls.clone()).await;
             let listener = listener.map_err(bind_error(address, "remoting clients"))?;
-            others = Some(listener.name("namesrv-remoting").sharing_places(&clients));
+            remoting_listener = Some(listener.name("namesrv-remoting").share_slots_with(&clients));
         }
         let http = Listener::bind(&config.http_listen, tls)
             .await
             .map_err(bind_error(&config.http_listen, "metrics and probes"))?
             .name("namesrv-http")
-            .limits(limits(shares.http));
+            .limits(limits(budget.http));
         let client_address = clients.local_addr().map_err(bind_error(&config.listen, "clients"))?;
         let http_address =
             http.local_addr().map_err(bind_error(&config.http_listen, "metrics and probes"))?;
@@ -140,10 +140,10 @@ impl NameServer {
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(serve_clients(clients, routes(table.clone()).await?, stop.clone()));
-        let classic = ReceiverStream::new(connections);
-        tasks.spawn(remoting::serve(table.clone(), classic, stop.clone()));
-        if let Some(others) = others {
-            let connections = others.into_classic().filter_map(Result::ok);
+        let remoting_stream = ReceiverStream::new(connections);
+        tasks.spawn(remoting::serve(table.clone(), remoting_stream, stop.clone()));
+        if let Some(listener) = remoting_listener {
+            let connections = listener.into_remoting_incoming().filter_map(Result::ok);
             tasks.spawn(remoting::serve(table.clone(), connections, stop.clone()));
         }
         tasks.spawn(serve_http(http, http::router(metrics), stop.clone()));
@@ -188,27 +188,28 @@ fn bind_error(address: &str, purpose: &'static str) -> impl FnOnce(io::Error) ->
 
 /// Builds the gRPC services of the client port.
 async fn routes(table: SharedTable) -> Result<tonic::service::Routes, StartError> {
-    let room = room();
-    let messaging = Messaging { table: table.clone(), relay: Relay::default() };
+    let new_permit = permit_factory();
+    let messaging = Messaging { table: table.clone(), forwarder: Forwarder::default() };
     let messaging = MessagingServiceServer::new(messaging)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
-        .max_encoding_message_size(ANSWER_BYTES_MAX);
-    let sent = |answer| hold_until_sent::<Held>(raftmq_proto::refusal_in_body(answer));
-    let messaging = Counted::new(messaging, room.clone(), hindered);
-    let messaging = MapResponseLayer::new(sent).named_layer(messaging);
+        .max_encoding_message_size(RESPONSE_BYTES_MAX);
+    let finish_response =
+        |response| hold_until_sent::<ResponsePermit>(raftmq_proto::move_error_to_body(response));
+    let messaging = BudgetedService::new(messaging, new_permit.clone(), admission_status);
+    let messaging = MapResponseLayer::new(finish_response).named_layer(messaging);
     let registry = NameServerServer::new(Registry::new(table))
         .max_decoding_message_size(REGISTER_BYTES_MAX)
-        .max_encoding_message_size(ANSWER_BYTES_MAX);
-    let registry = Counted::new(registry, room, hindered);
-    let registry = MapResponseLayer::new(hold_until_sent::<Held>).named_layer(registry);
+        .max_encoding_message_size(RESPONSE_BYTES_MAX);
+    let registry = BudgetedService::new(registry, new_permit, admission_status);
+    let registry = MapResponseLayer::new(hold_until_sent::<ResponsePermit>).named_layer(registry);
     let (reporter, health) = tonic_health::server::health_reporter();
-    let health = health.max_decoding_message_size(QUESTION_BYTES_MAX);
+    let health = health.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
     reporter.set_serving::<MessagingServiceServer<Messaging>>().await;
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?
-        .max_decoding_message_size(QUESTION_BYTES_MAX);
+        .max_decoding_message_size(INTROSPECTION_BYTES_MAX);
     let mut routes = tonic::service::Routes::builder();
     routes.add_service(messaging).add_service(registry).add_service(health).add_service(reflection);
     Ok(routes.routes())

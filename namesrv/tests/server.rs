@@ -18,7 +18,7 @@ use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::read_frame;
-use raftmq_proto::route::to_be_created;
+use raftmq_proto::route::auto_created_topic;
 use raftmq_proto::v2::Broker;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::EndTransactionRequest;
@@ -42,13 +42,13 @@ use tonic::transport::Channel;
 use tonic::transport::Endpoint;
 
 #[tokio::test]
-async fn clients_learn_what_leaders_register() {
+async fn registered_routes_are_served_to_clients() {
     let (server, channel) = start().await;
     let mut clients = MessagingServiceClient::new(channel.clone());
     let mut leaders = NameServerClient::new(channel);
 
-    let nobody = query(&mut clients, "demo").await;
-    assert_eq!(nobody, (Code::HaNotAvailable, "no broker group has registered yet".into(), 0));
+    let no_group = query(&mut clients, "demo").await;
+    assert_eq!(no_group, (Code::HaNotAvailable, "no broker group has registered yet".into(), 0));
 
     let register = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
     let response = leaders.register(register.clone()).await.unwrap().into_inner();
@@ -73,7 +73,7 @@ async fn clients_learn_what_leaders_register() {
 }
 
 #[tokio::test]
-async fn a_name_server_that_restarts_asks_for_topics_once() {
+async fn restarted_name_server_requests_topics_once() {
     let all = RegisterRequest { route: Some(route()), ttl_ms: 60_000 };
     let without = GroupRoute { topics: vec![], without_topics: true, ..route() };
     let heartbeat = RegisterRequest { route: Some(without), ttl_ms: 60_000 };
@@ -110,13 +110,13 @@ async fn assignments_name_every_node_once() {
 }
 
 #[tokio::test]
-async fn a_call_for_a_broker_says_why_it_could_not_be_passed_on() {
+async fn forwarding_failure_reports_its_cause() {
     let (_server, channel) = start().await;
     let mut clients = MessagingServiceClient::new(channel.clone());
     let recall =
         |topic: &str| RecallMessageRequest { topic: Some(resource(topic)), ..Default::default() };
-    let nobody = clients.recall_message(recall("demo")).await.unwrap().into_inner();
-    assert_eq!(nobody.status.unwrap().code(), Code::HaNotAvailable);
+    let no_group = clients.recall_message(recall("demo")).await.unwrap().into_inner();
+    assert_eq!(no_group.status.unwrap().code(), Code::HaNotAvailable);
 
     let mut gone = route();
     // Port 1 refuses connections.
@@ -131,7 +131,7 @@ async fn a_call_for_a_broker_says_why_it_could_not_be_passed_on() {
 }
 
 #[tokio::test]
-async fn a_call_for_a_broker_is_answered_by_one() {
+async fn forwarded_request_returns_the_broker_response() {
     // A second name server stands in for the broker, because its response is recognizable.
     let (leader, _) = start().await;
     let (_server, channel) = start().await;
@@ -146,7 +146,7 @@ async fn a_call_for_a_broker_is_answered_by_one() {
 }
 
 #[tokio::test]
-async fn a_client_gets_its_settings_though_a_leader_is_down() {
+async fn telemetry_falls_back_to_follower_when_leader_is_down() {
     let (follower, _) = start().await;
     let (_server, channel) = start().await;
     let mut route = route();
@@ -159,13 +159,13 @@ async fn a_client_gets_its_settings_though_a_leader_is_down() {
     let register = RegisterRequest { route: Some(route), ttl_ms: 60_000 };
     NameServerClient::new(channel.clone()).register(register).await.unwrap();
     let commands = tokio_stream::once(TelemetryCommand::default());
-    let told = MessagingServiceClient::new(channel).telemetry(commands).await.unwrap();
-    let answer = told.into_inner().message().await.unwrap().unwrap();
-    assert_eq!(answer.status.unwrap().message, "no broker group has registered yet");
+    let stream = MessagingServiceClient::new(channel).telemetry(commands).await.unwrap();
+    let response = stream.into_inner().message().await.unwrap().unwrap();
+    assert_eq!(response.status.unwrap().message, "no broker group has registered yet");
 }
 
 #[tokio::test]
-async fn a_call_about_a_queue_goes_to_its_broker_group() {
+async fn queue_request_is_forwarded_to_its_broker_group() {
     let (leader, _) = start().await;
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
@@ -179,20 +179,20 @@ async fn a_call_about_a_queue_goes_to_its_broker_group() {
         registry.register(register).await.unwrap();
     }
     let mut clients = MessagingServiceClient::new(channel);
-    for (name, said) in
+    for (name, expected) in
         [("broker-a-1", "127.0.0.1:1 did not respond"), ("broker-b-1", "no broker group")]
     {
         let broker = Some(Broker { name: name.to_owned(), ..Default::default() });
         let topic = Some(resource("demo"));
         let message_queue = Some(MessageQueue { topic, broker, ..Default::default() });
-        let ask = GetOffsetRequest { message_queue, ..Default::default() };
-        let status = clients.get_offset(ask).await.unwrap().into_inner().status.unwrap();
-        assert!(status.message.starts_with(said), "{}", status.message);
+        let request = GetOffsetRequest { message_queue, ..Default::default() };
+        let status = clients.get_offset(request).await.unwrap().into_inner().status.unwrap();
+        assert!(status.message.starts_with(expected), "{}", status.message);
     }
 }
 
 #[tokio::test]
-async fn a_call_that_ends_each_broker_is_given_up() {
+async fn request_that_crashes_brokers_is_tried_only_twice() {
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
     let mut dying = JoinSet::new();
@@ -222,12 +222,12 @@ async fn a_call_that_ends_each_broker_is_given_up() {
 }
 
 #[tokio::test]
-async fn all_broker_groups_hear_that_a_client_leaves_though_one_is_down() {
+async fn client_termination_reaches_all_groups_when_one_is_down() {
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
-    let living = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let live_broker = TcpListener::bind("127.0.0.1:0").await.unwrap();
     // Port 1 refuses connections.
-    let addresses = ["127.0.0.1:1".to_owned(), living.local_addr().unwrap().to_string()];
+    let addresses = ["127.0.0.1:1".to_owned(), live_broker.local_addr().unwrap().to_string()];
     for (name, address) in ["broker-a", "broker-b"].into_iter().zip(addresses) {
         let mut route = GroupRoute { group: name.to_owned(), ..route() };
         route.members[0].broker_name = format!("{name}-1");
@@ -237,15 +237,15 @@ async fn all_broker_groups_hear_that_a_client_leaves_though_one_is_down() {
     }
     let mut clients = MessagingServiceClient::new(channel);
     tokio::select! {
-        asked = living.accept() => drop(asked.unwrap()),
-        answer = clients.notify_client_termination(NotifyClientTerminationRequest::default()) => {
-            panic!("{answer:?}")
+        accepted = live_broker.accept() => drop(accepted.unwrap()),
+        response = clients.notify_client_termination(NotifyClientTerminationRequest::default()) => {
+            panic!("{response:?}")
         }
     }
 }
 
 #[tokio::test]
-async fn broker_groups_that_hang_keep_no_other_from_hearing_of_a_client() {
+async fn hung_groups_do_not_block_a_broadcast() {
     let (_server, channel) = start().await;
     let mut registry = NameServerClient::new(channel.clone());
     let mut brokers = Vec::new();
@@ -262,14 +262,16 @@ async fn broker_groups_that_hang_keep_no_other_from_hearing_of_a_client() {
     tokio::spawn(async move {
         clients.notify_client_termination(NotifyClientTerminationRequest::default()).await
     });
-    let told = async {
+    let all_contacted = async {
         let mut hanging = Vec::new();
         for broker in &brokers {
             hanging.push(broker.accept().await.unwrap());
         }
     };
     // Each forwarded request times out after 3 s.
-    tokio::time::timeout(Duration::from_secs(30), told).await.expect("a group was not contacted");
+    tokio::time::timeout(Duration::from_secs(30), all_contacted)
+        .await
+        .expect("a group was not contacted");
 }
 
 #[tokio::test]
@@ -298,20 +300,20 @@ async fn large_requests_that_wait_for_a_broker_are_limited_in_bytes() {
 }
 
 #[tokio::test]
-async fn probes_and_metrics_answer_over_http() {
+async fn probes_and_metrics_are_served_over_http() {
     let (server, _) = start().await;
     for path in ["/livez", "/readyz", "/startupz", "/metrics"] {
         let mut stream = TcpStream::connect(server.http_address()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200 OK"), "{path}: {answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200 OK"), "{path}: {response}");
     }
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_named() {
+async fn bind_error_identifies_the_port() {
     let (server, _) = start().await;
     let taken = Config { listen: server.client_address().to_string(), ..config() };
     let error = NameServer::start(taken, handle()).await.err().unwrap();
@@ -319,32 +321,32 @@ async fn a_port_in_use_is_named() {
 }
 
 #[tokio::test]
-async fn a_stop_does_not_wait_for_idle_clients() {
+async fn shutdown_does_not_wait_for_idle_clients() {
     let (server, channel) = start().await;
     query(&mut MessagingServiceClient::new(channel), "demo").await;
     tokio::time::timeout(Duration::from_secs(20), server.shutdown()).await.unwrap();
 }
 
 #[tokio::test]
-async fn connections_with_unknown_requests_make_room_for_clients() {
+async fn connections_with_only_unsupported_requests_are_evicted() {
     // With so few descriptors, the listener uses its minimum limit of 16 connections.
     let server = NameServer::start(Config { descriptors: 1, ..config() }, handle()).await.unwrap();
-    let mut strangers = Vec::new();
+    let mut connections = Vec::new();
     for code in [9999; 17].into_iter().chain([codes::GET_BROKER_CLUSTER_INFO]) {
-        let mut stranger = TcpStream::connect(server.client_address()).await.unwrap();
-        stranger.write_all(&Frame::request(code).encode()).await.unwrap();
-        let answer = read_frame(&mut stranger, |_| true).await.unwrap();
-        assert!(answer.is_some(), "connection {} was rejected", strangers.len());
-        strangers.push(stranger);
+        let mut connection = TcpStream::connect(server.client_address()).await.unwrap();
+        connection.write_all(&Frame::request(code).encode()).await.unwrap();
+        let response = read_frame(&mut connection, |_| true).await.unwrap();
+        assert!(response.is_some(), "connection {} was rejected", connections.len());
+        connections.push(connection);
     }
 }
 
 #[tokio::test]
-async fn classic_clients_get_routes_at_their_own_port() {
+async fn remoting_port_serves_routes() {
     // Holding the port on 127.0.0.1 keeps other tests from getting it, while it stays free on
     // 127.0.0.2.
-    let held = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = format!("127.0.0.2:{}", held.local_addr().unwrap().port());
+    let reserved = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = format!("127.0.0.2:{}", reserved.local_addr().unwrap().port());
     let with_port = Config { remoting_listen: Some(address.clone()), ..config() };
     let server = NameServer::start(with_port, handle()).await.unwrap();
     let url = format!("http://{}", server.client_address());
@@ -359,10 +361,10 @@ async fn classic_clients_get_routes_at_their_own_port() {
     ] {
         client.write_all(&Frame::request(code).with("topic", "demo").encode()).await.unwrap();
         let read = tokio::time::timeout(Duration::from_secs(60), read_frame(&mut client, |_| true));
-        let answer = read.await.expect("timed out waiting for the response").unwrap().unwrap();
-        assert_eq!(answer.code, codes::SUCCESS, "{}", answer.remark);
-        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
-        let found = body.pointer(broker).and_then(|it| it["brokerAddrs"]["0"].as_str());
+        let response = read.await.expect("timed out waiting for the response").unwrap().unwrap();
+        assert_eq!(response.code, codes::SUCCESS, "{}", response.remark);
+        let body: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+        let found = body.pointer(broker).and_then(|data| data["brokerAddrs"]["0"].as_str());
         assert_eq!(found, Some("127.0.0.1:8181"), "{body}");
     }
 }
@@ -400,7 +402,7 @@ fn route() -> GroupRoute {
         term: 2,
         leader_id: 1,
         members: vec![member],
-        topics: vec![to_be_created("demo")],
+        topics: vec![auto_created_topic("demo")],
         revision: 5,
         ..GroupRoute::default()
     }

@@ -12,14 +12,14 @@ use raftmq_listener::Authority;
 use raftmq_listener::Tls;
 use raftmq_namesrv::Config;
 use raftmq_namesrv::NameServer;
+use raftmq_namesrv::route_table::TOPICS_GUARANTEED;
 use raftmq_namesrv::route_table::TOPICS_MAX;
-use raftmq_namesrv::route_table::TOPICS_OWN;
 use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::RegisterRequest;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::raftmq::RouteTopic;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::route::to_be_created;
+use raftmq_proto::route::auto_created_topic;
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
@@ -31,19 +31,19 @@ use tonic::Code;
 use tonic::transport::Endpoint;
 
 #[tokio::test]
-async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
+async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name);
     let authority = Authority::new().unwrap();
     let issue = || {
-        let node = authority.node(&[]).unwrap();
+        let node = authority.issue_node(&[]).unwrap();
         std::fs::write(path("tls.crt"), node.certificate).unwrap();
         std::fs::write(path("tls.key"), node.key).unwrap();
     };
     issue();
     let now_s = || UNIX_EPOCH.elapsed().unwrap().as_secs();
     let issued_s = now_s();
-    std::fs::write(path("ca.crt"), authority.own().unwrap().certificate).unwrap();
+    std::fs::write(path("ca.crt"), authority.root_certificate().unwrap().certificate).unwrap();
     let config = Config {
         listen: "127.0.0.1:0".to_owned(),
         http_listen: "127.0.0.1:0".to_owned(),
@@ -66,22 +66,22 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
         group: "a".to_owned(),
         leader_id: 1,
         members: vec![member],
-        topics: vec![RouteTopic { queue_count: 512, ..to_be_created("demo") }],
+        topics: vec![RouteTopic { queue_count: 512, ..auto_created_topic("demo") }],
         ..GroupRoute::default()
     };
     let register = || RegisterRequest { route: Some(route.clone()), ttl_ms: 60_000 };
-    let stranger = endpoint.connect_lazy();
-    let refused = NameServerClient::new(stranger.clone()).register(register()).await.unwrap_err();
-    assert_eq!(refused.code(), Code::Unauthenticated, "{refused}");
+    let anonymous = endpoint.connect_lazy();
+    let rejected = NameServerClient::new(anonymous.clone()).register(register()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected}");
     let counted = r#"raftmq_namesrv_registrations_total{result="refused_stranger"} 1"#;
     assert!(metrics.render().contains(counted), "{}", metrics.render());
-    let mut client = MessagingServiceClient::new(stranger);
+    let mut client = MessagingServiceClient::new(anonymous);
     client.query_route(QueryRouteRequest::default()).await.unwrap();
     let mut broker = NameServerClient::new(raftmq_listener::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
     // Limits also apply to authenticated brokers, and a rejected group does not affect others.
-    let topics = vec![to_be_created("demo"); TOPICS_MAX + TOPICS_OWN + 1];
+    let topics = vec![auto_created_topic("demo"); TOPICS_MAX + TOPICS_GUARANTEED + 1];
     for (route, expected) in [
         (GroupRoute { term: u64::MAX, ..route.clone() }, "implausibly far ahead"),
         (GroupRoute { group: "greedy".to_owned(), topics, ..route.clone() }, "topic limit"),
@@ -94,12 +94,12 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
 
     // With a flow control window of 0, this client never reads its responses. Together they exceed
     // the per-connection budget.
-    let deaf = raftmq_listener::channel(&endpoint.clone().initial_stream_window_size(0));
+    let stalled = raftmq_listener::channel(&endpoint.clone().initial_stream_window_size(0));
     let topic = Some(Resource { name: "demo".to_owned(), ..Resource::default() });
     let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
     let mut unread = JoinSet::new();
     for _ in 0..1000 {
-        let (mut client, query) = (MessagingServiceClient::new(deaf.clone()), query.clone());
+        let (mut client, query) = (MessagingServiceClient::new(stalled.clone()), query.clone());
         unread.spawn(async move { client.query_route(query).await.is_ok() });
     }
     let full = async {
@@ -108,8 +108,8 @@ async fn only_nodes_register_limits_hold_and_renewed_files_come_into_use() {
         }
     };
     tokio::time::timeout(Duration::from_secs(50), full).await.expect("responses are not limited");
-    let answer = client.query_route(query).await.unwrap().into_inner();
-    assert_eq!(answer.message_queues.len(), 512, "{:?}", answer.status);
+    let response = client.query_route(query).await.unwrap().into_inner();
+    assert_eq!(response.message_queues.len(), 512, "{:?}", response.status);
     unread.shutdown().await;
 
     // The metrics port supports TLS too: it responds to an invalid handshake with an alert.
@@ -136,7 +136,8 @@ async fn expiry(server: &NameServer) -> f64 {
     scraper.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.unwrap();
     let mut page = String::new();
     scraper.read_to_string(&mut page).await.unwrap();
-    let mut series = page.lines().filter(|it| it.starts_with("raftmq_certificate_expiry_seconds"));
-    let (_, seconds) = series.find_map(|it| it.split_once("tls.crt\"} ")).expect(&page);
+    let mut series =
+        page.lines().filter(|line| line.starts_with("raftmq_certificate_expiry_seconds"));
+    let (_, seconds) = series.find_map(|line| line.split_once("tls.crt\"} ")).expect(&page);
     seconds.parse().unwrap()
 }

@@ -17,7 +17,7 @@ use crate::raftmq;
 /// The error returned when a message is corrupt or was sent without a checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("checksum mismatch: expected {expected:08x}, computed {actual:08x}")]
-pub struct Damaged {
+pub struct ChecksumMismatch {
     expected: u32,
     actual: u32,
 }
@@ -35,7 +35,7 @@ pub trait Checksummed: Message + Sized {
     }
 
     /// Computes the checksum and stores it in the message.
-    fn sealed(mut self) -> Self {
+    fn with_checksum(mut self) -> Self {
         *self.crc32c_mut() = 0;
         *self.crc32c_mut() = checksum(&mut self);
         self
@@ -45,20 +45,20 @@ pub trait Checksummed: Message + Sized {
     /// field cleared.
     ///
     /// # Errors
-    /// Returns [`Damaged`] if the message was modified or has no checksum.
-    fn verified(mut self) -> Result<Self, Damaged> {
+    /// Returns [`ChecksumMismatch`] if the message was modified or has no checksum.
+    fn verified(mut self) -> Result<Self, ChecksumMismatch> {
         let expected = std::mem::take(self.crc32c_mut());
         let actual = checksum(&mut self);
-        if expected == actual { Ok(self) } else { Err(Damaged { expected, actual }) }
+        if expected == actual { Ok(self) } else { Err(ChecksumMismatch { expected, actual }) }
     }
 }
 
 fn checksum<M: Checksummed>(message: &mut M) -> u32 {
-    let apart = message.separately_checked_mut().map(std::mem::take).unwrap_or_default();
+    let payload = message.separately_checked_mut().map(std::mem::take).unwrap_or_default();
     let covered = crc32c::crc32c(&message.encode_to_vec());
-    let sum = crc32c::crc32c_append(covered, &(apart.len() as u64).to_le_bytes());
-    if let Some(place) = message.separately_checked_mut() {
-        *place = apart;
+    let sum = crc32c::crc32c_append(covered, &(payload.len() as u64).to_le_bytes());
+    if let Some(field) = message.separately_checked_mut() {
+        *field = payload;
     }
     sum
 }
@@ -107,34 +107,34 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_comes_out_as_it_went_in() {
-        assert_eq!(request().sealed().verified(), Ok(request()));
+    fn checksummed_message_round_trips() {
+        assert_eq!(request().with_checksum().verified(), Ok(request()));
     }
 
     #[test]
-    fn a_damaged_position_vote_or_length_is_noticed() {
-        let mut commit = request().sealed();
+    fn corrupt_commit_index_vote_or_payload_length_is_detected() {
+        let mut commit = request().with_checksum();
         commit.leader_commit = Some(raftmq::LogId { term: 3, index: 71 });
-        let mut vote = request().sealed();
+        let mut vote = request().with_checksum();
         vote.vote = None;
-        let mut shorter = request().sealed();
+        let mut shorter = request().with_checksum();
         shorter.frames = Bytes::from_static(b"frame");
-        for damaged in [commit, vote, shorter] {
-            assert!(damaged.verified().is_err());
+        for corrupt in [commit, vote, shorter] {
+            assert!(corrupt.verified().is_err());
         }
     }
 
     #[test]
-    fn an_index_that_nobody_reached_is_no_answer() {
+    fn append_response_with_corrupt_index_is_rejected() {
         use raftmq::append_response::Result as Answer;
-        let answer = |index| {
+        let response = |index| {
             let log_id = Some(raftmq::LogId { term: 1, index });
             let flushed = raftmq::Flushed { log_id, partial: false };
             raftmq::AppendResponse { result: Some(Answer::Flushed(flushed)), crc32c: 0 }
         };
-        let sealed = answer(7768).sealed();
-        let damaged = raftmq::AppendResponse { crc32c: sealed.crc32c, ..answer(7768 + 512) };
-        assert!(damaged.verified().is_err());
-        assert!(answer(7768).verified().is_err(), "a missing checksum must be detected");
+        let valid = response(7768).with_checksum();
+        let corrupt = raftmq::AppendResponse { crc32c: valid.crc32c, ..response(7768 + 512) };
+        assert!(corrupt.verified().is_err());
+        assert!(response(7768).verified().is_err(), "a missing checksum must be detected");
     }
 }

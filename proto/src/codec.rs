@@ -18,8 +18,8 @@ use tonic_prost::ProstDecoder;
 use tonic_prost::ProstEncoder;
 
 use crate::limits;
-use crate::limits::Fields;
-use crate::limits::Refused;
+use crate::limits::MessageLimits;
+use crate::limits::RejectedRequest;
 use crate::v2;
 use crate::v2::Code;
 
@@ -49,13 +49,16 @@ where
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        CheckedDecoder { limits: limits::of(&U::full_name()), decoder: ProstDecoder::default() }
+        CheckedDecoder {
+            limits: limits::for_request(&U::full_name()),
+            decoder: ProstDecoder::default(),
+        }
     }
 }
 
 /// A protobuf decoder that rejects requests with oversized fields.
 pub struct CheckedDecoder<U> {
-    limits: Option<&'static Fields>,
+    limits: Option<&'static MessageLimits>,
     decoder: ProstDecoder<U>,
 }
 
@@ -73,11 +76,11 @@ impl<U: Message + Default> Decoder for CheckedDecoder<U> {
 }
 
 /// Converts the error to `INVALID_ARGUMENT`, as admin clients receive it. The error is kept as the
-/// source for [`refusal_in_body`].
-impl From<Refused> for Status {
-    fn from(refused: Refused) -> Self {
-        let mut status = Status::invalid_argument(refused.to_string());
-        status.set_source(Arc::new(refused));
+/// source for [`move_error_to_body`].
+impl From<RejectedRequest> for Status {
+    fn from(error: RejectedRequest) -> Self {
+        let mut status = Status::invalid_argument(error.to_string());
+        status.set_source(Arc::new(error));
         status
     }
 }
@@ -86,27 +89,30 @@ impl From<Refused> for Status {
 /// response with an error status in its body, which is where RocketMQ clients expect errors.
 ///
 /// All other responses are returned unchanged.
-pub fn refusal_in_body(response: Response<Body>) -> Response<Body> {
+pub fn move_error_to_body(response: Response<Body>) -> Response<Body> {
     let Some(status) = response.extensions().get::<Status>() else { return response };
-    let refused = std::error::Error::source(status).and_then(|it| it.downcast_ref::<Refused>());
-    match (refused, status.code()) {
-        (Some(Refused { code, message }), _) => refusal(*code, message.clone()),
+    let rejected = std::error::Error::source(status)
+        .and_then(|source| source.downcast_ref::<RejectedRequest>());
+    match (rejected, status.code()) {
+        (Some(RejectedRequest { code, message }), _) => {
+            status_only_response(*code, message.clone())
+        }
         // No service returns `OUT_OF_RANGE`. Only tonic does, when a request is too large.
         (None, tonic::Code::OutOfRange) => {
-            refusal(Code::PayloadTooLarge, status.message().to_owned())
+            status_only_response(Code::PayloadTooLarge, status.message().to_owned())
         }
         _ => response,
     }
 }
 
 /// Builds a response that contains only a status and is valid for any method of the client API.
-fn refusal(code: Code, message: String) -> Response<Body> {
+fn status_only_response(code: Code, message: String) -> Response<Body> {
     // Every response type has its status in field 1, so `HeartbeatResponse` can represent any of
     // them.
     let status = Some(v2::Status { code: code.into(), message });
-    let answer = tokio_stream::once(Ok(v2::HeartbeatResponse { status }));
+    let stream = tokio_stream::once(Ok(v2::HeartbeatResponse { status }));
     let encoder = ProstEncoder::default();
-    let body = EncodeBody::new_server(encoder, answer, None, Default::default(), None);
+    let body = EncodeBody::new_server(encoder, stream, None, Default::default(), None);
     let mut response = Response::new(Body::new(body));
     let content_type = tonic::metadata::GRPC_CONTENT_TYPE;
     response.headers_mut().insert(tonic::codegen::http::header::CONTENT_TYPE, content_type);

@@ -79,7 +79,7 @@ const HANDLE_BYTES_MAX: usize = 1 << 10;
 
 /// The limits of string and bytes fields, as `(path suffix, maximum bytes, error code)`. The first
 /// row whose suffix matches the field's path applies.
-const BYTES: &[(&str, usize, Code)] = &[
+const BYTE_LIMITS: &[(&str, usize, Code)] = &[
     ("body", BODY_BYTES_MAX, Code::MessageBodyTooLarge),
     ("user_properties.key", PROPERTY_BYTES_MAX, Code::MessagePropertiesTooLarge),
     ("user_properties.value", PROPERTY_BYTES_MAX, Code::MessagePropertiesTooLarge),
@@ -145,7 +145,7 @@ const BYTES: &[(&str, usize, Code)] = &[
 
 /// The limits of repeated and map fields, as `(path suffix, maximum entries, error code)`. The
 /// first matching row applies.
-const ENTRIES: &[(&str, usize, Code)] = &[
+const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
     ("messages", MESSAGES_MAX, Code::BadRequest),
     ("user_properties", USER_PROPERTIES_MAX, Code::MessagePropertiesTooLarge),
     ("keys", 1024, Code::MessagePropertiesTooLarge),
@@ -174,52 +174,52 @@ const ENTRIES: &[(&str, usize, Code)] = &[
 
 /// The error for a request that was rejected before it reached a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct RejectedRequest {
     /// The status code in the client API.
     pub code: Code,
     /// The error message. For an exceeded limit, it names the field and the limit.
     pub message: String,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for RejectedRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for RejectedRequest {}
 
 /// The limits of a protobuf message's fields, indexed by field number.
-pub(crate) struct Fields(Vec<Option<Field>>);
+pub(crate) struct MessageLimits(Vec<Option<FieldLimits>>);
 
 /// The highest field number that can have a limit.
-const NUMBER_MAX: usize = 31;
+const FIELD_NUMBER_MAX: usize = 31;
 
-struct Field {
+struct FieldLimits {
     /// The dot-separated path of the field, starting at the request.
     path: String,
     entries_max: usize,
     entries_code: Code,
-    kind: Kind,
+    kind: FieldKind,
 }
 
-enum Kind {
+enum FieldKind {
     Number,
     Text { bytes_max: usize, code: Code },
-    Message(Fields),
+    Message(MessageLimits),
 }
 
 /// Returns the limits for a fully qualified request type name, or `None` if the type is not
 /// checked.
-pub(crate) fn of(request: &str) -> Option<&'static Fields> {
-    static REQUESTS: LazyLock<HashMap<String, Fields>> = LazyLock::new(requests);
+pub(crate) fn for_request(request: &str) -> Option<&'static MessageLimits> {
+    static REQUESTS: LazyLock<HashMap<String, MessageLimits>> = LazyLock::new(request_limits);
     REQUESTS.get(request)
 }
 
-impl Fields {
+impl MessageLimits {
     /// Checks an encoded message against the limits without decoding it.
-    pub(crate) fn check(&self, mut bytes: &[u8]) -> Result<(), Refused> {
-        let mut entries = [0; NUMBER_MAX + 1];
+    pub(crate) fn check(&self, mut bytes: &[u8]) -> Result<(), RejectedRequest> {
+        let mut entries = [0; FIELD_NUMBER_MAX + 1];
         while !bytes.is_empty() {
             let key = varint(&mut bytes)?;
             let value = match key & 7 {
@@ -227,14 +227,16 @@ impl Fields {
                 1 => take(&mut bytes, 8).map(|_| None)?,
                 2 => Some(varint(&mut bytes).and_then(|length| take(&mut bytes, length))?),
                 5 => take(&mut bytes, 4).map(|_| None)?,
-                _ => return Err(undecodable()),
+                _ => return Err(malformed_request()),
             };
             let number = key >> 3;
             // Unknown fields need no limit, because the decoder skips them.
             let Some(field) = self.0.get(number).and_then(Option::as_ref) else { continue };
             entries[number] += match (&field.kind, value) {
                 // In a packed list, each varint ends with a byte below 128.
-                (Kind::Number, Some(packed)) => packed.iter().filter(|byte| **byte < 128).count(),
+                (FieldKind::Number, Some(packed)) => {
+                    packed.iter().filter(|byte| **byte < 128).count()
+                }
                 _ => 1,
             };
             field.check(entries[number], value)?;
@@ -243,39 +245,39 @@ impl Fields {
     }
 }
 
-impl Field {
-    fn check(&self, entries: usize, value: Option<&[u8]>) -> Result<(), Refused> {
+impl FieldLimits {
+    fn check(&self, entries: usize, value: Option<&[u8]>) -> Result<(), RejectedRequest> {
         let (path, entries_max) = (&self.path, self.entries_max);
         if entries > entries_max {
             let message = format!("{path} has more than {entries_max} entries");
-            return Err(Refused { code: self.entries_code, message });
+            return Err(RejectedRequest { code: self.entries_code, message });
         }
         match (&self.kind, value) {
-            (Kind::Text { bytes_max, code }, Some(text)) if text.len() > *bytes_max => {
+            (FieldKind::Text { bytes_max, code }, Some(text)) if text.len() > *bytes_max => {
                 let length = text.len();
                 let message = format!("{path} has {length} bytes; at most {bytes_max} are allowed");
-                Err(Refused { code: *code, message })
+                Err(RejectedRequest { code: *code, message })
             }
-            (Kind::Message(fields), Some(message)) => fields.check(message),
+            (FieldKind::Message(fields), Some(message)) => fields.check(message),
             _ => Ok(()),
         }
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Result<usize, Refused> {
-    prost::decode_length_delimiter(bytes).map_err(|_| undecodable())
+fn varint(bytes: &mut &[u8]) -> Result<usize, RejectedRequest> {
+    prost::decode_length_delimiter(bytes).map_err(|_| malformed_request())
 }
 
-fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Refused> {
-    bytes.split_off(..length).ok_or_else(undecodable)
+fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], RejectedRequest> {
+    bytes.split_off(..length).ok_or_else(malformed_request)
 }
 
-fn undecodable() -> Refused {
-    Refused { code: Code::BadRequest, message: "failed to decode the request".to_owned() }
+fn malformed_request() -> RejectedRequest {
+    RejectedRequest { code: Code::BadRequest, message: "failed to decode the request".to_owned() }
 }
 
 /// Builds the limits of all checked requests from the descriptors, keyed by request type name.
-fn requests() -> HashMap<String, Fields> {
+fn request_limits() -> HashMap<String, MessageLimits> {
     let files = FileDescriptorSet::decode(crate::DESCRIPTORS).unwrap_or_default().file;
     let mut messages = HashMap::new();
     for file in &files {
@@ -310,40 +312,40 @@ fn add_message<'a>(
     messages.insert(name, message);
 }
 
-fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) -> Fields {
+fn fields(messages: &HashMap<String, &DescriptorProto>, name: &str, path: &str) -> MessageLimits {
     let mut fields = Vec::new();
     for field in messages.get(name).iter().flat_map(|message| &message.field) {
         let path = format!("{path}{}", field.name());
         let kind = match field.r#type() {
             Type::Message => {
-                Kind::Message(self::fields(messages, field.type_name(), &format!("{path}.")))
+                FieldKind::Message(self::fields(messages, field.type_name(), &format!("{path}.")))
             }
             Type::String | Type::Bytes => {
-                let (bytes_max, code) = limit(BYTES, &path);
-                Kind::Text { bytes_max, code }
+                let (bytes_max, code) = limit(BYTE_LIMITS, &path);
+                FieldKind::Text { bytes_max, code }
             }
-            _ => Kind::Number,
+            _ => FieldKind::Number,
         };
         let (entries_max, entries_code) = match field.label() {
-            Label::Repeated => limit(ENTRIES, &path),
+            Label::Repeated => limit(ENTRY_LIMITS, &path),
             // Decoders merge repeated occurrences of a singular field, which would bypass the
             // limits of its nested fields.
             Label::Optional | Label::Required => (1, Code::BadRequest),
         };
         let number = field.number() as usize;
         fields.resize_with(fields.len().max(number + 1), || None);
-        fields[number] = Some(Field { path, entries_max, entries_code, kind });
+        fields[number] = Some(FieldLimits { path, entries_max, entries_code, kind });
     }
-    Fields(fields)
+    MessageLimits(fields)
 }
 
 /// Returns the limit and error code for `path`. A field without a matching row gets limit 0, which
 /// a test detects.
 fn limit(limits: &[(&str, usize, Code)], path: &str) -> (usize, Code) {
-    let ends_so = |end: &str| {
+    let has_suffix = |end: &str| {
         path.strip_suffix(end).is_some_and(|before| before.is_empty() || before.ends_with('.'))
     };
-    let found = limits.iter().find(|(end, ..)| ends_so(end));
+    let found = limits.iter().find(|(end, ..)| has_suffix(end));
     found.map_or((0, Code::BadRequest), |(_, limit, code)| (*limit, *code))
 }
 
@@ -353,24 +355,24 @@ mod tests {
 
     /// Calls `visit` for every field of every request, with the path of field numbers that leads to
     /// it.
-    fn each_field(visit: &mut impl FnMut(&str, &[usize], &Field)) {
+    fn each_field(visit: &mut impl FnMut(&str, &[usize], &FieldLimits)) {
         fn walk(
             request: &str,
-            fields: &Fields,
+            fields: &MessageLimits,
             numbers: &mut Vec<usize>,
-            visit: &mut impl FnMut(&str, &[usize], &Field),
+            visit: &mut impl FnMut(&str, &[usize], &FieldLimits),
         ) {
             for (number, field) in fields.0.iter().enumerate() {
                 let Some(field) = field else { continue };
                 numbers.push(number);
                 visit(request, numbers, field);
-                if let Kind::Message(fields) = &field.kind {
+                if let FieldKind::Message(fields) = &field.kind {
                     walk(request, fields, numbers, visit);
                 }
                 numbers.pop();
             }
         }
-        for (request, fields) in requests() {
+        for (request, fields) in request_limits() {
             walk(&request, &fields, &mut Vec::new(), visit);
         }
     }
@@ -388,29 +390,29 @@ mod tests {
         outer.iter().rev().fold(inner, |inner, number| entry(*number, &inner))
     }
 
-    fn check(request: &str, bytes: &[u8]) -> Result<(), Refused> {
-        of(request).unwrap().check(bytes)
+    fn check(request: &str, bytes: &[u8]) -> Result<(), RejectedRequest> {
+        for_request(request).unwrap().check(bytes)
     }
 
     #[test]
-    fn every_field_of_a_request_has_a_limit_that_holds() {
+    fn every_request_field_has_an_enforced_limit() {
         let mut count = 0;
         each_field(&mut |request, numbers, field| {
             let path = &field.path;
             assert!(field.entries_max > 0, "no limit for the entries of {path} in {request}");
-            let value: &[u8] = if matches!(field.kind, Kind::Number) { &[0] } else { &[] };
+            let value: &[u8] = if matches!(field.kind, FieldKind::Number) { &[0] } else { &[] };
             let empty = |count| encoded(numbers, count, value);
             assert_eq!(check(request, &empty(field.entries_max)), Ok(()), "{path}");
-            let refused = check(request, &empty(field.entries_max + 1)).unwrap_err();
-            assert_eq!(refused.code, field.entries_code, "{path}");
-            assert!(refused.message.starts_with(path), "{refused}");
-            if let Kind::Text { bytes_max, code } = field.kind {
+            let error = check(request, &empty(field.entries_max + 1)).unwrap_err();
+            assert_eq!(error.code, field.entries_code, "{path}");
+            assert!(error.message.starts_with(path), "{error}");
+            if let FieldKind::Text { bytes_max, code } = field.kind {
                 assert!(bytes_max > 0, "no limit for the bytes of {path} in {request}");
                 let text = |length| encoded(numbers, 1, &vec![b'x'; length]);
                 assert_eq!(check(request, &text(bytes_max)), Ok(()), "{path}");
-                let refused = check(request, &text(bytes_max + 1)).unwrap_err();
-                assert_eq!(refused.code, code, "{path}");
-                assert!(refused.message.contains(&format!("at most {bytes_max}")), "{refused}");
+                let error = check(request, &text(bytes_max + 1)).unwrap_err();
+                assert_eq!(error.code, code, "{path}");
+                assert!(error.message.contains(&format!("at most {bytes_max}")), "{error}");
             }
             count += 1;
         });
@@ -418,8 +420,8 @@ mod tests {
     }
 
     #[test]
-    fn all_calls_of_clients_and_operators_are_checked() {
-        let requests = requests();
+    fn client_and_admin_requests_are_checked() {
+        let requests = request_limits();
         for request in ["SendMessageRequest", "TelemetryCommand", "RecallMessageRequest"] {
             assert!(requests.contains_key(&format!("apache.rocketmq.v2.{request}")), "{request}");
         }
@@ -432,10 +434,10 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_message_are_refused() {
+    fn malformed_protobuf_is_rejected() {
         let send = "apache.rocketmq.v2.SendMessageRequest";
         for bytes in [&[0x0a][..], &[0x0a, 5, 1], &[0x0b], &[0xff; 12], &[0x0d, 1, 2, 3]] {
-            assert_eq!(check(send, bytes), Err(undecodable()), "{bytes:?}");
+            assert_eq!(check(send, bytes), Err(malformed_request()), "{bytes:?}");
         }
         assert_eq!(check(send, &[]), Ok(()));
         // Unknown fields are accepted.

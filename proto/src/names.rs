@@ -54,7 +54,7 @@ pub const COPY_BORN_MS: &str = "RAFTMQ_BORN_MS";
 pub const NAMESPACE_HEADER: &str = "x-mq-namespace";
 
 /// The separator between a namespace and a name.
-const NAMESPACE_END: &str = "%";
+const NAMESPACE_SEPARATOR: &str = "%";
 
 /// The name prefixes of topics that only the broker may create.
 const RESERVED_PREFIXES: [&str; 3] = [RETRY_PREFIX, DEAD_LETTER_PREFIX, "%LMQ%"];
@@ -79,13 +79,13 @@ const SYSTEM_TOPICS: [&str; 9] = [
 pub enum NameError {
     /// The name is empty or contains only whitespace.
     Blank {
-        /// The kind of name: `topic`, `consumer group` or `user`.
-        noun: &'static str,
+        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        kind: &'static str,
     },
     /// The name is too long.
     TooLong {
-        /// The kind of name: `topic`, `consumer group` or `user`.
-        noun: &'static str,
+        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        kind: &'static str,
         /// The length of the name in characters.
         len: usize,
         /// The maximum length in characters.
@@ -93,15 +93,15 @@ pub enum NameError {
     },
     /// The name contains a character outside `%|a-zA-Z0-9_-`.
     Character {
-        /// The kind of name: `topic`, `consumer group` or `user`.
-        noun: &'static str,
+        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        kind: &'static str,
         /// The first invalid character.
         found: char,
     },
     /// The name is reserved for a system topic or system group.
     System {
-        /// The kind of name: `topic`, `consumer group` or `user`.
-        noun: &'static str,
+        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        kind: &'static str,
         /// The rejected name.
         name: String,
     },
@@ -115,17 +115,17 @@ pub enum NameError {
 impl std::fmt::Display for NameError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            NameError::Blank { noun } => write!(f, "the {noun} name is blank"),
-            NameError::TooLong { noun, len, len_max } => {
-                write!(f, "the {noun} name has {len} characters; at most {len_max} are allowed")
+            NameError::Blank { kind } => write!(f, "the {kind} name is blank"),
+            NameError::TooLong { kind, len, len_max } => {
+                write!(f, "the {kind} name has {len} characters; at most {len_max} are allowed")
             }
-            NameError::Character { noun, found } => write!(
+            NameError::Character { kind, found } => write!(
                 f,
-                "the {noun} name contains {found:?}; \
+                "the {kind} name contains {found:?}; \
                  only a-z, A-Z, 0-9 and % | - _ are allowed"
             ),
-            NameError::System { noun, name } => {
-                write!(f, "the {noun} name {name} is reserved for the system; choose another name")
+            NameError::System { kind, name } => {
+                write!(f, "the {kind} name {name} is reserved for the system; choose another name")
             }
             NameError::Reserved { prefix } => write!(
                 f,
@@ -143,13 +143,13 @@ impl std::error::Error for NameError {}
 /// # Errors
 /// Returns [`NameError::Blank`], [`NameError::TooLong`], [`NameError::Character`] or
 /// [`NameError::System`], checked in this order.
-pub fn topic(name: &str) -> Result<(), NameError> {
-    let noun = "topic";
+pub fn validate_topic(name: &str) -> Result<(), NameError> {
+    let kind = "topic";
     let len_max =
         if group_of_topic(name).is_some() { RESERVED_TOPIC_LEN_MAX } else { TOPIC_LEN_MAX };
-    check(noun, name, len_max)?;
+    check(kind, name, len_max)?;
     if SYSTEM_TOPICS.contains(&name) || name.starts_with(SYSTEM_TOPIC_PREFIX) {
-        return Err(NameError::System { noun, name: name.to_owned() });
+        return Err(NameError::System { kind, name: name.to_owned() });
     }
     Ok(())
 }
@@ -157,12 +157,12 @@ pub fn topic(name: &str) -> Result<(), NameError> {
 /// Validates the name of a topic that a user wants to create.
 ///
 /// # Errors
-/// Returns the errors of [`topic`], [`NameError::System`] for the trace topic, and
+/// Returns the errors of [`validate_topic`], [`NameError::System`] for the trace topic, and
 /// [`NameError::Reserved`] for a prefix that only the broker may use.
-pub fn new_topic(name: &str) -> Result<(), NameError> {
-    topic(name)?;
+pub fn validate_new_topic(name: &str) -> Result<(), NameError> {
+    validate_topic(name)?;
     if name == TRACE_TOPIC {
-        return Err(NameError::System { noun: "topic", name: name.to_owned() });
+        return Err(NameError::System { kind: "topic", name: name.to_owned() });
     }
     match RESERVED_PREFIXES.into_iter().find(|prefix| name.starts_with(prefix)) {
         Some(prefix) => Err(NameError::Reserved { prefix }),
@@ -175,11 +175,11 @@ pub fn new_topic(name: &str) -> Result<(), NameError> {
 /// # Errors
 /// Returns [`NameError::Blank`], [`NameError::TooLong`], [`NameError::Character`] or
 /// [`NameError::System`], checked in this order.
-pub fn consumer_group(name: &str) -> Result<(), NameError> {
-    let noun = "consumer group";
-    check(noun, name, CONSUMER_GROUP_LEN_MAX)?;
+pub fn validate_consumer_group(name: &str) -> Result<(), NameError> {
+    let kind = "consumer group";
+    check(kind, name, CONSUMER_GROUP_LEN_MAX)?;
     if name.starts_with(SYSTEM_GROUP_PREFIX) {
-        return Err(NameError::System { noun, name: name.to_owned() });
+        return Err(NameError::System { kind, name: name.to_owned() });
     }
     Ok(())
 }
@@ -189,10 +189,10 @@ pub fn consumer_group(name: &str) -> Result<(), NameError> {
 /// # Errors
 /// Returns the errors of [`consumer_group`], and [`NameError::System`] if the name starts with a
 /// reserved topic prefix.
-pub fn new_consumer_group(name: &str) -> Result<(), NameError> {
-    consumer_group(name)?;
+pub fn validate_new_consumer_group(name: &str) -> Result<(), NameError> {
+    validate_consumer_group(name)?;
     match RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        true => Err(NameError::System { noun: "consumer group", name: name.to_owned() }),
+        true => Err(NameError::System { kind: "consumer group", name: name.to_owned() }),
         false => Ok(()),
     }
 }
@@ -203,7 +203,7 @@ pub fn new_consumer_group(name: &str) -> Result<(), NameError> {
 /// # Errors
 /// Returns [`NameError::Blank`], [`NameError::TooLong`] or [`NameError::Character`], checked in
 /// this order.
-pub fn user(name: &str) -> Result<(), NameError> {
+pub fn validate_user(name: &str) -> Result<(), NameError> {
     check("user", name, USER_LEN_MAX)
 }
 
@@ -219,22 +219,22 @@ pub fn in_namespace(namespace: &str, name: &str) -> String {
     let prefixes = [RETRY_PREFIX, DEAD_LETTER_PREFIX];
     let prefix = prefixes.into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or("");
     let rest = &name[prefix.len()..];
-    let begin = format!("{namespace}{NAMESPACE_END}");
-    match rest.starts_with(&begin) {
+    let qualifier = format!("{namespace}{NAMESPACE_SEPARATOR}");
+    match rest.starts_with(&qualifier) {
         true => name.to_owned(),
-        false => format!("{prefix}{begin}{rest}"),
+        false => format!("{prefix}{qualifier}{rest}"),
     }
 }
 
 /// Returns the namespace-qualified name of a gRPC resource.
-pub fn of(resource: &Resource) -> String {
+pub fn qualified_name(resource: &Resource) -> String {
     in_namespace(&resource.resource_namespace, &resource.name)
 }
 
 /// Strips `namespace` from a qualified topic or consumer group name. Other names are returned
 /// unchanged.
 pub fn without_namespace<'a>(namespace: &str, name: &'a str) -> &'a str {
-    let rest = name.strip_prefix(namespace).and_then(|rest| rest.strip_prefix(NAMESPACE_END));
+    let rest = name.strip_prefix(namespace).and_then(|rest| rest.strip_prefix(NAMESPACE_SEPARATOR));
     rest.filter(|_| !namespace.is_empty()).unwrap_or(name)
 }
 
@@ -252,8 +252,9 @@ pub fn is_system_topic(name: &str) -> bool {
 
 /// Returns whether the broker creates the topic on demand for remoting clients, even if automatic
 /// topic creation is disabled.
-pub fn is_own_topic(name: &str) -> bool {
-    is_system_topic(name) || group_of_topic(name).is_some_and(|group| consumer_group(group).is_ok())
+pub fn is_broker_managed_topic(name: &str) -> bool {
+    is_system_topic(name)
+        || group_of_topic(name).is_some_and(|group| validate_consumer_group(group).is_ok())
 }
 
 /// Returns whether remoting clients need a route for the topic before it exists.
@@ -261,8 +262,8 @@ pub fn is_own_topic(name: &str) -> bool {
 /// Dead-letter topics are excluded. Clients need no route for them, and the RocketMQ Dashboard
 /// treats a missing route as an empty list, whereas with a route it would query brokers that lack
 /// the topic.
-pub fn is_routed_early(name: &str) -> bool {
-    is_own_topic(name) && !name.starts_with(DEAD_LETTER_PREFIX)
+pub fn is_routable_before_creation(name: &str) -> bool {
+    is_broker_managed_topic(name) && !name.starts_with(DEAD_LETTER_PREFIX)
 }
 
 /// Returns the name of the dead-letter topic of `consumer_group`.
@@ -277,23 +278,23 @@ pub fn group_of_topic(name: &str) -> Option<&str> {
 }
 
 /// Returns the error message for a missing topic, including the command that fixes it.
-pub fn no_topic(name: &str) -> String {
+pub fn topic_not_found_message(name: &str) -> String {
     match group_of_topic(name) {
         Some(group) => format!(
             "topic {name} does not exist: the broker creates it when consumer group {group} needs \
              it; create the group with: raftmq group create {}",
-            quoted(group)
+            shell_quote(group)
         ),
         None => format!(
             "topic {name} does not exist; create it with: raftmq topic create {}",
-            quoted(name)
+            shell_quote(name)
         ),
     }
 }
 
 /// Quotes a name or path as one shell word, for printed commands that users may copy. Names can
 /// contain `|`.
-pub fn quoted(word: &str) -> Cow<'_, str> {
+pub fn shell_quote(word: &str) -> Cow<'_, str> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"%-_./:@".contains(&byte);
     match !word.is_empty() && word.bytes().all(is_plain) {
         true => word.into(),
@@ -301,16 +302,16 @@ pub fn quoted(word: &str) -> Cow<'_, str> {
     }
 }
 
-fn check(noun: &'static str, name: &str, len_max: usize) -> Result<(), NameError> {
+fn check(kind: &'static str, name: &str, len_max: usize) -> Result<(), NameError> {
     if name.trim().is_empty() {
-        return Err(NameError::Blank { noun });
+        return Err(NameError::Blank { kind });
     }
     let len = name.chars().count();
     if len > len_max {
-        return Err(NameError::TooLong { noun, len, len_max });
+        return Err(NameError::TooLong { kind, len, len_max });
     }
     match name.chars().find(|&found| !is_allowed(found)) {
-        Some(found) => Err(NameError::Character { noun, found }),
+        Some(found) => Err(NameError::Character { kind, found }),
         None => Ok(()),
     }
 }
@@ -326,24 +327,27 @@ mod tests {
     #[test]
     fn ordinary_names_pass() {
         for name in ["demo", "Orders_2026-q1", "a|b", "namespace%demo", &"t".repeat(127)] {
-            assert_eq!(topic(name), Ok(()), "{name}");
-            assert_eq!(new_topic(name), Ok(()), "{name}");
+            assert_eq!(validate_topic(name), Ok(()), "{name}");
+            assert_eq!(validate_new_topic(name), Ok(()), "{name}");
         }
-        assert_eq!(consumer_group(&"g".repeat(120)), Ok(()));
+        assert_eq!(validate_consumer_group(&"g".repeat(120)), Ok(()));
     }
 
     #[test]
-    fn a_missing_topic_is_created_with_a_command_that_can_create_it() {
-        assert!(no_topic("a|b").ends_with(": raftmq topic create 'a|b'"));
+    fn topic_not_found_message_suggests_a_working_command() {
+        assert!(topic_not_found_message("a|b").ends_with(": raftmq topic create 'a|b'"));
         for name in ["%RETRY%readers", "%DLQ%readers"] {
-            assert!(new_topic(name).is_err());
-            assert!(no_topic(name).ends_with(": raftmq group create readers"), "{name}");
+            assert!(validate_new_topic(name).is_err());
+            assert!(
+                topic_not_found_message(name).ends_with(": raftmq group create readers"),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_namespace_is_part_of_a_name() {
-        for (name, whole) in [
+        for (name, qualified) in [
             ("orders", "staging%orders"),
             ("%DLQ%readers", "%DLQ%staging%readers"),
             ("%RETRY%readers", "%RETRY%staging%readers"),
@@ -351,7 +355,7 @@ mod tests {
             ("staging%orders", "staging%orders"),
             ("", ""),
         ] {
-            assert_eq!(in_namespace("staging", name), whole);
+            assert_eq!(in_namespace("staging", name), qualified);
             assert_eq!(in_namespace("", name), name);
         }
         assert_eq!(without_namespace("staging", "staging%orders"), "orders");
@@ -360,10 +364,10 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_inclusive_and_named() {
-        let error = topic(&"t".repeat(128)).unwrap_err();
+    fn too_long_error_reports_the_length_and_the_limit() {
+        let error = validate_topic(&"t".repeat(128)).unwrap_err();
         assert_eq!(error.to_string(), "the topic name has 128 characters; at most 127 are allowed");
-        let error = consumer_group(&"g".repeat(121)).unwrap_err();
+        let error = validate_consumer_group(&"g".repeat(121)).unwrap_err();
         assert_eq!(
             error.to_string(),
             "the consumer group name has 121 characters; at most 120 are allowed"
@@ -374,51 +378,60 @@ mod tests {
     fn dead_letter_and_retry_topics_can_be_read_but_not_created() {
         let group = "g".repeat(CONSUMER_GROUP_LEN_MAX);
         for name in [dead_letter_topic(&group), format!("%RETRY%{group}_{}", "t".repeat(100))] {
-            assert_eq!(topic(&name), Ok(()), "{name}");
-            assert!(matches!(new_topic(&name), Err(NameError::Reserved { .. })), "{name}");
+            assert_eq!(validate_topic(&name), Ok(()), "{name}");
+            assert!(matches!(validate_new_topic(&name), Err(NameError::Reserved { .. })), "{name}");
         }
         let too_long = format!("%DLQ%{}", "g".repeat(251));
-        assert!(matches!(topic(&too_long), Err(NameError::TooLong { len_max: 255, .. })));
+        assert!(matches!(validate_topic(&too_long), Err(NameError::TooLong { len_max: 255, .. })));
     }
 
     #[test]
-    fn a_shell_runs_nothing_of_a_name() {
+    fn shell_metacharacters_are_quoted() {
         for (word, printed) in [
             ("staging%orders", "staging%orders"),
             ("x|date", "'x|date'"),
             ("/data/it's here", r"'/data/it'\''s here'"),
             ("", "''"),
         ] {
-            assert_eq!(quoted(word), printed);
+            assert_eq!(shell_quote(word), printed);
         }
     }
 
     #[test]
-    fn blank_names_are_refused() {
+    fn blank_names_are_rejected() {
         for name in ["", " ", "\t\n"] {
-            assert_eq!(topic(name), Err(NameError::Blank { noun: "topic" }));
-            assert_eq!(consumer_group(name), Err(NameError::Blank { noun: "consumer group" }));
+            assert_eq!(validate_topic(name), Err(NameError::Blank { kind: "topic" }));
+            assert_eq!(
+                validate_consumer_group(name),
+                Err(NameError::Blank { kind: "consumer group" })
+            );
         }
     }
 
     #[test]
-    fn other_characters_are_named() {
+    fn error_reports_the_invalid_character() {
         for (name, found) in [("a b", ' '), ("a.b", '.'), ("ä", 'ä'), ("a\0", '\0'), ("a/b", '/')]
         {
-            assert_eq!(topic(name), Err(NameError::Character { noun: "topic", found }));
+            assert_eq!(validate_topic(name), Err(NameError::Character { kind: "topic", found }));
         }
     }
 
     #[test]
-    fn system_names_are_refused() {
+    fn system_names_are_rejected() {
         for name in ["TBW102", "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC"] {
-            assert!(matches!(topic(name), Err(NameError::System { .. })), "{name}");
+            assert!(matches!(validate_topic(name), Err(NameError::System { .. })), "{name}");
         }
-        assert!(matches!(consumer_group("CID_RMQ_SYS_TRANS"), Err(NameError::System { .. })));
+        assert!(matches!(
+            validate_consumer_group("CID_RMQ_SYS_TRANS"),
+            Err(NameError::System { .. })
+        ));
         for name in ["%DLQ%readers", "%RETRY%readers"] {
-            assert_eq!(consumer_group(name), Ok(()));
-            assert!(matches!(new_consumer_group(name), Err(NameError::System { .. })), "{name}");
+            assert_eq!(validate_consumer_group(name), Ok(()));
+            assert!(
+                matches!(validate_new_consumer_group(name), Err(NameError::System { .. })),
+                "{name}"
+            );
         }
-        assert_eq!(new_consumer_group("staging%readers"), Ok(()));
+        assert_eq!(validate_new_consumer_group("staging%readers"), Ok(()));
     }
 }

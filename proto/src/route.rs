@@ -48,10 +48,10 @@ pub fn is_ordered(message_types: &[i32], compacted: bool) -> bool {
 }
 
 /// Returns the route entry that a topic will have once it is created automatically on first use.
-pub fn to_be_created(name: &str) -> RouteTopic {
+pub fn auto_created_topic(name: &str) -> RouteTopic {
     RouteTopic {
         name: name.to_owned(),
-        queue_count: if names::is_own_topic(name) { 1 } else { QUEUES_DEFAULT },
+        queue_count: if names::is_broker_managed_topic(name) { 1 } else { QUEUES_DEFAULT },
         message_types: vec![MessageType::Normal.into()],
         compacted: false,
     }
@@ -59,45 +59,45 @@ pub fn to_be_created(name: &str) -> RouteTopic {
 
 /// The number of broker names over which a broker group spreads its queues for remoting clients. It
 /// must never change, because these clients store offsets by broker name.
-pub const BROKER_NAMES: u32 = 3;
+pub const BROKER_NAME_COUNT: u32 = 3;
 
 /// A queue as remoting clients address it: a broker name and a queue ID within that broker name.
 ///
 /// Queue `n` of a topic is queue `n / 3` of broker name `n % 3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientQueue {
-    /// The index of the broker name, less than [`BROKER_NAMES`].
-    pub name: u32,
+pub struct RemotingQueue {
+    /// The index of the broker name, less than [`BROKER_NAME_COUNT`].
+    pub broker_index: u32,
     /// The queue ID within the broker name.
     pub id: u32,
 }
 
-impl ClientQueue {
+impl RemotingQueue {
     /// Converts a topic-wide queue ID.
-    pub fn of(queue_id: u32) -> Self {
-        Self { name: queue_id % BROKER_NAMES, id: queue_id / BROKER_NAMES }
+    pub fn from_queue_id(queue_id: u32) -> Self {
+        Self { broker_index: queue_id % BROKER_NAME_COUNT, id: queue_id / BROKER_NAME_COUNT }
     }
 
     /// Returns the topic-wide queue ID, which may exceed the topic's queue count.
-    pub fn number(self) -> u32 {
-        self.id.saturating_mul(BROKER_NAMES).saturating_add(self.name)
+    pub fn queue_id(self) -> u32 {
+        self.id.saturating_mul(BROKER_NAME_COUNT).saturating_add(self.broker_index)
     }
 
     /// Returns the topic-wide queue ID, wrapped to a topic with `queue_count` queues.
     ///
     /// An out-of-range queue maps to another queue of the same broker name if there is one, because
     /// clients know only the queue IDs within a broker name.
-    pub fn number_within(self, queue_count: u32) -> u32 {
-        match self.id.checked_rem(queues_of(queue_count, self.name)) {
-            Some(id) => Self { id, ..self }.number(),
-            None => self.number() % queue_count,
+    pub fn queue_id_within(self, queue_count: u32) -> u32 {
+        match self.id.checked_rem(queue_count_for_broker(queue_count, self.broker_index)) {
+            Some(id) => Self { id, ..self }.queue_id(),
+            None => self.queue_id() % queue_count,
         }
     }
 }
 
 /// Returns how many of a topic's queues belong to the broker name with the given index.
-pub(crate) fn queues_of(queue_count: u32, name: u32) -> u32 {
-    (queue_count + BROKER_NAMES - 1 - name) / BROKER_NAMES
+pub(crate) fn queue_count_for_broker(queue_count: u32, broker_index: u32) -> u32 {
+    (queue_count + BROKER_NAME_COUNT - 1 - broker_index) / BROKER_NAME_COUNT
 }
 
 /// The route layout that a client implementation needs to fail over transparently when a node
@@ -134,7 +134,7 @@ pub enum Shape {
 
 impl Shape {
     /// Returns the layout for a value of the `x-mq-language` header.
-    pub fn of_language(language: &str) -> Self {
+    pub fn for_language(language: &str) -> Self {
         match language {
             "JAVA" => Self::AnyAddress,
             "PYTHON" => Self::Interleaved,
@@ -168,38 +168,38 @@ pub fn message_queues(
     shape: Shape,
 ) -> impl Iterator<Item = MessageQueue> {
     let mut members = leader_first(route);
-    let heard = members.iter().filter(|member| !member.is_silent).count();
+    let reachable = members.iter().filter(|member| !member.is_silent).count();
     // Before the client refreshes the route, an unreachable node may return and another node may
     // stop.
-    let has_all = shape.has_all_addresses(has_message_groups(topic) || heard < members.len());
+    let has_all = shape.has_all_addresses(has_message_groups(topic) || reachable < members.len());
     // Unreachable nodes are omitted: the Java and Go clients start only if every node in the route
     // responds, and all clients pin a message group to one queue. At least two nodes stay listed,
     // because clients cache a route for 30 s and need an alternative when a node stops.
-    if heard > 1 {
+    if reachable > 1 {
         members.retain(|member| !member.is_silent);
     }
     // A send that is tried on only one queue avoids the leader: after a leader failure, it would
     // fail until the next route refresh. A follower holds the send until a new leader is elected.
-    if heard > 2 && (shape == Shape::OneQueue || has_message_groups(topic)) {
+    if reachable > 2 && (shape == Shape::OneQueue || has_message_groups(topic)) {
         members.retain(|member| member.node_id != route.leader_id);
     }
     let is_interleaved = !matches!(shape, Shape::OneAddress | Shape::AnyAddress);
     let queue_count = u64::from(if shape == Shape::OneQueue { 1 } else { topic.queue_count });
     let node_count = members.len() as u64;
     // Without interleaving, the leader gets all queues and every other node gets one.
-    let of_first = match members.first() {
+    let first_node_queues = match members.first() {
         Some(first) if first.node_id == route.leader_id => queue_count,
         _ => 1,
     };
     let count = match is_interleaved {
         true => queue_count * node_count,
-        false => (of_first + node_count).saturating_sub(1),
+        false => (first_node_queues + node_count).saturating_sub(1),
     };
-    (0..count).map(move |at| {
+    (0..count).map(move |index| {
         let (node, id) = match is_interleaved {
-            true => (at % node_count, at / node_count),
-            false if at < of_first => (0, at),
-            false => (at - of_first + 1, 0),
+            true => (index % node_count, index / node_count),
+            false if index < first_node_queues => (0, index),
+            false => (index - first_node_queues + 1, 0),
         };
         let member = members[node as usize];
         let endpoints = member_endpoints(route, member, shape, has_all);
@@ -283,10 +283,10 @@ fn member_endpoints(
     others.sort_by_key(|other| other.node_id);
     let mut all = vec![own.clone()];
     all.extend(others.iter().filter_map(|other| endpoints(&other.client_address)));
-    if all.iter().any(|one| one.scheme() != AddressScheme::IPv4) {
+    if all.iter().any(|endpoint| endpoint.scheme() != AddressScheme::IPv4) {
         return Some(own);
     }
-    own.addresses = all.into_iter().flat_map(|one| one.addresses).collect();
+    own.addresses = all.into_iter().flat_map(|endpoint| endpoint.addresses).collect();
     if shape == Shape::AllAddresses
         && let Some(first) = own.addresses.first_mut()
     {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     fn topic() -> RouteTopic {
-        RouteTopic { queue_count: 4, ..to_be_created("t") }
+        RouteTopic { queue_count: 4, ..auto_created_topic("t") }
     }
 
     fn queues(route: &GroupRoute, topic: &RouteTopic, shape: Shape) -> Vec<MessageQueue> {
@@ -344,13 +344,13 @@ mod tests {
     }
 
     /// Formats each queue as `<broker name> <port>,…`.
-    fn described(route: &GroupRoute, topic: &RouteTopic, language: &str) -> Vec<String> {
-        let shape = Shape::of_language(language);
+    fn describe_queues(route: &GroupRoute, topic: &RouteTopic, language: &str) -> Vec<String> {
+        let shape = Shape::for_language(language);
         let queues = queues(route, topic, shape);
         let brokers = queues.into_iter().filter_map(|queue| queue.broker);
         let described = brokers.map(|broker| {
             let addresses = broker.endpoints.unwrap_or_default().addresses;
-            let ports: Vec<_> = addresses.iter().map(|it| it.port.to_string()).collect();
+            let ports: Vec<_> = addresses.iter().map(|address| address.port.to_string()).collect();
             format!("{} {}", broker.name, ports.join(","))
         });
         described.collect()
@@ -370,18 +370,18 @@ mod tests {
     }
 
     #[test]
-    fn only_queues_that_are_read_are_made() {
+    fn queues_are_generated_lazily() {
         let (route, resource) = (route(2), Resource::default());
-        let endless = RouteTopic { queue_count: u32::MAX, ..topic() };
+        let huge = RouteTopic { queue_count: u32::MAX, ..topic() };
         for language in ["GO", "PYTHON"] {
-            let shape = Shape::of_language(language);
-            assert_eq!(message_queues(&route, &endless, &resource, shape).take(9).count(), 9);
+            let shape = Shape::for_language(language);
+            assert_eq!(message_queues(&route, &huge, &resource, shape).take(9).count(), 9);
         }
     }
 
     #[test]
-    fn neighbours_differ_where_the_client_needs_it() {
-        let shape = Shape::of_language("PYTHON");
+    fn python_routes_interleave_brokers() {
+        let shape = Shape::for_language("PYTHON");
         let queues = queues(&route(2), &topic(), shape);
         let names: Vec<_> =
             queues.into_iter().filter_map(|queue| queue.broker).map(|b| b.name).collect();
@@ -390,8 +390,8 @@ mod tests {
     }
 
     #[test]
-    fn all_addresses_stand_behind_a_scheme_where_the_client_needs_it() {
-        let shape = Shape::of_language("HTTP");
+    fn nodejs_routes_list_all_addresses_with_a_scheme_prefix() {
+        let shape = Shape::for_language("HTTP");
         let queues = queues(&route(2), &topic(), shape);
         let first = queues[0].broker.clone().and_then(|broker| broker.endpoints);
         let addresses = first.map(|endpoints| endpoints.addresses).unwrap_or_default();
@@ -402,28 +402,28 @@ mod tests {
     }
 
     #[test]
-    fn sends_that_are_tried_at_one_queue_do_not_go_to_the_leader() {
+    fn single_queue_sends_are_routed_to_followers() {
         let types = vec![MessageType::Normal.into(), MessageType::Fifo.into()];
         let fifo = RouteTopic { message_types: types, ..topic() };
         let at_followers = ["broker-a-1 8082", "broker-a-3 8084"];
         for language in ["GO", "DOTNET", "RUST"] {
-            assert_eq!(described(&route(2), &fifo, language), at_followers, "{language}");
+            assert_eq!(describe_queues(&route(2), &fifo, language), at_followers, "{language}");
         }
-        assert_eq!(described(&route(2), &topic(), "CPP"), at_followers);
+        assert_eq!(describe_queues(&route(2), &topic(), "CPP"), at_followers);
         // The Java client uses any reachable address.
         let all = ["broker-a-1 8082,8083,8084", "broker-a-3 8084,8082,8083"];
-        assert_eq!(described(&route(2), &fifo, "JAVA"), all);
-        assert_eq!(described(&route(2), &topic(), "JAVA")[0], "broker-a-2 8083");
+        assert_eq!(describe_queues(&route(2), &fifo, "JAVA"), all);
+        assert_eq!(describe_queues(&route(2), &topic(), "JAVA")[0], "broker-a-2 8083");
         // Clients cache this route while the unreachable node returns and the next node restarts.
         let mut smaller = route(2);
         smaller.members[2].is_silent = true;
-        let names = described(&smaller, &fifo, "GO");
+        let names = describe_queues(&smaller, &fifo, "GO");
         assert!(names.contains(&"broker-a-2 8083".to_owned()), "{names:?}");
         assert!(names.contains(&"broker-a-1 8082".to_owned()), "{names:?}");
     }
 
     #[test]
-    fn no_message_group_waits_for_a_node_that_is_away() {
+    fn unreachable_nodes_are_omitted_while_two_nodes_remain() {
         let mut route = route(2);
         let names = |route: &GroupRoute| {
             let queues = queues(route, &topic(), Shape::OneAddress);
@@ -440,11 +440,12 @@ mod tests {
     /// During a rolling restart, both listed nodes may be down while the client still caches the
     /// route.
     #[test]
-    fn java_keeps_the_address_of_a_silent_node() {
+    fn java_routes_keep_the_address_of_an_unreachable_node() {
         let mut route = route(3);
         let address_counts = |route: &GroupRoute| {
             let queues = queues(route, &topic(), Shape::AnyAddress).into_iter();
-            let counts = queues.map(|it| it.broker.unwrap().endpoints.unwrap().addresses.len());
+            let counts =
+                queues.map(|queue| queue.broker.unwrap().endpoints.unwrap().addresses.len());
             std::collections::BTreeSet::from_iter(counts)
         };
         let assigned =
@@ -457,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_single() {
+    fn host_names_disable_address_lists() {
         let mut named = route(2);
         named.members[0].client_address = "broker-0.broker:8081".into();
         let queues = queues(&named, &topic(), Shape::AllAddresses);
@@ -484,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_have_the_scheme_of_their_text() {
+    fn endpoint_scheme_is_derived_from_the_host() {
         let scheme = |text| endpoints(text).map(|e| e.scheme());
         assert_eq!(scheme("10.0.0.1:1"), Some(AddressScheme::IPv4));
         assert_eq!(scheme("[::1]:1"), Some(AddressScheme::DomainName));

@@ -35,25 +35,25 @@ const SIGNATURE: &str = "Signature";
 /// The field for the security token of an Alibaba Cloud user. RaftMQ does not evaluate it.
 const SECURITY_TOKEN: &str = "SecurityToken";
 /// The fields that the signature does not cover. Java clients add the zone fields after signing.
-const UNSIGNED: [&str; 3] = [SIGNATURE, "__ZONE_NAME", "__ZONE_MODE"];
+const UNSIGNED_FIELDS: [&str; 3] = [SIGNATURE, "__ZONE_NAME", "__ZONE_MODE"];
 /// A field that Java clients before 4.9.4 add after signing.
-const UNSIGNED_ONCE: &str = "_UNIQUE_KEY_QUERY";
-/// The first `MQVersion` ordinal whose signature covers `UNSIGNED_ONCE`.
+const LEGACY_UNSIGNED_FIELD: &str = "_UNIQUE_KEY_QUERY";
+/// The first `MQVersion` ordinal whose signature covers `LEGACY_UNSIGNED_FIELD`.
 const SIGNS_ALL_VERSION: i32 = 400;
 
 /// The access key, signature and signed content of a request. The signature has not been verified
 /// yet.
-pub struct Signed<'a> {
+pub struct SignedRequest<'a> {
     /// The name of the user who claims to have signed the request.
     pub access_key: &'a str,
     signature: Vec<u8>,
     content: Vec<&'a [u8]>,
 }
 
-impl<'a> Signed<'a> {
+impl<'a> SignedRequest<'a> {
     /// Extracts the signature from the headers of a gRPC request. Returns `None` if it is missing
     /// or malformed.
-    pub fn of_headers(headers: &'a HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &'a HeaderMap) -> Option<Self> {
         let header = |name: &str| headers.get(name)?.to_str().ok();
         let (_, items) = header(AUTHORIZATION)?.split_once(' ')?;
         let item = |name: &str| {
@@ -67,19 +67,19 @@ impl<'a> Signed<'a> {
 
     /// Extracts the signature from a remoting request. Returns `None` if the access key is missing
     /// or invalid, or the signature is not Base64.
-    pub fn of_frame(frame: &'a Frame) -> Option<Self> {
-        let signature = STANDARD.decode(frame.text(SIGNATURE)).ok()?;
-        Self::new(frame.text(ACCESS_KEY), signature, content(frame))
+    pub fn from_frame(frame: &'a Frame) -> Option<Self> {
+        let signature = STANDARD.decode(frame.field(SIGNATURE)).ok()?;
+        Self::new(frame.field(ACCESS_KEY), signature, signed_content(frame))
     }
 
     fn new(access_key: &'a str, signature: Vec<u8>, content: Vec<&'a [u8]>) -> Option<Self> {
-        names::user(access_key).ok()?;
+        names::validate_user(access_key).ok()?;
         Some(Self { access_key, signature, content })
     }
 
     /// Returns whether the signature was made with `secret_key`. The comparison takes constant
     /// time.
-    pub fn is_by(&self, secret_key: &str) -> bool {
+    pub fn verify(&self, secret_key: &str) -> bool {
         mac(secret_key, &self.content).verify_slice(&self.signature).is_ok()
     }
 }
@@ -89,16 +89,17 @@ impl<'a> Signed<'a> {
 ///
 /// The signature does not cover the request code. A client that obtained it could replay the same
 /// fields as a different request.
-pub fn unsigned(fields: &Fields) -> BTreeMap<String, String> {
+pub fn without_credentials(fields: &Fields) -> BTreeMap<String, String> {
     let is_signature = |name: &str| [ACCESS_KEY, SIGNATURE, SECURITY_TOKEN].contains(&name);
     let others = fields.sorted().into_iter().filter(|(name, _)| !is_signature(name));
     others.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns the byte strings that a remoting client signs, in order.
-fn content(frame: &Frame) -> Vec<&[u8]> {
+fn signed_content(frame: &Frame) -> Vec<&[u8]> {
     let is_signed = |name: &str| {
-        !UNSIGNED.contains(&name) && (name != UNSIGNED_ONCE || frame.version >= SIGNS_ALL_VERSION)
+        !UNSIGNED_FIELDS.contains(&name)
+            && (name != LEGACY_UNSIGNED_FIELD || frame.version >= SIGNS_ALL_VERSION)
     };
     let signed = frame.fields.sorted().into_iter().filter(|(name, _)| is_signed(name));
     signed.map(|(_, value)| value.as_bytes()).chain([&frame.body[..]]).collect()
@@ -142,7 +143,7 @@ impl Credentials {
     /// Adds the access key and the signature to a remoting request.
     pub fn sign_frame(&self, frame: Frame) -> Frame {
         let frame = frame.with(ACCESS_KEY, &self.access_key);
-        let signature = mac(&self.secret_key, &content(&frame)).finalize().into_bytes();
+        let signature = mac(&self.secret_key, &signed_content(&frame)).finalize().into_bytes();
         frame.with(SIGNATURE, STANDARD.encode(signature))
     }
 }
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_of_grpc_clients_are_known() {
+    fn grpc_client_signatures_are_verified() {
         let signature = "af22adad012663b25751df3a27679eebf5b9e2da";
         for (credential, signature) in [
             ("RocketMQ", signature.to_owned()),
@@ -196,19 +197,19 @@ mod tests {
             let headers = headers(&format!(
                 "MQv2-HMAC-SHA1 Credential={credential}, SignedHeaders=x-mq-date-time, Signature={signature}"
             ));
-            let signed = Signed::of_headers(&headers).unwrap();
+            let signed = SignedRequest::from_headers(&headers).unwrap();
             assert_eq!(signed.access_key, "RocketMQ");
-            assert!(signed.is_by(SECRET) && !signed.is_by("87654321") && !signed.is_by(""));
+            assert!(signed.verify(SECRET) && !signed.verify("87654321") && !signed.verify(""));
         }
         // The first header comes from a Python client without credentials. The others are
         // malformed.
         for unsigned in ["MQv2-HMAC-SHA1 Credential=, Signature=00", "", "a b", "a Credential=b"] {
-            assert!(Signed::of_headers(&headers(unsigned)).is_none(), "{unsigned}");
+            assert!(SignedRequest::from_headers(&headers(unsigned)).is_none(), "{unsigned}");
         }
     }
 
     #[test]
-    fn signatures_of_classic_clients_are_known() {
+    fn remoting_client_signatures_are_verified() {
         let request = |version| {
             let mut request = Frame::request(310);
             request.version = version;
@@ -219,24 +220,28 @@ mod tests {
             frame.with(ACCESS_KEY, "RocketMQ").with(SIGNATURE, "YD4AJjfz8SFXj5FgSB/tmQTtPUI=")
         };
         let new = fields(request(473)).with_body("hello");
-        assert!(Signed::of_frame(&new).unwrap().is_by(SECRET));
-        assert!(Signed::of_frame(&new.clone().with("__ZONE_NAME", "a")).unwrap().is_by(SECRET));
-        let flag = |frame: Frame| frame.with(UNSIGNED_ONCE, true).with_body("hello");
-        assert!(Signed::of_frame(&flag(fields(request(399)))).unwrap().is_by(SECRET));
-        assert!(!Signed::of_frame(&flag(fields(request(400)))).unwrap().is_by(SECRET));
-        assert!(!Signed::of_frame(&new.with_body("other")).unwrap().is_by(SECRET));
-        assert!(Signed::of_frame(&request(473)).is_none());
+        assert!(SignedRequest::from_frame(&new).unwrap().verify(SECRET));
+        assert!(
+            SignedRequest::from_frame(&new.clone().with("__ZONE_NAME", "a"))
+                .unwrap()
+                .verify(SECRET)
+        );
+        let flag = |frame: Frame| frame.with(LEGACY_UNSIGNED_FIELD, true).with_body("hello");
+        assert!(SignedRequest::from_frame(&flag(fields(request(399)))).unwrap().verify(SECRET));
+        assert!(!SignedRequest::from_frame(&flag(fields(request(400)))).unwrap().verify(SECRET));
+        assert!(!SignedRequest::from_frame(&new.with_body("other")).unwrap().verify(SECRET));
+        assert!(SignedRequest::from_frame(&request(473)).is_none());
     }
 
     #[test]
-    fn what_is_signed_here_is_accepted_here_and_shows_no_key() {
+    fn signatures_round_trip_and_debug_output_redacts_the_key() {
         let credentials: Credentials = "app:secret:key".parse().unwrap();
         let mut metadata = MetadataMap::new();
         credentials.sign(&mut metadata);
-        assert!(Signed::of_headers(metadata.as_ref()).unwrap().is_by("secret:key"));
+        assert!(SignedRequest::from_headers(metadata.as_ref()).unwrap().verify("secret:key"));
         let frame = credentials.sign_frame(Frame::request(10).with("topic", "t").with_body("x"));
-        assert!(Signed::of_frame(&frame).unwrap().is_by("secret:key"));
-        assert_eq!(unsigned(&frame.fields), [("topic".into(), "t".into())].into());
+        assert!(SignedRequest::from_frame(&frame).unwrap().verify("secret:key"));
+        assert_eq!(without_credentials(&frame.fields), [("topic".into(), "t".into())].into());
         let secret = Secret { key: credentials.secret_key.clone() };
         assert!(!format!("{credentials:?} {secret:?}").contains("key"));
     }

@@ -39,5 +39,5 @@ pub trait Apply: Send + Sync + 'static {
     }
 
     /// Notifies the state machine that a batch of entries has been applied.
-    fn applied(&mut self) {}
+    fn on_batch_applied(&mut self) {}
 }

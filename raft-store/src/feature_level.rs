@@ -12,7 +12,7 @@ use crate::types::NodeId;
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns the group's feature level, or `None` if the membership is empty.
-pub(crate) fn of_group(membership: &Membership) -> Option<u32> {
+pub(crate) fn group_level(membership: &Membership) -> Option<u32> {
     lowest(membership).map(|node| node.feature_level)
 }
 
@@ -46,19 +46,19 @@ mod tests {
     }
 
     #[test]
-    fn the_last_member_decides_and_nobody_older_joins() {
+    fn group_level_is_the_minimum_and_older_nodes_are_rejected() {
         let group = |levels: [u32; 3]| {
             let nodes: BTreeMap<u64, Node> =
                 (1..).zip(levels.map(|level| node(level, &format!("0.{level}.1")))).collect();
             Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("valid membership")
         };
-        assert_eq!(of_group(&Membership::default()), None);
+        assert_eq!(group_level(&Membership::default()), None);
         // Node 3 is a learner, and its level counts too.
-        assert_eq!(of_group(&group([3, 3, 2])), Some(2));
+        assert_eq!(group_level(&group([3, 3, 2])), Some(2));
         assert_eq!(check(&group([3, 3, 2]), 4, &node(2, "0.2.0")), Ok(()));
-        let refused = check(&group([3, 3, 3]), 4, &node(2, "0.2.0")).expect_err("too old");
+        let error = check(&group([3, 3, 3]), 4, &node(2, "0.2.0")).expect_err("too old");
         for part in ["node 4 runs raftmq 0.2.0", "level 3", "start it with raftmq 0.3.1 or later"] {
-            assert!(refused.contains(part), "{refused}");
+            assert!(error.contains(part), "{error}");
         }
     }
 }

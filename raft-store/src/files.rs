@@ -12,46 +12,46 @@ use raftmq_env::fs::File;
 use raftmq_env::task;
 
 /// The delay between attempts to write to a full disk.
-pub(crate) const FULL_PAUSE: Duration = Duration::from_millis(200);
+pub(crate) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
 }
 
-/// Retries `change` while the disk is full, blocking the thread. `waits` is set during the wait.
+/// Retries `operation` while the disk is full, blocking the thread. `is_waiting` is set during the wait.
 ///
 /// Do not use it to flush earlier writes: after a failed flush, the kernel may have dropped them.
-pub(crate) fn with_room<T>(
-    waits: &AtomicBool,
-    mut change: impl FnMut() -> io::Result<T>,
+pub(crate) fn retry_on_disk_full<T>(
+    is_waiting: &AtomicBool,
+    mut operation: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
     loop {
-        let changed = change();
-        let lacks_room = changed.as_ref().is_err_and(is_full);
-        match (waits.swap(lacks_room, Ordering::Relaxed), &changed) {
-            (false, Err(error)) if lacks_room => {
+        let result = operation();
+        let disk_full = result.as_ref().is_err_and(is_disk_full);
+        match (is_waiting.swap(disk_full, Ordering::Relaxed), &result) {
+            (false, Err(error)) if disk_full => {
                 tracing::error!(%error, "disk full; waiting for free space");
             }
             (true, Ok(_)) => tracing::info!("disk space is available again"),
             _ => (),
         }
-        if !lacks_room {
-            return changed;
+        if !disk_full {
+            return result;
         }
-        task::pause(FULL_PAUSE);
+        task::pause(DISK_FULL_RETRY_INTERVAL);
     }
 }
 
 /// Deletes the directory tree or file at `path`, if there is one.
-pub(crate) fn remove_if_there(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotADirectory => remove_file_if_there(path),
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => remove_file_if_exists(path),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-pub(crate) fn remove_file_if_there(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_file_if_exists(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

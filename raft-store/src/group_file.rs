@@ -16,37 +16,41 @@ const NAME: &str = "GROUP";
 /// The id has a fixed width because the snapshot manifest records each file's size.
 const DIGITS: usize = 16;
 
-fn text(group_id: u64) -> String {
+fn format_id(group_id: u64) -> String {
     format!("{group_id:016x}")
 }
 
-/// Returns the group id of the state store in `tables`, or 0 if it has none.
-pub(crate) fn read(tables: &Path) -> u64 {
-    let text = fs::read_to_string(tables.join(NAME)).ok().filter(|text| text.len() == DIGITS);
+/// Returns the group id of the state store in `state_dir`, or 0 if it has none.
+pub(crate) fn read(state_dir: &Path) -> u64 {
+    let text = fs::read_to_string(state_dir.join(NAME)).ok().filter(|text| text.len() == DIGITS);
     text.and_then(|text| u64::from_str_radix(&text, 16).ok()).unwrap_or(0)
 }
 
 /// Rejects the state store of another group. An id of 0 means unknown and always matches.
-pub(crate) fn check(tables: &Path, group_id: u64) -> io::Result<()> {
-    let found = read(tables);
+pub(crate) fn check(state_dir: &Path, group_id: u64) -> io::Result<()> {
+    let found = read(state_dir);
     if found == group_id || found == 0 || group_id == 0 {
         return Ok(());
     }
-    Err(io::Error::other(format!("{} belongs to another group, {}", tables.display(), text(found))))
+    Err(io::Error::other(format!(
+        "{} belongs to another group, {}",
+        state_dir.display(),
+        format_id(found)
+    )))
 }
 
 /// Durably writes the group id into the state store of a new snapshot.
-pub(crate) fn write(tables: &Path, group_id: u64) -> io::Result<()> {
-    files::write_durably(&tables.join(NAME), text(group_id).as_bytes())
+pub(crate) fn write(state_dir: &Path, group_id: u64) -> io::Result<()> {
+    files::write_durably(&state_dir.join(NAME), format_id(group_id).as_bytes())
 }
 
 /// Writes the group id into each live state store that lacks one. The file is not synced; if it is
 /// lost, the next call writes it again.
-pub(crate) fn add(directory: &Path, group_id: u64) {
-    for path in live_tables(directory).iter().map(|tables| tables.join(NAME)) {
+pub(crate) fn write_if_missing(directory: &Path, group_id: u64) {
+    for path in live_state_dirs(directory).iter().map(|state_dir| state_dir.join(NAME)) {
         if group_id != 0
             && !fs::metadata(&path).is_ok_and(|file| file.len() == DIGITS as u64)
-            && let Err(error) = fs::write(&path, text(group_id))
+            && let Err(error) = fs::write(&path, format_id(group_id))
         {
             tracing::warn!(%error, "failed to write the group id to the state store");
         }
@@ -54,7 +58,7 @@ pub(crate) fn add(directory: &Path, group_id: u64) {
 }
 
 /// Returns the live state store directories, or none if `directory` cannot be read.
-pub(crate) fn live_tables(directory: &Path) -> Vec<PathBuf> {
+pub(crate) fn live_state_dirs(directory: &Path) -> Vec<PathBuf> {
     crate::state::directories(directory).unwrap_or_default()
 }
 
@@ -63,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_keep_their_id_until_a_recovery_replaces_it() {
+    fn group_id_is_kept_until_recovery_overwrites_it() {
         let directory = tempfile::tempdir().unwrap();
-        let tables = directory.path().join("1");
-        fs::create_dir_all(&tables).unwrap();
-        let fitting = || [7, 8].map(|group_id| check(&tables, group_id).is_ok());
-        add(directory.path(), 0);
-        assert_eq!(fitting(), [true, true]);
-        add(directory.path(), 7);
-        add(directory.path(), 8);
-        assert_eq!(fitting(), [true, false]);
-        write(&tables, 8).unwrap();
-        assert_eq!(fitting(), [false, true]);
+        let state_dir = directory.path().join("1");
+        fs::create_dir_all(&state_dir).unwrap();
+        let accepted = || [7, 8].map(|group_id| check(&state_dir, group_id).is_ok());
+        write_if_missing(directory.path(), 0);
+        assert_eq!(accepted(), [true, true]);
+        write_if_missing(directory.path(), 7);
+        write_if_missing(directory.path(), 8);
+        assert_eq!(accepted(), [true, false]);
+        write(&state_dir, 8).unwrap();
+        assert_eq!(accepted(), [false, true]);
     }
 }

@@ -16,7 +16,7 @@
 //! from the local disk, the object store or a peer, and repairs the disk to match the manifest.
 //! `offline` creates a new group from the data of a stopped group.
 //!
-//! Invariant on log indexes: `raft_first` <= applied + 1 <= committed + 1 <= last + 1. A committed
+//! Invariant on log indexes: `first_unpurged_index` <= applied + 1 <= committed + 1 <= last + 1. A committed
 //! entry is on the disks of a quorum, which need not include this node.
 //!
 //! Raft runs on a dedicated Tokio runtime, and a dedicated thread writes the log. "Raft thesis" in
@@ -54,6 +54,7 @@
 
 pub mod apply;
 pub mod commit_log;
+mod entry_cache;
 mod feature_level;
 mod files;
 mod group;
@@ -63,7 +64,6 @@ pub mod manifest;
 mod network;
 pub mod objects;
 pub mod offline;
-mod recent;
 mod segments;
 pub mod snapshot;
 mod start_clock;
@@ -72,18 +72,18 @@ pub mod state_machine;
 mod types;
 
 pub use commit_log::FlushMode;
-pub use group::Added;
+pub use group::AddNodeProgress;
 pub use group::ChangeError;
+pub use group::FatalError;
 pub use group::Leadership;
 pub use group::MemberInfo;
 pub use group::ProposeError;
 pub use group::RaftConfig;
-pub use group::RaftEnd;
 pub use group::RaftGroup;
 pub use group::RaftHandle;
-pub use group::RecordPlace;
+pub use group::RecordLocation;
 pub use group::StartError;
-pub use start_clock::ahead_ms;
+pub use start_clock::clock_ahead_ms;
 pub use types::Body;
 pub use types::Node;
 pub use types::NodeId;

@@ -21,9 +21,9 @@ use openraft::storage::IOFlushed;
 use openraft::storage::RaftLogStorage;
 
 use crate::commit_log::CommitLog;
+use crate::segments::FetchError;
 use crate::segments::Segments;
 use crate::segments::Sources;
-use crate::segments::Unavailable;
 use crate::snapshot::Incoming;
 use crate::types;
 use crate::types::Body;
@@ -39,7 +39,7 @@ const REPLICATION_BYTES_MAX: usize = 1 << 20;
 const APPLY_BYTES_MAX: usize = 4 << 20;
 
 /// The delay after a failed attempt to obtain an entry.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The commit log as Raft's log storage.
 #[derive(Clone)]
@@ -49,14 +49,14 @@ pub struct LogStore {
     segments: Option<Arc<Segments>>,
     /// The index of an entry that could not be read for a follower, or `u64::MAX`. The follower's
     /// connection resets it and fails the replication stream.
-    pub(crate) unsent: Arc<AtomicU64>,
+    pub(crate) unreadable_index: Arc<AtomicU64>,
 }
 
 impl LogStore {
     /// Wraps `log`. `incoming` determines which entries are kept when a snapshot is installed;
     /// without it, none are kept.
     pub fn new(log: CommitLog, incoming: Option<Incoming>) -> Self {
-        Self { log, incoming, segments: None, unsent: Arc::new(u64::MAX.into()) }
+        Self { log, incoming, segments: None, unreadable_index: Arc::new(u64::MAX.into()) }
     }
 
     /// Obtains the entries that the local files lack from `segments`.
@@ -67,17 +67,17 @@ impl LogStore {
     /// Makes one attempt to read entries. Returns none if `start` was purged or truncated.
     async fn try_entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let frames = match &self.segments {
-            _ if start < self.log.raft_first() => Vec::new(),
+            _ if start < self.log.first_unpurged_index() => Vec::new(),
             Some(segments) => segments
-                .obtain(start..end, bytes_max, Sources::All)
+                .fetch(start..end, bytes_max, Sources::All)
                 .await
                 .map_err(io::Error::other)?,
             // The log of openraft's conformance suite does not begin at index 0.
             None => {
-                self.log.fetch_range(start.max(self.log.message_first()), end, bytes_max).await?
+                self.log.fetch_range(start.max(self.log.log_start_index()), end, bytes_max).await?
             }
         };
-        frames.into_iter().map(types::frame_entry).collect()
+        frames.into_iter().map(types::entry_from_frame).collect()
     }
 
     /// Reads entries, retrying while they are unavailable, because Raft must not skip an entry.
@@ -86,7 +86,7 @@ impl LogStore {
             match self.try_entries(start, end, APPLY_BYTES_MAX).await {
                 Err(error) if self.log.can_rejoin() && is_transient(&error) => {
                     tracing::error!(index = start, %error, "log entry unavailable; retrying");
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 entries => return entries,
             }
@@ -95,7 +95,7 @@ impl LogStore {
 
     /// Returns whether the terms of all unpurged entries are readable, as Raft requires at startup.
     pub(crate) async fn has_terms(&mut self) -> bool {
-        let first = self.log.raft_first();
+        let first = self.log.first_unpurged_index();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
         let found = self.try_get_log_entries(first..=first).await.unwrap_or_default();
         let Some(first) = found.first().map(|entry| entry.log_id).filter(|id| id.index == first)
@@ -109,7 +109,7 @@ impl LogStore {
 /// Returns whether a later attempt may obtain the entry.
 fn is_transient(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(Unavailable::Missing { .. } | Unavailable::Unreachable(_)))
+    matches!(cause, Some(FetchError::Missing { .. } | FetchError::Unreachable(_)))
 }
 
 /// Converts `range` to half-open bounds.
@@ -144,7 +144,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (start, end) = bounds(&range);
         let next = self.log.next_index();
         let mut entries: Vec<Entry> = Vec::new();
-        let mut from = start.max(self.log.raft_first());
+        let mut from = start.max(self.log.first_unpurged_index());
         while from < end.min(next) {
             // Raft needs the whole range. It calls this only at startup, for at most 64 entries.
             let more = self.entries(from, end.min(next)).await?;
@@ -171,8 +171,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
                 let entries = store.entries(next, end).await?;
                 let Some(last) = entries.last() else {
                     let end = store.log.next_index();
-                    let lacks = || io::Error::other(format!("entry {next} is not in the log"));
-                    return if next < end { Err(lacks()) } else { Ok(None) };
+                    let missing = || io::Error::other(format!("entry {next} is not in the log"));
+                    return if next < end { Err(missing()) } else { Ok(None) };
                 };
                 let after = last.log_id.index + 1;
                 Ok(Some((futures::stream::iter(entries.into_iter().map(Ok)), (store, after))))
@@ -186,8 +186,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             // send a heartbeat instead.
             Err(error) => {
                 tracing::error!(index = start, %error, "failed to read a log entry for a follower");
-                tokio::time::sleep(RETRY_PAUSE).await;
-                self.unsent.store(start, Ordering::Relaxed);
+                tokio::time::sleep(RETRY_INTERVAL).await;
+                self.unreadable_index.store(start, Ordering::Relaxed);
                 Ok(Vec::new())
             }
             entries => entries,
@@ -230,7 +230,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let frames: Vec<_> = entries.into_iter().map(|entry| types::entry_frame(&entry)).collect();
+        let frames: Vec<_> =
+            entries.into_iter().map(|entry| types::entry_to_frame(&entry)).collect();
         self.log.append(frames, |result| callback.io_completed(result)).await
     }
 
@@ -242,7 +243,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let position = types::position(&log_id);
         let Some(incoming) = &self.incoming else { return self.log.reset_after(position, 0).await };
         // Raft also purges after installing a snapshot, whose last entry may not be in this log.
-        match incoming.arrived()?.filter(|arrived| arrived.files.last() == Some(position)) {
+        match incoming.received()?.filter(|arrived| arrived.files.last() == Some(position)) {
             Some(arrived) => self.log.reset_after(position, arrived.keep_before).await,
             None => self.log.purge(position).await,
         }
@@ -277,7 +278,7 @@ mod tests {
 
     /// A single-node group has no peer from which to repair the entry.
     #[tokio::test]
-    async fn a_damaged_message_stops_neither_a_start_nor_the_leader() {
+    async fn corrupt_body_stops_neither_startup_nor_the_leader() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let log = open(directory.path());
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn raft_holds_no_commands_while_it_starts() {
+    async fn startup_reads_omit_commands() {
         let directory = tempfile::tempdir().unwrap();
         let mut store = LogStore::new(open_with_entries(directory.path()).await, None);
         let bytes = |entries: Vec<Entry>| {

@@ -50,15 +50,15 @@ impl Manifest<'_> {
         self.0.scan(&from, &key(ROW, u64::MAX), |_, value| visit(decode(value)));
     }
 
-    /// Returns the first segment that matches `wanted`, starting with the one that holds `index`.
+    /// Returns the first segment that matches `predicate`, starting with the one that holds `index`.
     pub fn find(
         self,
         index: u64,
-        wanted: impl Fn(&SegmentRecord) -> bool,
+        predicate: impl Fn(&SegmentRecord) -> bool,
     ) -> Option<SegmentRecord> {
         let mut found = None;
         self.scan(index, |segment| {
-            found = Some(segment).filter(&wanted);
+            found = Some(segment).filter(&predicate);
             found.is_none()
         });
         found
@@ -70,10 +70,11 @@ impl Manifest<'_> {
     }
 
     /// Returns the index range of the segment that holds `index`. The open segment is unbounded.
-    pub(crate) fn range_of(self, index: u64) -> Range<u64> {
+    pub(crate) fn segment_range(self, index: u64) -> Range<u64> {
         // Read the open segment first: if it is sealed concurrently, the lookup finds its row.
         let open = self.0.applied().open_segment.first_index;
-        self.segment(index).map_or(open..u64::MAX, |it| it.first_index..it.next_index)
+        self.segment(index)
+            .map_or(open..u64::MAX, |segment| segment.first_index..segment.next_index)
     }
 
     /// Returns the index of the first entry that has not expired.
@@ -84,12 +85,13 @@ impl Manifest<'_> {
     /// Returns the first index of the first local segment, starting the search at `index`.
     pub fn first_local(self, index: u64) -> u64 {
         let open = self.0.applied().open_segment.first_index;
-        self.find(index, |it| it.state() == State::Local).map_or(open, |it| it.first_index)
+        self.find(index, |segment| segment.state() == State::Local)
+            .map_or(open, |segment| segment.first_index)
     }
 
     /// Returns whether any messages are in the object store. Segments move there oldest first.
     pub fn has_remote(self) -> bool {
-        let first = self.find(0, |it| matches!(it.state(), State::Local | State::Remote));
+        let first = self.find(0, |segment| matches!(segment.state(), State::Local | State::Remote));
         first.is_some_and(|segment| segment.state() == State::Remote)
     }
 
@@ -114,7 +116,7 @@ pub(crate) enum Change {
     /// Adds or replaces a row.
     Put(SegmentRecord),
     Update(wire::UpdateManifest),
-    Lose(Range<u64>),
+    MarkLost(Range<u64>),
 }
 
 /// Turns the `changes` of one entry into writes. A later change sees the rows of an earlier one.
@@ -124,10 +126,10 @@ pub(crate) fn write(manifest: Manifest<'_>, changes: Vec<Change>, batch: &mut Ba
         match change {
             Change::Put(segment) => editor.put(segment),
             Change::Update(update) => {
-                editor.upload(update.uploaded);
+                editor.mark_uploaded(update.uploaded);
                 editor.expire(update.expire_before, update.forget_before, batch);
             }
-            Change::Lose(range) => editor.lose(range, batch),
+            Change::MarkLost(range) => editor.mark_lost(range, batch),
         }
     }
     for (next_index, row) in editor.rows {
@@ -159,10 +161,10 @@ impl Editor<'_> {
             continues
         });
         let rows = rows.into_values().flatten();
-        rows.filter(|it| range.start <= it.first_index && it.next_index <= range.end).collect()
+        rows.filter(|row| range.start <= row.first_index && row.next_index <= range.end).collect()
     }
 
-    fn upload(&mut self, objects: Vec<wire::StoredObject>) {
+    fn mark_uploaded(&mut self, objects: Vec<wire::StoredObject>) {
         let (Some(first), Some(last)) = (objects.first(), objects.last()) else { return };
         let range = first.first_index..last.next_index;
         let Some(segment) = self.within(range.clone()).pop() else { return };
@@ -194,15 +196,20 @@ impl Editor<'_> {
         }
     }
 
-    fn lose(&mut self, mut range: Range<u64>, batch: &mut Batch) {
+    fn mark_lost(&mut self, mut range: Range<u64>, batch: &mut Batch) {
         // Ranges that overlap or touch are merged, so that a lookup finds the only candidate.
         let mut from = range.start.saturating_sub(1);
-        while let Some(known) = self.manifest.next_lost(from).filter(|it| it.start <= range.end) {
-            batch.delete(&key(LOST, known.end));
-            (from, range) = (known.end, range.start.min(known.start)..range.end.max(known.end));
+        while let Some(existing) =
+            self.manifest.next_lost(from).filter(|lost| lost.start <= range.end)
+        {
+            batch.delete(&key(LOST, existing.end));
+            (from, range) =
+                (existing.end, range.start.min(existing.start)..range.end.max(existing.end));
         }
         batch.put(&key(LOST, range.end), &range.start.to_be_bytes());
-        for segment in self.within(range).into_iter().filter(|it| it.state() != State::Expired) {
+        for segment in
+            self.within(range).into_iter().filter(|segment| segment.state() != State::Expired)
+        {
             self.put(SegmentRecord { state: State::Lost.into(), ..segment });
         }
     }
@@ -265,11 +272,11 @@ mod tests {
     fn adjacent_losses_merge_and_a_covered_segment_is_lost() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&directory);
-        change(&store, |batch| batch.lose_entries(8..15));
-        let rows = change(&store, |batch| batch.lose_entries(15..21));
+        change(&store, |batch| batch.mark_entries_lost(8..15));
+        let rows = change(&store, |batch| batch.mark_entries_lost(15..21));
         assert_eq!(rows[..3], [(0, State::Local), (10, State::Lost), (20, State::Local)]);
         assert_eq!(store.manifest().next_lost(9), Some(8..21));
         assert_eq!(store.manifest().next_lost(21), None);
-        assert_eq!(store.manifest().range_of(41), 40..u64::MAX);
+        assert_eq!(store.manifest().segment_range(41), 40..u64::MAX);
     }
 }

@@ -12,79 +12,82 @@ use std::time::Duration;
 #[cfg(feature = "object-store")]
 use futures::TryStreamExt as _;
 #[cfg(feature = "object-store")]
-use object_store::ObjectStore as BucketClient;
-#[cfg(feature = "object-store")]
 use object_store::ObjectStoreExt as _;
+#[cfg(feature = "object-store")]
+use object_store::TieredStorage as BucketClient;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 
 use crate::files::create_directory;
-use crate::files::remove_file_if_there;
+use crate::files::remove_file_if_exists;
 
 /// The maximum time without progress. The total duration of a transfer is not limited.
-const PROGRESS_WITHIN: Duration = Duration::from_secs(120);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// The age at which an unmodified partial file is considered abandoned by a killed writer.
-const LEFT_OVER_AFTER: Duration = Duration::from_secs(86_400);
+const PARTIAL_FILE_TTL: Duration = Duration::from_secs(86_400);
 /// The maximum size of one upload request, whose progress is visible only on completion. It is the
 /// minimum part size of S3.
 #[cfg(feature = "object-store")]
 const PART_BYTES: usize = 5 << 20;
 /// The maximum buffer that a read preallocates for the size reported by the bucket.
 #[cfg(feature = "object-store")]
-const RESERVED_MAX: u64 = 64 << 20;
+const PREALLOCATED_BYTES_MAX: u64 = 64 << 20;
 
 /// A directory or bucket that stores objects. With a directory, calls may block on disk I/O.
-pub struct Objects {
-    place: String,
-    kind: Kind,
-    moved_bytes: AtomicU64,
+pub struct ObjectStore {
+    location: String,
+    backend: Backend,
+    transferred_bytes: AtomicU64,
 }
 
-enum Kind {
+enum Backend {
     Directory(PathBuf),
     #[cfg(feature = "object-store")]
     Bucket(Box<dyn BucketClient>, object_store::path::Path),
 }
 
-impl Objects {
-    /// Opens the store at `place`, which is a directory or a URL such as `s3://bucket/folder`.
+impl ObjectStore {
+    /// Opens the store at `location`, which is a directory or a URL such as `s3://bucket/folder`.
     ///
     /// # Errors
     /// Fails if the URL is invalid, or if a URL is used without the `object-store` feature.
-    pub fn open(place: &str) -> io::Result<Self> {
-        let kind = match place.contains("://") {
-            true => bucket(place)?,
-            false => Kind::Directory(place.into()),
+    pub fn open(location: &str) -> io::Result<Self> {
+        let backend = match location.contains("://") {
+            true => open_bucket(location)?,
+            false => Backend::Directory(location.into()),
         };
-        Ok(Self { place: place.to_owned(), kind, moved_bytes: AtomicU64::new(0) })
+        Ok(Self { location: location.to_owned(), backend, transferred_bytes: AtomicU64::new(0) })
     }
 
     /// Returns the directory or URL with which the store was opened.
-    pub fn place(&self) -> &str {
-        &self.place
+    pub fn location(&self) -> &str {
+        &self.location
     }
 
     /// Returns the total bytes read and written, including transfers in progress.
-    pub fn moved_bytes(&self) -> u64 {
-        self.moved_bytes.load(Ordering::Relaxed)
+    pub fn transferred_bytes(&self) -> u64 {
+        self.transferred_bytes.load(Ordering::Relaxed)
     }
 
-    fn note_moved(&self, bytes: usize) {
-        self.moved_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    fn record_transfer(&self, bytes: usize) {
+        self.transferred_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Awaits `work`, and fails if no transfer of this store progresses within `PROGRESS_WITHIN`.
-    pub(crate) async fn while_moving<T>(&self, work: impl Future<Output = T>) -> io::Result<T> {
+    /// Awaits `work`, and fails if no transfer of this store progresses within `PROGRESS_TIMEOUT`.
+    pub(crate) async fn with_progress_timeout<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> io::Result<T> {
         let mut work = pin!(work);
         loop {
-            let before = self.moved_bytes();
-            match tokio::time::timeout(PROGRESS_WITHIN, &mut work).await {
+            let before = self.transferred_bytes();
+            match tokio::time::timeout(PROGRESS_TIMEOUT, &mut work).await {
                 Ok(done) => return Ok(done),
-                Err(_) if self.moved_bytes() > before => (),
+                Err(_) if self.transferred_bytes() > before => (),
                 Err(_) => {
-                    let text = format!("no progress for {} s", PROGRESS_WITHIN.as_secs());
+                    let text = format!("no progress for {} s", PROGRESS_TIMEOUT.as_secs());
                     return Err(io::Error::other(text));
                 }
             }
@@ -96,20 +99,21 @@ impl Objects {
     /// # Errors
     /// Fails if the object does not exist or cannot be read.
     pub async fn read(&self, name: &str) -> io::Result<Vec<u8>> {
-        match &self.kind {
-            Kind::Directory(root) => {
+        match &self.backend {
+            Backend::Directory(root) => {
                 let bytes = fs::read(root.join(name))?;
-                self.note_moved(bytes.len());
+                self.record_transfer(bytes.len());
                 Ok(bytes)
             }
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => {
-                let answer = store.get(&join(root, name)).await?;
+            Backend::Bucket(store, root) => {
+                let response = store.get(&join(root, name)).await?;
                 // Growing the buffer would copy it and use up to twice the memory.
-                let mut bytes = Vec::with_capacity(answer.meta.size.min(RESERVED_MAX) as usize);
-                let mut chunks = answer.into_stream();
+                let mut bytes =
+                    Vec::with_capacity(response.meta.size.min(PREALLOCATED_BYTES_MAX) as usize);
+                let mut chunks = response.into_stream();
                 while let Some(chunk) = chunks.try_next().await? {
-                    self.note_moved(chunk.len());
+                    self.record_transfer(chunk.len());
                     bytes.extend_from_slice(&chunk);
                 }
                 Ok(bytes)
@@ -122,26 +126,26 @@ impl Objects {
     /// # Errors
     /// Returns the error of the file system or bucket.
     pub async fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        match &self.kind {
-            Kind::Directory(root) => {
+        match &self.backend {
+            Backend::Directory(root) => {
                 write_file(&root.join(name), bytes)?;
-                self.note_moved(bytes.len());
+                self.record_transfer(bytes.len());
                 Ok(())
             }
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) if bytes.len() <= PART_BYTES => {
+            Backend::Bucket(store, root) if bytes.len() <= PART_BYTES => {
                 store.put(&join(root, name), bytes.to_vec().into()).await?;
-                self.note_moved(bytes.len());
+                self.record_transfer(bytes.len());
                 Ok(())
             }
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => {
+            Backend::Bucket(store, root) => {
                 let mut upload = store.put_multipart(&join(root, name)).await?;
                 let written = async {
                     // Upload sequentially: concurrent parts would all be slow to complete.
                     for part in bytes.chunks(PART_BYTES) {
                         upload.put_part(part.to_vec().into()).await?;
-                        self.note_moved(part.len());
+                        self.record_transfer(part.len());
                     }
                     upload.complete().await
                 };
@@ -160,10 +164,10 @@ impl Objects {
     /// # Errors
     /// Returns the error of the file system or bucket.
     pub async fn delete(&self, name: &str) -> io::Result<()> {
-        match &self.kind {
-            Kind::Directory(root) => remove_file_if_there(&root.join(name)),
+        match &self.backend {
+            Backend::Directory(root) => remove_file_if_exists(&root.join(name)),
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => match store.delete(&join(root, name)).await {
+            Backend::Bucket(store, root) => match store.delete(&join(root, name)).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(()),
                 deleted => Ok(deleted?),
             },
@@ -172,22 +176,22 @@ impl Objects {
 
     /// Deletes the partial files that killed writers left in `folder`. Does nothing for a bucket.
     pub fn delete_unfinished(&self, folder: &str) {
-        match &self.kind {
-            Kind::Directory(root) => {
+        match &self.backend {
+            Backend::Directory(root) => {
                 let folder = root.join(folder);
                 let names = names_in(&folder).unwrap_or_default();
                 for part in names.iter().filter(|name| name.ends_with(".part")) {
                     let path = folder.join(part);
                     let written = fs::metadata(&path).and_then(|file| file.modified());
                     let age = written.map(|at| time::wall().duration_since(at).unwrap_or_default());
-                    if age.is_ok_and(|age| age > LEFT_OVER_AFTER) {
+                    if age.is_ok_and(|age| age > PARTIAL_FILE_TTL) {
                         // The next call retries a failed removal.
                         let _removed = fs::remove_file(&path);
                     }
                 }
             }
             #[cfg(feature = "object-store")]
-            Kind::Bucket(..) => (),
+            Backend::Bucket(..) => (),
         }
     }
 
@@ -195,14 +199,14 @@ impl Objects {
     ///
     /// # Errors
     /// Fails if the store denies access or is unreachable. A missing object is not an error.
-    pub async fn has(&self, name: &str, bytes: u64) -> io::Result<bool> {
-        match &self.kind {
-            Kind::Directory(root) => match fs::metadata(root.join(name)) {
+    pub async fn exists_with_size(&self, name: &str, bytes: u64) -> io::Result<bool> {
+        match &self.backend {
+            Backend::Directory(root) => match fs::metadata(root.join(name)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
                 file => Ok(file?.len() == bytes),
             },
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => match store.head(&join(root, name)).await {
+            Backend::Bucket(store, root) => match store.head(&join(root, name)).await {
                 Err(object_store::Error::NotFound { .. }) => Ok(false),
                 object => Ok(object?.size == bytes),
             },
@@ -214,10 +218,10 @@ impl Objects {
     /// # Errors
     /// Returns the error of the file system or bucket.
     pub async fn names(&self) -> io::Result<Vec<String>> {
-        match &self.kind {
-            Kind::Directory(root) => names_in(root),
+        match &self.backend {
+            Backend::Directory(root) => names_in(root),
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => {
+            Backend::Bucket(store, root) => {
                 let listed = store.list_with_delimiter(Some(root)).await?;
                 let names = listed.objects.iter().filter_map(|object| object.location.filename());
                 Ok(names.map(str::to_owned).collect())
@@ -232,17 +236,17 @@ impl Objects {
             let (first_index, next_index) = (first.parse().ok()?, next.parse().ok()?);
             Some(wire::StoredObject { group_id, first_index, next_index, bytes: 0 })
         };
-        let (folder, mut found) = (folder_of(group_id), Vec::new());
-        match &self.kind {
-            Kind::Directory(root) => {
+        let (folder, mut found) = (group_folder(group_id), Vec::new());
+        match &self.backend {
+            Backend::Directory(root) => {
                 found.extend(names_in(&root.join(folder))?.iter().filter_map(|name| parse(name)));
             }
             #[cfg(feature = "object-store")]
-            Kind::Bucket(store, root) => {
+            Backend::Bucket(store, root) => {
                 let mut listed = store.list(Some(&join(root, &folder)));
                 while let Some(object) = listed.try_next().await? {
                     let name = object.location.filename().unwrap_or_default();
-                    self.note_moved(name.len());
+                    self.record_transfer(name.len());
                     found.extend(parse(name));
                 }
             }
@@ -253,12 +257,12 @@ impl Objects {
 }
 
 /// Returns the name of a tiered storage object, which consists of its group id and index range.
-pub fn name_of(object: &wire::StoredObject) -> String {
+pub fn object_name(object: &wire::StoredObject) -> String {
     let wire::StoredObject { group_id, first_index, next_index, .. } = object;
-    format!("{}/{first_index:020}-{next_index:020}", folder_of(*group_id))
+    format!("{}/{first_index:020}-{next_index:020}", group_folder(*group_id))
 }
 
-fn folder_of(group_id: u64) -> String {
+fn group_folder(group_id: u64) -> String {
     format!("{group_id:016x}")
 }
 
@@ -292,9 +296,9 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Opens a bucket, taking settings such as `AWS_REGION` from the environment.
 #[cfg(feature = "object-store")]
-fn bucket(place: &str) -> io::Result<Kind> {
+fn open_bucket(location: &str) -> io::Result<Backend> {
     const PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
-    let url = url::Url::parse(place).map_err(io::Error::other)?;
+    let url = url::Url::parse(location).map_err(io::Error::other)?;
     let settings = std::env::vars_os().filter_map(|(name, value)| {
         let (name, value) = (name.into_string().ok()?, value.into_string().ok()?);
         // `object_store` also accepts unprefixed aliases such as `TOKEN`, which may be meant for
@@ -303,16 +307,16 @@ fn bucket(place: &str) -> io::Result<Kind> {
     });
     // `timeout` covers a whole request and defaults to 30 s. `read_timeout` restarts with each
     // response chunk, and the first chunk arrives only after the whole request was sent.
-    let limits = [("timeout", Duration::from_secs(86_400)), ("read_timeout", PROGRESS_WITHIN)];
+    let limits = [("timeout", Duration::from_secs(86_400)), ("read_timeout", PROGRESS_TIMEOUT)];
     let limits = limits.map(|(name, limit)| (name.to_owned(), format!("{}s", limit.as_secs())));
     let (store, root) = object_store::parse_url_opts(&url, limits.into_iter().chain(settings))?;
-    Ok(Kind::Bucket(store, root))
+    Ok(Backend::Bucket(store, root))
 }
 
 #[cfg(not(feature = "object-store"))]
-fn bucket(place: &str) -> io::Result<Kind> {
+fn open_bucket(location: &str) -> io::Result<Backend> {
     let text = format!(
-        "cannot open {place}: this raftmq build supports only directories; rebuild it with \
+        "cannot open {location}: this raftmq build supports only directories; rebuild it with \
          `--features object-store`, or mount the bucket"
     );
     Err(io::Error::new(io::ErrorKind::Unsupported, text))
@@ -328,46 +332,46 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_what_makes_no_progress_is_cut_off() {
-        let objects = Objects::open("unused").unwrap();
+    async fn only_stalled_transfers_time_out() {
+        let objects = ObjectStore::open("unused").unwrap();
         let slow = async {
             for _ in 0..5 {
-                tokio::time::sleep(PROGRESS_WITHIN * 2 / 3).await;
-                objects.note_moved(1);
+                tokio::time::sleep(PROGRESS_TIMEOUT * 2 / 3).await;
+                objects.record_transfer(1);
             }
         };
-        objects.while_moving(slow).await.unwrap();
-        let error = objects.while_moving(std::future::pending::<()>()).await.unwrap_err();
+        objects.with_progress_timeout(slow).await.unwrap();
+        let error = objects.with_progress_timeout(std::future::pending::<()>()).await.unwrap_err();
         assert!(error.to_string().contains("no progress"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_store_that_fails_does_not_say_that_a_file_is_missing() {
+    async fn store_error_is_not_reported_as_a_missing_object() {
         let directory = tempfile::tempdir().unwrap();
-        let objects = Objects::open(directory.path().to_str().unwrap()).unwrap();
+        let objects = ObjectStore::open(directory.path().to_str().unwrap()).unwrap();
         objects.write("file", b"x").await.unwrap();
-        assert!(objects.has("file", 1).await.unwrap());
-        assert!(!objects.has("file", 2).await.unwrap());
-        assert!(!objects.has("other", 1).await.unwrap());
-        objects.has("file/below", 1).await.unwrap_err();
+        assert!(objects.exists_with_size("file", 1).await.unwrap());
+        assert!(!objects.exists_with_size("file", 2).await.unwrap());
+        assert!(!objects.exists_with_size("other", 1).await.unwrap());
+        objects.exists_with_size("file/below", 1).await.unwrap_err();
     }
 
     /// A single request for the whole object would exceed the request timeout.
     #[cfg(feature = "object-store")]
     #[tokio::test(start_paused = true)]
-    async fn a_large_file_goes_to_a_slow_bucket_in_parts() {
-        let wait_put_per_call = PROGRESS_WITHIN * 2 / 3;
+    async fn large_object_uploads_to_a_slow_bucket_in_parts() {
+        let wait_put_per_call = PROGRESS_TIMEOUT * 2 / 3;
         let slow =
             object_store::throttle::ThrottleConfig { wait_put_per_call, ..Default::default() };
         let store = object_store::memory::InMemory::new();
         let store = object_store::throttle::ThrottledStore::new(store, slow);
-        let kind = Kind::Bucket(Box::new(store), object_store::path::Path::default());
-        let objects = Objects { kind, ..Objects::open("unused").unwrap() };
+        let backend = Backend::Bucket(Box::new(store), object_store::path::Path::default());
+        let objects = ObjectStore { backend, ..ObjectStore::open("unused").unwrap() };
         let content = [vec![1_u8; PART_BYTES], vec![2; PART_BYTES], vec![3]].concat();
-        let begun = tokio::time::Instant::now();
-        objects.while_moving(objects.write("file", &content)).await.unwrap().unwrap();
-        assert!(begun.elapsed() >= wait_put_per_call * 3, "{:?}", begun.elapsed());
+        let started = tokio::time::Instant::now();
+        objects.with_progress_timeout(objects.write("file", &content)).await.unwrap().unwrap();
+        assert!(started.elapsed() >= wait_put_per_call * 3, "{:?}", started.elapsed());
         assert!(objects.read("file").await.unwrap() == content);
-        assert_eq!(objects.moved_bytes(), 2 * content.len() as u64);
+        assert_eq!(objects.transferred_bytes(), 2 * content.len() as u64);
     }
 }

@@ -20,7 +20,7 @@ static AHEAD_MS: PerNode<AtomicU64> = PerNode::new(AtomicU64::new(0));
 
 /// Returns how many milliseconds this node's clock was ahead of its peers' clocks at startup, or 0
 /// if the skew is at most one minute or not known yet.
-pub fn ahead_ms() -> u64 {
+pub fn clock_ahead_ms() -> u64 {
     AHEAD_MS.with(|ahead_ms| ahead_ms.load(Ordering::Relaxed))
 }
 
@@ -44,7 +44,7 @@ impl StartClock {
         let own = (self.wall + self.read_at.elapsed()).duration_since(UNIX_EPOCH);
         let own_ms = own.map_or(0, |elapsed| elapsed.as_millis() as u64);
         let found_ms = ahead_of_majority_ms(own_ms, others_ms, voters);
-        let is_new = found_ms > 0 && ahead_ms() == 0;
+        let is_new = found_ms > 0 && clock_ahead_ms() == 0;
         is_new.then(|| {
             AHEAD_MS.with(|ahead_ms| ahead_ms.store(found_ms, Ordering::Relaxed));
             found_ms
@@ -66,10 +66,10 @@ mod tests {
 
     /// The peers may have been down when this node started.
     #[test]
-    fn a_clock_is_compared_when_enough_others_have_answered() {
-        let is_compared = |answers, voters| {
+    fn clock_is_compared_once_enough_peers_respond() {
+        let is_compared = |responses, voters| {
             let mut clock = StartClock::read();
-            clock.compare(vec![u64::MAX; answers], voters);
+            clock.compare(vec![u64::MAX; responses], voters);
             clock.is_compared
         };
         assert!(is_compared(0, 1) && is_compared(1, 2) && is_compared(2, 3) && is_compared(3, 5));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_the_others_makes_a_clock_wrong() {
+    fn clock_is_skewed_only_if_ahead_of_a_quorum() {
         let (now, later) = (1_000_000_000, 2_000_000_000);
         assert_eq!(ahead_of_majority_ms(later, vec![now, now + 5], 3), later - now - 5);
         assert_eq!(ahead_of_majority_ms(later, vec![now], 3), 0);

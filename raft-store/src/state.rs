@@ -20,16 +20,16 @@ use raftmq_proto::raftmq as wire;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::commit_log::LogPosition;
-use crate::files::is_full;
-use crate::files::remove_if_there;
-use crate::files::with_room;
+use crate::files::is_disk_full;
+use crate::files::remove_if_exists;
+use crate::files::retry_on_disk_full;
 use crate::manifest;
 use crate::manifest::Change;
 use crate::manifest::Manifest;
 use crate::types;
 use crate::types::StoredMembership;
-use raftmq_env::Tables;
-use raftmq_env::Writes;
+use raftmq_env::KvBatch;
+use raftmq_env::KvStore;
 use raftmq_env::fs;
 use raftmq_env::sync::RwLock;
 use raftmq_env::sync::RwLockReadGuard;
@@ -41,7 +41,7 @@ const MEMBERSHIP_KEY: &[u8] = &[0, 1];
 const UNFLUSHED_ENTRIES_MAX: u64 = 4096;
 const UNFLUSHED_BYTES_MAX: u64 = 32 << 20;
 /// The extension of an unusable state directory that awaits deletion.
-const DISCARDED: &str = "discarded";
+const DISCARDED_EXTENSION: &str = "discarded";
 
 /// The last applied position and the state hash at that position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -81,14 +81,14 @@ pub struct StateStore {
     unflushed_entries: AtomicU64,
     unflushed_bytes: AtomicU64,
     /// Whether a write is blocked on a full disk.
-    pub(crate) waits_for_room: AtomicBool,
-    tables: RwLock<Option<Tables>>,
+    pub(crate) is_waiting_for_space: AtomicBool,
+    db: RwLock<Option<KvStore>>,
 }
 
 /// The changes of one or more entries, written atomically.
 #[derive(Default)]
 pub struct Batch {
-    writes: Writes,
+    writes: KvBatch,
     state_hash: u64,
     pub(crate) open_segment: OpenSegment,
     pub(crate) manifest_changes: Vec<Change>,
@@ -97,26 +97,26 @@ pub struct Batch {
 impl Batch {
     /// Sets `key`, whose first byte is the table id, to `value`.
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.note(1, key, value);
+        self.update_hash(1, key, value);
         self.writes.put(key, value);
     }
 
     /// Removes `key`.
     pub fn delete(&mut self, key: &[u8]) {
-        self.note(2, key, &[]);
+        self.update_hash(2, key, &[]);
         self.writes.delete(key);
     }
 
     /// Removes every key in `from..to` (`to` exclusive).
     pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
-        self.note(3, from, to);
+        self.update_hash(3, from, to);
         self.writes.delete_range(from, to);
     }
 
     /// Removes the range `from..to`, which must contain no keys other than `keys`, using point
     /// deletes. The state hash changes exactly as with [`Self::delete_range`].
-    pub fn delete_range_of(&mut self, from: &[u8], to: &[u8], keys: &[Vec<u8>]) {
-        self.note(3, from, to);
+    pub fn delete_range_by_keys(&mut self, from: &[u8], to: &[u8], keys: &[Vec<u8>]) {
+        self.update_hash(3, from, to);
         keys.iter().for_each(|key| self.writes.delete(key));
     }
 
@@ -136,8 +136,8 @@ impl Batch {
     }
 
     /// Marks `entries` as lost in the manifest. The caller must remove all references to them.
-    pub fn lose_entries(&mut self, entries: Range<u64>) {
-        self.manifest_changes.push(Change::Lose(entries));
+    pub fn mark_entries_lost(&mut self, entries: Range<u64>) {
+        self.manifest_changes.push(Change::MarkLost(entries));
     }
 
     /// Adds a frame of `bytes` to the open segment, and seals the segment if a time is given.
@@ -152,7 +152,7 @@ impl Batch {
         self.manifest_changes.push(Change::Put(sealed));
     }
 
-    fn note(&mut self, operation: u64, key: &[u8], value: &[u8]) {
+    fn update_hash(&mut self, operation: u64, key: &[u8], value: &[u8]) {
         let seed = self.state_hash ^ operation.rotate_left(61) ^ (key.len() as u64).rotate_left(32);
         self.state_hash = xxh3_64_with_seed(value, xxh3_64_with_seed(key, seed));
     }
@@ -169,41 +169,41 @@ impl StateStore {
     /// # Errors
     /// Returns the error of the file system or RocksDB.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        remove_if_there(&directory.with_extension(DISCARDED))?;
+        remove_if_exists(&directory.with_extension(DISCARDED_EXTENSION))?;
         fs::create_dir_all(directory)?;
         let mut generations = generations(directory)?;
         let newest = generations.pop().unwrap_or(1);
         for older in generations {
-            remove_if_there(&path_of(directory, older))?;
+            remove_if_exists(&generation_path(directory, older))?;
         }
-        let tables = Tables::open(&path_of(directory, newest))?;
-        let (unflushed_entries, unflushed_bytes, waits_for_room) = Default::default();
-        let tables = RwLock::new(Some(tables));
-        Ok(Self { unflushed_entries, unflushed_bytes, waits_for_room, tables })
+        let db = KvStore::open(&generation_path(directory, newest))?;
+        let (unflushed_entries, unflushed_bytes, is_waiting_for_space) = Default::default();
+        let db = RwLock::new(Some(db));
+        Ok(Self { unflushed_entries, unflushed_bytes, is_waiting_for_space, db })
     }
 
     /// Moves the database at `from` into `directory` and switches to it without blocking readers.
     pub(crate) fn replace(&self, directory: &Path, from: &Path) -> io::Result<()> {
         let older = generations(directory)?;
-        let newest = path_of(directory, older.last().map_or(1, |older| older + 1));
+        let newest = generation_path(directory, older.last().map_or(1, |older| older + 1));
         fs::rename(from, &newest)?;
         fs::File::open(directory)?.sync_all()?;
         // The call is retried on a full disk, so failed attempts must not accumulate.
-        let opened = Tables::open(&newest).inspect_err(|_| drop(remove_if_there(&newest)))?;
-        let replaced = self.tables.write().replace(opened);
+        let opened = KvStore::open(&newest).inspect_err(|_| drop(remove_if_exists(&newest)))?;
+        let replaced = self.db.write().replace(opened);
         // Close the old database first: RocksDB must not write to a directory being removed.
         drop(replaced);
-        older.into_iter().try_for_each(|older| remove_if_there(&path_of(directory, older)))
+        older.into_iter().try_for_each(|older| remove_if_exists(&generation_path(directory, older)))
     }
 
     /// Counts an applied entry, and starts a background flush at the unflushed limits.
-    pub(crate) fn note_entry(&self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn record_entry(&self, bytes: u64) -> io::Result<()> {
         let entries = self.unflushed_entries.fetch_add(1, Ordering::Relaxed) + 1;
         let bytes = self.unflushed_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if entries >= UNFLUSHED_ENTRIES_MAX || bytes >= UNFLUSHED_BYTES_MAX {
             self.unflushed_entries.store(0, Ordering::Relaxed);
             self.unflushed_bytes.store(0, Ordering::Relaxed);
-            open(&self.tables()).flush_soon()?;
+            expect_open(&self.db()).start_flush()?;
         }
         Ok(())
     }
@@ -213,17 +213,17 @@ impl StateStore {
     /// # Panics
     /// Panics if RocksDB fails to read, because treating the key as absent would be a guess.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        open(&self.tables()).get(key)
+        expect_open(&self.db()).get(key)
     }
 
     /// Calls `visit` for each key in `from..to` in ascending order, until it returns `false`.
     pub fn scan(&self, from: &[u8], to: &[u8], visit: impl FnMut(&[u8], &[u8]) -> bool) {
-        open(&self.tables()).scan(from, to, visit);
+        expect_open(&self.db()).scan(from, to, visit);
     }
 
     /// Returns the last key in `from..to` (`to` exclusive) and its value.
     pub fn last(&self, from: &[u8], to: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-        open(&self.tables()).last(from, to)
+        expect_open(&self.db()).last(from, to)
     }
 
     /// Returns the segment manifest.
@@ -251,11 +251,11 @@ impl StateStore {
     /// # Errors
     /// Returns the RocksDB error if the write fails for another reason.
     pub fn write(&self, batch: Batch, position: LogPosition) -> io::Result<Applied> {
-        self.write_with(batch, position, None)
+        self.write_with_membership(batch, position, None)
     }
 
     /// Writes `batch` like [`Self::write`], and also stores `membership` if it is given.
-    pub(crate) fn write_with(
+    pub(crate) fn write_with_membership(
         &self,
         mut batch: Batch,
         position: LogPosition,
@@ -277,33 +277,36 @@ impl StateStore {
             let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
             batch.writes.put(MEMBERSHIP_KEY, &bytes);
         }
-        with_room(&self.waits_for_room, || open(&self.tables()).write(&batch.writes))?;
+        retry_on_disk_full(&self.is_waiting_for_space, || {
+            expect_open(&self.db()).write(&batch.writes)
+        })?;
         Ok(Applied { position: Some(position), state_hash, open_segment })
     }
 
     /// Returns whether the store accepts writes. After a flush fails on a full disk,
     /// [`Self::write`] blocks.
-    pub(crate) fn has_room(&self) -> bool {
-        let lacks_room =
-            open(&self.tables()).write(&Writes::default()).is_err_and(|it| is_full(&it));
-        self.waits_for_room.store(lacks_room, Ordering::Relaxed);
-        !lacks_room
+    pub(crate) fn is_writable(&self) -> bool {
+        let disk_full = expect_open(&self.db())
+            .write(&KvBatch::default())
+            .is_err_and(|error| is_disk_full(&error));
+        self.is_waiting_for_space.store(disk_full, Ordering::Relaxed);
+        !disk_full
     }
 
     /// Creates a consistent, hard-linked copy in the new directory `to`. Entries are applied
     /// concurrently, so this returns the applied position and membership of the copy.
     pub(crate) fn checkpoint(&self, to: &Path) -> io::Result<(Applied, StoredMembership)> {
-        let tables = self.tables();
+        let db = self.db();
         // The store may be closed, because Raft's shutdown does not wait for a snapshot build.
-        let tables = tables.as_ref().ok_or_else(|| io::Error::other("the node is stopping"))?;
-        let mut values = tables.checkpoint(to, &[APPLIED_KEY, MEMBERSHIP_KEY])?.into_iter();
+        let db = db.as_ref().ok_or_else(|| io::Error::other("the node is stopping"))?;
+        let mut values = db.checkpoint(to, &[APPLIED_KEY, MEMBERSHIP_KEY])?.into_iter();
         let mut next = || values.next().flatten();
         Ok((decode_applied(next()), decode_membership(next())?))
     }
 
     /// Returns the approximate memory usage of RocksDB.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        open(&self.tables()).memory_bytes()
+        expect_open(&self.db()).memory_bytes()
     }
 
     /// Flushes all writes to disk.
@@ -311,26 +314,26 @@ impl StateStore {
     /// # Errors
     /// Returns the RocksDB error if the flush fails.
     pub fn flush(&self) -> io::Result<()> {
-        open(&self.tables()).flush()
+        expect_open(&self.db()).flush()
     }
 
     /// Closes the database. Later reads panic.
     pub(crate) fn close(&self) {
-        drop(self.tables.write().take());
+        drop(self.db.write().take());
     }
 
-    fn tables(&self) -> RwLockReadGuard<'_, Option<Tables>> {
+    fn db(&self) -> RwLockReadGuard<'_, Option<KvStore>> {
         // A scan callback may read other keys. A non-recursive `read` would then deadlock with a
         // `replace` that is waiting for the scan.
-        self.tables.read_recursive()
+        self.db.read_recursive()
     }
 }
 
 fn decode_applied(value: Option<Vec<u8>>) -> Applied {
     let Some(bytes) = value else { return Applied::default() };
-    let number = |at: usize| {
+    let number = |offset: usize| {
         let mut value = [0; 8];
-        value.copy_from_slice(&bytes[at..at + 8]);
+        value.copy_from_slice(&bytes[offset..offset + 8]);
         u64::from_be_bytes(value)
     };
     Applied {
@@ -346,9 +349,9 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
     types::stored_membership_from_wire(stored)
 }
 
-fn open<'a>(tables: &'a RwLockReadGuard<'_, Option<Tables>>) -> &'a Tables {
-    match tables.as_ref() {
-        Some(tables) => tables,
+fn expect_open<'a>(db: &'a RwLockReadGuard<'_, Option<KvStore>>) -> &'a KvStore {
+    match db.as_ref() {
+        Some(db) => db,
         None => panic!("the state store is closed"),
     }
 }
@@ -365,17 +368,20 @@ fn generations(directory: &Path) -> io::Result<Vec<u64>> {
 
 /// Returns the paths of all generations in `directory`.
 pub(crate) fn directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(generations(directory)?.into_iter().map(|number| path_of(directory, number)).collect())
+    Ok(generations(directory)?
+        .into_iter()
+        .map(|number| generation_path(directory, number))
+        .collect())
 }
 
-fn path_of(directory: &Path, generation: u64) -> PathBuf {
+fn generation_path(directory: &Path, generation: u64) -> PathBuf {
     directory.join(generation.to_string())
 }
 
 /// Discards all generations with one atomic rename; a half-deleted database would not open.
 pub(crate) fn discard(directory: &Path) -> io::Result<()> {
-    let discarded = directory.with_extension(DISCARDED);
-    remove_if_there(&discarded)?;
+    let discarded = directory.with_extension(DISCARDED_EXTENSION);
+    remove_if_exists(&discarded)?;
     match fs::rename(directory, discarded) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -387,32 +393,32 @@ mod tests {
     use std::panic::AssertUnwindSafe;
     use std::panic::catch_unwind;
 
-    use raftmq_env::DamagedTables;
+    use raftmq_env::CorruptStateStore;
 
     use super::*;
 
     /// Otherwise the process would exit at its next snapshot without restarting automatically.
     #[test]
-    fn tables_without_one_of_their_files_are_made_again() {
+    fn checkpoint_reports_a_missing_sst_file_as_corruption() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(&directory.path().join("state")).unwrap();
         let mut batch = store.batch(0);
         batch.put(&[1], &[2]);
         store.write(batch, LogPosition { term: 1, index: 0 }).unwrap();
         store.flush().unwrap();
-        for item in fs::read_dir(path_of(&directory.path().join("state"), 1)).unwrap() {
+        for item in fs::read_dir(generation_path(&directory.path().join("state"), 1)).unwrap() {
             let path = item.unwrap().path();
             if path.extension().is_some_and(|extension| extension == "sst") {
                 fs::remove_file(path).unwrap();
             }
         }
         let to = directory.path().join("snapshot");
-        let ended = catch_unwind(AssertUnwindSafe(|| store.checkpoint(&to).is_ok()));
-        assert!(ended.unwrap_err().is::<DamagedTables>());
+        let result = catch_unwind(AssertUnwindSafe(|| store.checkpoint(&to).is_ok()));
+        assert!(result.unwrap_err().is::<CorruptStateStore>());
     }
 
     #[test]
-    fn the_last_change_of_a_key_in_a_batch_counts() {
+    fn last_write_to_a_key_in_a_batch_wins() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(directory.path()).unwrap();
         let mut batch = store.batch(0);
@@ -430,31 +436,31 @@ mod tests {
     }
 
     #[test]
-    fn tables_that_do_not_open_leave_nothing_behind() {
+    fn failed_replace_leaves_no_generation_behind() {
         let directory = tempfile::tempdir().unwrap();
-        let (tables, from) = (directory.path().join("state"), directory.path().join("new"));
-        let store = StateStore::open(&tables).unwrap();
+        let (state_dir, from) = (directory.path().join("state"), directory.path().join("new"));
+        let store = StateStore::open(&state_dir).unwrap();
         fs::create_dir(&from).unwrap();
         fs::write(from.join("DAMAGED"), "").unwrap();
-        assert!(store.replace(&tables, &from).is_err());
-        assert_eq!(generations(&tables).unwrap(), [1]);
+        assert!(store.replace(&state_dir, &from).is_err());
+        assert_eq!(generations(&state_dir).unwrap(), [1]);
     }
 
     /// On a full disk, Debian's RocksDB build aborts on the second failed write to its info log.
     #[test]
-    fn rocksdb_keeps_no_log_of_what_it_does() {
+    fn rocksdb_info_log_is_disabled() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(directory.path()).unwrap();
         let batch = store.batch(0);
         store.write(batch, LogPosition { term: 1, index: 0 }).unwrap();
         store.flush().unwrap();
         store.close();
-        let log = fs::read_to_string(path_of(directory.path(), 1).join("LOG")).unwrap();
+        let log = fs::read_to_string(generation_path(directory.path(), 1).join("LOG")).unwrap();
         assert!(!log.contains("EVENT_LOG"), "{log}");
     }
 
     #[test]
-    fn the_manifest_of_the_tables_does_not_grow_with_every_flush() {
+    fn rocksdb_manifest_size_is_bounded() {
         let directory = tempfile::tempdir().unwrap();
         let store = StateStore::open(directory.path()).unwrap();
         // RocksDB's `MANIFEST` records the last key of each new file.
@@ -466,7 +472,7 @@ mod tests {
             store.flush().unwrap();
         }
         store.close();
-        let files = fs::read_dir(path_of(directory.path(), 1)).unwrap();
+        let files = fs::read_dir(generation_path(directory.path(), 1)).unwrap();
         let files = files.map(|file| file.unwrap().path());
         let manifests = files.filter(|path| path.to_string_lossy().contains("MANIFEST"));
         let largest = manifests.map(|path| fs::metadata(path).unwrap().len()).max().unwrap();

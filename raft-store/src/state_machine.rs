@@ -26,10 +26,10 @@ use crate::apply::Apply;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
+use crate::entry_cache::EntryCache;
 use crate::feature_level;
 use crate::files;
 use crate::group_file;
-use crate::recent::RecentEntries;
 use crate::snapshot::SnapshotBuilder;
 use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFiles;
@@ -56,25 +56,25 @@ const APPLY_ENTRIES_MAX: usize = 64;
 const HASHES_MAX: usize = 1 << 16;
 
 /// The state that the state machine shares with readers.
-pub struct Shared {
+pub struct SharedState {
     /// The state store.
     pub store: Arc<StateStore>,
-    pub(crate) recent: RecentEntries,
+    pub(crate) entry_cache: EntryCache,
     /// The applied position, and the state hashes of the most recent entries up to it.
     applied: RwLock<(Applied, VecDeque<u64>)>,
     directory: PathBuf,
 }
 
-impl Shared {
+impl SharedState {
     /// Opens the state store in `directory`.
     ///
     /// # Errors
     /// Returns the error of [`StateStore::open`].
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = Arc::new(StateStore::open(directory)?);
-        let (recent, applied, directory) =
-            (RecentEntries::default(), RwLock::default(), directory.to_owned());
-        let shared = Self { store, recent, applied, directory };
+        let (entry_cache, applied, directory) =
+            (EntryCache::default(), RwLock::default(), directory.to_owned());
+        let shared = Self { store, entry_cache, applied, directory };
         shared.reload();
         Ok(shared)
     }
@@ -90,7 +90,7 @@ impl Shared {
         snapshots: &SnapshotDirectory,
         snapshot: &SnapshotFiles,
     ) -> io::Result<()> {
-        self.store.replace(&self.directory, &snapshots.prepare_tables(snapshot)?)?;
+        self.store.replace(&self.directory, &snapshots.prepare_state_files(snapshot)?)?;
         self.reload();
         Ok(())
     }
@@ -109,13 +109,13 @@ impl Shared {
         position: LogPosition,
         membership: Option<&StoredMembership>,
     ) -> io::Result<()> {
-        let now = self.store.write_with(batch, position, membership)?;
+        let updated = self.store.write_with_membership(batch, position, membership)?;
         let (applied, hashes) = &mut *self.applied.write();
         if hashes.len() == HASHES_MAX {
             hashes.pop_front();
         }
-        hashes.push_back(now.state_hash);
-        *applied = now;
+        hashes.push_back(updated.state_hash);
+        *applied = updated;
         Ok(())
     }
 
@@ -134,14 +134,14 @@ impl Shared {
 
 /// Applies entries to the state store, for Raft, state rebuilds and offline recovery.
 pub(crate) struct Replica<M: ?Sized = dyn Apply> {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) machine: Box<M>,
     membership: StoredMembership,
 }
 
 impl<M: Apply + ?Sized> Replica<M> {
     /// Loads `machine` from the state store in `shared`.
-    pub(crate) fn new(shared: Arc<Shared>, mut machine: Box<M>) -> io::Result<Self> {
+    pub(crate) fn new(shared: Arc<SharedState>, mut machine: Box<M>) -> io::Result<Self> {
         machine.load(&shared.store);
         Ok(Self { membership: shared.store.membership()?, shared, machine })
     }
@@ -154,7 +154,7 @@ impl<M: Apply + ?Sized> Replica<M> {
         snapshot: &SnapshotFiles,
     ) -> io::Result<()> {
         let shared = &self.shared;
-        files::with_room(&shared.store.waits_for_room, || {
+        files::retry_on_disk_full(&shared.store.is_waiting_for_space, || {
             shared.restore(snapshots, &snapshots.store_as_current(snapshot)?)
         })?;
         self.machine.load(&shared.store);
@@ -173,7 +173,7 @@ impl<M: Apply + ?Sized> Replica<M> {
             }
             EntryPayload::Normal(Body { commands, seals, .. }) => {
                 let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
-                shared.store.note_entry(bytes)?;
+                shared.store.record_entry(bytes)?;
                 batch.add_entry(
                     position.index,
                     bytes,
@@ -197,13 +197,13 @@ impl<M: Apply + ?Sized> Replica<M> {
 
 /// The state machine that openraft drives.
 pub struct StateMachine {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// The lock is contended only during a state rebuild.
     pub(crate) replica: Arc<tokio::sync::Mutex<Replica>>,
     snapshots: SnapshotDirectory,
     log: Option<CommitLog>,
     /// The id and description of this node, and the slot for the reason why it must exit.
-    own: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
+    local_node: Option<(NodeId, Node, Arc<OnceLock<String>>)>,
 }
 
 impl StateMachine {
@@ -212,12 +212,12 @@ impl StateMachine {
     /// # Errors
     /// Fails if the stored membership cannot be decoded.
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedState>,
         machine: Box<dyn Apply>,
         snapshots: SnapshotDirectory,
     ) -> io::Result<Self> {
         let replica = Arc::new(Replica::new(shared.clone(), machine)?.into());
-        Ok(Self { shared, replica, snapshots, log: None, own: None })
+        Ok(Self { shared, replica, snapshots, log: None, local_node: None })
     }
 
     /// Requires entries to be applied without gaps, and only after `log` has flushed them.
@@ -226,22 +226,22 @@ impl StateMachine {
     }
 
     /// Stops at a membership whose feature level exceeds the level of `node`, and stores the reason
-    /// in `refused`.
+    /// in `exit_reason`.
     pub(crate) fn for_node(
         self,
         node_id: NodeId,
         node: Node,
-        refused: Arc<OnceLock<String>>,
+        exit_reason: Arc<OnceLock<String>>,
     ) -> Self {
-        Self { own: Some((node_id, node, refused)), ..self }
+        Self { local_node: Some((node_id, node, exit_reason)), ..self }
     }
 
     fn check_feature_level(&self, membership: &Membership) -> io::Result<()> {
-        let Some((node_id, node, refused)) = &self.own else { return Ok(()) };
-        feature_level::check(membership, *node_id, node).map_err(|why| {
+        let Some((node_id, node, exit_reason)) = &self.local_node else { return Ok(()) };
+        feature_level::check(membership, *node_id, node).map_err(|reason| {
             // Keep the first reason.
-            let _ = refused.set(why.clone());
-            io::Error::other(why)
+            let _ = exit_reason.set(reason.clone());
+            io::Error::other(reason)
         })
     }
 
@@ -262,7 +262,7 @@ impl StateMachine {
             match (&entry.payload, &self.log) {
                 // Each leader starts its term with a blank entry; the group id is known by then.
                 (EntryPayload::Blank, Some(log)) => {
-                    group_file::add(&self.shared.directory, log.identity().group_id)
+                    group_file::write_if_missing(&self.shared.directory, log.identity().group_id)
                 }
                 (EntryPayload::Membership(membership), _) => {
                     self.check_feature_level(membership)?
@@ -275,7 +275,7 @@ impl StateMachine {
                 responder.send(reply);
             }
         }
-        replica.machine.applied();
+        replica.machine.on_batch_applied();
         Ok(())
     }
 }
@@ -300,8 +300,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 log.wait_flushed(last.log_id.index).await;
             }
             // Wait for disk space here: waiting in `Apply::apply` would block readers too.
-            while !self.shared.store.has_room() {
-                tokio::time::sleep(files::FULL_PAUSE).await;
+            while !self.shared.store.is_writable() {
+                tokio::time::sleep(files::DISK_FULL_RETRY_INTERVAL).await;
             }
             self.apply_chunk(&mut *self.replica.lock().await, entries)?;
         }
@@ -331,15 +331,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
         let purged = self.log.as_ref().and_then(CommitLog::purged);
-        let newest = self.snapshots.guard_newest();
-        let is_usable = |it: &SnapshotFiles| it.is_whole() && it.last() >= purged;
+        let newest = self.snapshots.pin_newest();
+        let is_usable =
+            |snapshot: &SnapshotFiles| snapshot.has_all_files() && snapshot.last() >= purged;
         let newest = match (newest, &self.log) {
             (Ok(Some(newest)), _) if is_usable(&newest) => Some(newest),
             // Raft stops if there is no snapshot for a follower that lacks purged entries.
             (_, Some(log)) if purged.is_some() => {
                 tracing::warn!("no readable snapshot; building a new one");
-                self.snapshots.build_again(log, &self.shared.store).await?;
-                self.snapshots.guard_newest()?
+                self.snapshots.rebuild(log, &self.shared.store).await?;
+                self.snapshots.pin_newest()?
             }
             (newest, _) => newest?.filter(is_usable),
         };
@@ -355,9 +356,9 @@ mod tests {
     use super::*;
     use crate::commit_log::LogConfig;
 
-    struct Nothing;
+    struct NoopApply;
 
-    impl Apply for Nothing {
+    impl Apply for NoopApply {
         fn apply(
             &mut self,
             _: LogPosition,
@@ -374,10 +375,10 @@ mod tests {
     }
 
     fn open(directory: &Path) -> StateMachine {
-        let tables = directory.join("state");
-        let shared = Arc::new(Shared::open(&tables).unwrap());
+        let state_dir = directory.join("state");
+        let shared = Arc::new(SharedState::open(&state_dir).unwrap());
         let snapshots = SnapshotDirectory::open(directory.join("snapshots")).unwrap();
-        StateMachine::new(shared, Box::new(Nothing), snapshots).unwrap()
+        StateMachine::new(shared, Box::new(NoopApply), snapshots).unwrap()
     }
 
     async fn apply(machine: &mut StateMachine, index: u64) {
@@ -402,12 +403,12 @@ mod tests {
 
     /// Otherwise the leader would stop as soon as a follower needs a snapshot.
     #[tokio::test]
-    async fn a_snapshot_that_is_lost_or_damaged_is_built_again() {
+    async fn missing_or_corrupt_snapshot_is_rebuilt() {
         let directory = tempfile::tempdir().unwrap();
         let log = CommitLog::open(LogConfig::for_test(directory.path().join("log")));
         let log = log.unwrap();
         let entry = Entry { log_id: types::log_id(1, 0), payload: EntryPayload::Blank };
-        log.append(vec![types::entry_frame(&entry)], |result| result.unwrap()).await.unwrap();
+        log.append(vec![types::entry_to_frame(&entry)], |result| result.unwrap()).await.unwrap();
         let mut machine = open(directory.path()).apply_after_flush(log.clone());
         apply(&mut machine, 0).await;
         assert!(machine.get_current_snapshot().await.unwrap().is_none(), "nothing is purged yet");
@@ -427,7 +428,7 @@ mod tests {
 
     /// Raft fails to start if its snapshot is older than the start of its log.
     #[tokio::test]
-    async fn no_snapshot_is_left_from_before_the_log() {
+    async fn snapshots_older_than_the_log_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let mut machine = open(directory.path());
         let mut guards = Vec::new();
@@ -435,10 +436,10 @@ mod tests {
             apply(&mut machine, index).await;
             machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
             // The guard keeps the first snapshot alive, as if a follower were fetching it.
-            guards.push(machine.snapshots.guard_newest().unwrap());
+            guards.push(machine.snapshots.pin_newest().unwrap());
         }
         drop(guards);
         machine.snapshots.remove_before(Some(LogPosition { term: 1, index: 2 })).unwrap();
-        assert!(machine.snapshots.guard_newest().unwrap().is_none());
+        assert!(machine.snapshots.pin_newest().unwrap().is_none());
     }
 }

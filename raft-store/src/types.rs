@@ -89,16 +89,16 @@ impl fmt::Display for Body {
 pub struct Reply(pub Option<Box<dyn Any + Send + Sync>>);
 
 /// Returns whether both records name the same volume at the same addresses.
-pub(crate) fn is_same_place(one: &Node, other: &Node) -> bool {
-    one.peer_address == other.peer_address
-        && one.client_address == other.client_address
-        && one.remoting_port == other.remoting_port
-        && one.volume_id == other.volume_id
+pub(crate) fn is_same_endpoint(left: &Node, right: &Node) -> bool {
+    left.peer_address == right.peer_address
+        && left.client_address == right.client_address
+        && left.remoting_port == right.remoting_port
+        && left.volume_id == right.volume_id
 }
 
 /// Returns whether the `recorded` member matches the node's `current` description.
 pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
-    is_same_place(recorded, current)
+    is_same_endpoint(recorded, current)
         && recorded.feature_level == current.feature_level
         && recorded.epoch >= current.epoch
 }
@@ -127,7 +127,7 @@ pub(crate) fn from_position(position: LogPosition) -> LogId {
     log_id(position.term, position.index)
 }
 
-pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
+pub(crate) fn entry_to_frame(entry: &Entry) -> (LogPosition, Bytes) {
     let LogPosition { term, index } = position(&entry.log_id);
     let frame = match &entry.payload {
         EntryPayload::Blank => format::encode_frame(term, index, FrameKind::Blank, &[]),
@@ -144,7 +144,7 @@ pub(crate) fn entry_frame(entry: &Entry) -> (LogPosition, Bytes) {
 }
 
 /// Converts a decoded frame to an entry. `raw` is the complete encoded frame.
-pub(crate) fn frame_entry((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
+pub(crate) fn entry_from_frame((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
     let payload = match frame.kind {
         FrameKind::Blank => EntryPayload::Blank,
         FrameKind::Normal => EntryPayload::Normal(Body {
@@ -153,8 +153,7 @@ pub(crate) fn frame_entry((frame, raw): (Frame, Bytes)) -> io::Result<Entry> {
             frame: Some(raw),
         }),
         FrameKind::Placeholder => {
-            let text =
-                format!("entry {} is lost and cannot be replicated or applied", frame.index);
+            let text = format!("entry {} is lost and cannot be replicated or applied", frame.index);
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         FrameKind::Membership => {
@@ -225,11 +224,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_keeps_the_frame_that_it_came_in() {
+    fn decoded_entry_reuses_its_frame() {
         let frame = format::encode_frame(2, 7, FrameKind::Normal, b"commands");
         let decoded = format::decode_frames(frame.clone()).unwrap().remove(0);
-        let (position, again) = entry_frame(&frame_entry(decoded).unwrap());
-        assert_eq!((position, &again), (LogPosition { term: 2, index: 7 }, &frame));
-        assert_eq!(again.as_ptr(), frame.as_ptr(), "the frame was copied");
+        let (position, reencoded) = entry_to_frame(&entry_from_frame(decoded).unwrap());
+        assert_eq!((position, &reencoded), (LogPosition { term: 2, index: 7 }, &frame));
+        assert_eq!(reencoded.as_ptr(), frame.as_ptr(), "the frame was copied");
     }
 }

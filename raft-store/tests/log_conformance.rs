@@ -19,7 +19,7 @@ use raftmq_raft_store::log_store::LogStore;
 use raftmq_raft_store::snapshot::SnapshotDirectory;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::state_machine::Shared;
+use raftmq_raft_store::state_machine::SharedState;
 use raftmq_raft_store::state_machine::StateMachine;
 
 /// A minimal state machine; the suite checks only log positions and memberships.
@@ -59,8 +59,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
             on_fatal: Arc::new(|error| panic!("{error}")),
         })
         .unwrap();
-        let tables = directory.path().join("state");
-        let shared = Arc::new(Shared::open(&tables).unwrap());
+        let state_directory = directory.path().join("state");
+        let shared = Arc::new(SharedState::open(&state_directory).unwrap());
         let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
         let machine = StateMachine::new(shared, Box::new(Counter(0)), snapshots).unwrap();
         Ok((directory, LogStore::new(log, None), machine))

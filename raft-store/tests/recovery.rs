@@ -71,30 +71,30 @@ fn segments(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Waits until the writer thread of a dropped log has closed its files.
-fn settle(directory: &Path) {
+fn wait_for_writer_exit(directory: &Path) {
     let directory = directory.canonicalize().unwrap();
-    let is_there = |file: std::io::Result<std::fs::DirEntry>| {
+    let is_in_directory = |file: std::io::Result<std::fs::DirEntry>| {
         // The descriptor may be closed concurrently.
         std::fs::read_link(file.unwrap().path()).is_ok_and(|path| path.starts_with(&directory))
     };
-    while std::fs::read_dir("/proc/self/fd").unwrap().any(is_there) {
+    while std::fs::read_dir("/proc/self/fd").unwrap().any(is_in_directory) {
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
-async fn written(directory: &Path, count: u64) {
+async fn write_log(directory: &Path, count: u64) {
     let log = CommitLog::open(config(directory)).unwrap();
     for start in (0..count).step_by(10) {
         append(&log, start..(start + 10).min(count)).await;
     }
     drop(log);
-    settle(directory);
+    wait_for_writer_exit(directory);
 }
 
 #[tokio::test]
-async fn a_start_finds_everything_again_over_many_segments() {
+async fn reopen_recovers_all_entries_across_segments() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 300).await;
+    write_log(directory.path(), 300).await;
     assert!(segments(directory.path()).len() > 5);
     let log = CommitLog::open(config(directory.path())).unwrap();
     assert_holds(&log, 0..300);
@@ -103,9 +103,9 @@ async fn a_start_finds_everything_again_over_many_segments() {
 }
 
 #[tokio::test]
-async fn a_torn_tail_that_was_not_acknowledged_is_cut_off() {
+async fn unacknowledged_torn_tail_is_truncated() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 20).await;
+    write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     let torn = entry(20).1;
@@ -118,13 +118,13 @@ async fn a_torn_tail_that_was_not_acknowledged_is_cut_off() {
 }
 
 #[tokio::test]
-async fn truncation_is_durable_and_appends_go_on_after_it() {
+async fn truncation_is_durable_and_appends_continue() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 200).await;
+    write_log(directory.path(), 200).await;
     let log = CommitLog::open(config(directory.path())).unwrap();
     log.truncate_after(Some(49)).await.unwrap();
     drop(log);
-    settle(directory.path());
+    wait_for_writer_exit(directory.path());
     let log = CommitLog::open(config(directory.path())).unwrap();
     assert_holds(&log, 0..50);
     append(&log, 50..60).await;
@@ -132,19 +132,19 @@ async fn truncation_is_durable_and_appends_go_on_after_it() {
 }
 
 #[tokio::test]
-async fn after_a_restart_no_second_vote_is_left_in_a_term() {
+async fn restart_does_not_allow_a_second_vote_in_a_term() {
     const OWN_ID: u64 = 1;
     let directory = tempfile::tempdir().unwrap();
     let vote = |term, node_id| VoteRecord { term, node_id, committed: false };
-    let found = || {
-        settle(directory.path());
+    let reopen = || {
+        wait_for_writer_exit(directory.path());
         CommitLog::open(config(directory.path())).unwrap()
     };
 
-    let log = found();
+    let log = reopen();
     log.store_vote(vote(4, 2)).await.unwrap();
     drop(log);
-    let log = found();
+    let log = reopen();
     assert_eq!(log.vote(), Some(vote(4, 2)));
 
     // A vote in a reserved term is not persisted, so a restart recovers the self-vote.
@@ -152,7 +152,7 @@ async fn after_a_restart_no_second_vote_is_left_in_a_term() {
     log.store_vote(vote(5, 2)).await.unwrap();
     assert_eq!(log.vote(), Some(vote(5, 2)));
     drop(log);
-    let log = found();
+    let log = reopen();
     assert_eq!(log.vote(), Some(vote(5, OWN_ID)));
 
     // A late reservation does not overwrite a persisted vote.
@@ -160,33 +160,33 @@ async fn after_a_restart_no_second_vote_is_left_in_a_term() {
     log.reserve_term(5).await.unwrap();
     log.reserve_term(6).await.unwrap();
     drop(log);
-    assert_eq!(found().vote(), Some(vote(6, 3)));
+    assert_eq!(reopen().vote(), Some(vote(6, 3)));
 }
 
 #[tokio::test]
-async fn a_file_of_another_node_is_refused() {
+async fn segment_of_another_node_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 5).await;
+    write_log(directory.path(), 5).await;
     let other = LogConfig { node_id: 2, ..config(directory.path()) };
     assert!(matches!(CommitLog::open(other), Err(OpenError::Foreign { node_id: 1, .. })));
 }
 
 /// The usual cause is a file owned by another user.
 #[tokio::test]
-async fn a_file_of_the_log_that_cannot_be_opened_is_named() {
+async fn open_error_includes_the_file_path() {
     for name in ["synced", "meta", "00000000000000000000.log"] {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join(name);
         std::fs::create_dir(&path).unwrap();
-        let refused = CommitLog::open(config(directory.path())).err().unwrap().to_string();
-        assert!(refused.contains(path.to_str().unwrap()), "{refused}");
+        let error = CommitLog::open(config(directory.path())).err().unwrap().to_string();
+        assert!(error.contains(path.to_str().unwrap()), "{error}");
     }
 }
 
 #[tokio::test]
 async fn lost_acknowledged_frames_at_the_end_are_corruption_not_a_torn_tail() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 5).await;
+    write_log(directory.path(), 5).await;
     let path = segments(directory.path()).pop().unwrap();
     let length = std::fs::metadata(&path).unwrap().len();
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -196,7 +196,7 @@ async fn lost_acknowledged_frames_at_the_end_are_corruption_not_a_torn_tail() {
 }
 
 #[tokio::test]
-async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
+async fn write_failure_fails_appends_and_calls_the_fatal_handler() {
     let directory = tempfile::tempdir().unwrap();
     let (sender, fatal) = mpsc::channel();
     let sender = std::sync::Mutex::new(sender);
@@ -216,9 +216,9 @@ async fn a_failed_flush_acknowledges_nothing_and_tells_the_fatal_handler() {
     log.append(frame(5), |_| ()).await.unwrap();
     let (sender, outcome) = mpsc::channel();
     log.append(frame(6), move |result| sender.send(result.is_err()).unwrap()).await.unwrap();
-    let told =
+    let results =
         tokio::task::spawn_blocking(move || (outcome.recv().unwrap(), fatal.recv().unwrap()));
-    let (failed, reason) = told.await.unwrap();
+    let (failed, reason) = results.await.unwrap();
     assert!(failed && reason.contains(directory.path().to_str().unwrap()), "{reason}");
     // The writer exits shortly after it calls the fatal handler.
     let mut next = 7;
@@ -236,16 +236,16 @@ proptest! {
     /// never served, and no acknowledged entry disappears silently.
     #[test]
     fn a_flipped_bit_is_never_served(
-        which in any::<prop::sample::Index>(),
-        place in any::<prop::sample::Index>(),
+        segment_choice in any::<prop::sample::Index>(),
+        bit_choice in any::<prop::sample::Index>(),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let directory = tempfile::tempdir().unwrap();
-        runtime.block_on(written(directory.path(), 100));
+        runtime.block_on(write_log(directory.path(), 100));
         let paths = segments(directory.path());
-        let path = &paths[which.index(paths.len())];
+        let path = &paths[segment_choice.index(paths.len())];
         let mut bytes = std::fs::read(path).unwrap();
-        let bit = place.index(bytes.len() * 8);
+        let bit = bit_choice.index(bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
         std::fs::write(path, bytes).unwrap();
         if let Ok(log) = CommitLog::open(config(directory.path())) {
@@ -262,9 +262,9 @@ proptest! {
 /// A reader of retained entries must not report corruption while the rest of the same segment is
 /// truncated and rewritten.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_truncation_does_not_disturb_readers_of_what_stays() {
+async fn truncation_does_not_affect_readers_of_retained_entries() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 20).await;
+    write_log(directory.path(), 20).await;
     // Reopen the log, so that nothing is read from memory.
     let log = CommitLog::open(config(directory.path())).unwrap();
     let stop = Arc::new(AtomicBool::new(false));
@@ -292,7 +292,7 @@ async fn a_truncation_does_not_disturb_readers_of_what_stays() {
 #[tokio::test]
 async fn a_segment_without_a_header_and_entries_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 10).await;
+    write_log(directory.path(), 10).await;
     let empty = directory.path().join(format!("{:020}.log", 10));
     std::fs::write(&empty, [0; 64]).unwrap();
     let log = CommitLog::open(config(directory.path())).unwrap();
@@ -301,9 +301,9 @@ async fn a_segment_without_a_header_and_entries_is_deleted() {
 }
 
 #[tokio::test]
-async fn damaged_headers_and_footers_are_made_again() {
+async fn corrupt_headers_and_footers_are_rebuilt() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 300).await;
+    write_log(directory.path(), 300).await;
     let paths = segments(directory.path());
     let mut last = std::fs::read(paths.last().unwrap()).unwrap();
     last[..64].fill(0);
@@ -311,19 +311,19 @@ async fn damaged_headers_and_footers_are_made_again() {
     let closed = &paths[..paths.len() - 1];
     let written: Vec<_> = closed.iter().map(|path| std::fs::read(path).unwrap()).collect();
     for (path, written) in closed.iter().zip(&written) {
-        let mut damaged = written.clone();
-        let footer = damaged.len() - 20;
-        damaged[footer] ^= 1;
-        std::fs::write(path, damaged).unwrap();
+        let mut corrupt = written.clone();
+        let footer = corrupt.len() - 20;
+        corrupt[footer] ^= 1;
+        std::fs::write(path, corrupt).unwrap();
     }
     let log = CommitLog::open(config(directory.path())).unwrap();
     assert_holds(&log, 0..300);
     append(&log, 300..301).await;
     let has_footer =
         |(path, written): (&PathBuf, &Vec<u8>)| std::fs::read(path).unwrap() == *written;
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !closed.iter().zip(&written).all(has_footer) {
-        assert!(begun.elapsed().as_secs() < 60, "a footer was not rebuilt");
+        assert!(started.elapsed().as_secs() < 60, "a footer was not rebuilt");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -332,7 +332,7 @@ async fn damaged_headers_and_footers_are_made_again() {
 #[tokio::test]
 async fn a_segment_that_cannot_be_read_does_not_hide_the_others() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 300).await;
+    write_log(directory.path(), 300).await;
     let unreadable = &segments(directory.path())[1];
     std::fs::remove_file(unreadable).unwrap();
     // Reading a directory fails like a bad sector. The files give it a size on all file systems.
@@ -341,15 +341,15 @@ async fn a_segment_that_cannot_be_read_does_not_hide_the_others() {
         std::fs::write(unreadable.join(number.to_string()), []).unwrap();
     });
     let mut last = 0;
-    let damages = inspect::inspect(directory.path(), |entry| last = entry.index).unwrap();
-    assert_eq!((last, damages.len()), (299, 1), "{damages:?}");
-    assert_eq!(damages[0].path, *unreadable);
+    let corruptions = inspect::inspect(directory.path(), |entry| last = entry.index).unwrap();
+    assert_eq!((last, corruptions.len()), (299, 1), "{corruptions:?}");
+    assert_eq!(corruptions[0].path, *unreadable);
 }
 
 #[tokio::test]
-async fn a_torn_write_whose_body_contains_an_entry_is_no_damage() {
+async fn torn_write_with_an_embedded_frame_is_not_corruption() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 20).await;
+    write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     let inner = [entry(20).1, entry(21).1, vec![0; 5000].into()].concat();
@@ -362,35 +362,35 @@ async fn a_torn_write_whose_body_contains_an_entry_is_no_damage() {
 
 /// The pages of one flush reach the disk in any order.
 #[tokio::test]
-async fn a_page_that_is_missing_after_a_power_cut_is_no_damage() {
+async fn unwritten_page_after_power_failure_is_not_corruption() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 20).await;
+    write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
     let mut whole = std::fs::read(&path).unwrap();
     let begin = whole.len();
     whole.extend_from_slice(&format::encode_frame(1, 20, FrameKind::Normal, &[7; 10_000]));
     whole.extend_from_slice(&entry(21).1);
     let page = begin.next_multiple_of(4096);
-    for (lost, byte, is_damage) in
+    for (lost, byte, is_corruption) in
         [(page..page + 4096, 1, true), (page..page + 4096, 0, false), (begin..page, 0, false)]
     {
         let mut bytes = whole.clone();
         bytes[lost].fill(byte);
         std::fs::write(&path, &bytes).unwrap();
         let opened = CommitLog::open(config(directory.path()));
-        if is_damage {
+        if is_corruption {
             assert!(matches!(opened, Err(OpenError::Lost(_))));
         } else {
             assert_holds(&opened.unwrap(), 0..20);
-            settle(directory.path());
+            wait_for_writer_exit(directory.path());
         }
     }
 }
 
 #[tokio::test]
-async fn a_message_that_ends_like_a_closed_segment_is_kept_whole() {
+async fn body_that_ends_with_a_forged_footer_is_not_truncated() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 20).await;
+    write_log(directory.path(), 20).await;
     let path = segments(directory.path()).pop().unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     // A forged footer: an empty sparse index, the last log index and the footer offset.
@@ -409,7 +409,7 @@ async fn a_message_that_ends_like_a_closed_segment_is_kept_whole() {
 }
 
 #[tokio::test]
-async fn a_newer_format_is_not_called_damage() {
+async fn newer_format_version_is_not_reported_as_corruption() {
     let newer_segment = |bytes: &mut Vec<u8>| {
         bytes[7] = 9;
         let checksum = crc32c::crc32c(&bytes[..60]).to_le_bytes();
@@ -425,36 +425,36 @@ async fn a_newer_format_is_not_called_damage() {
     let changes: [fn(&mut Vec<u8>); 2] = [newer_segment, newer_entry];
     for change in changes {
         let directory = tempfile::tempdir().unwrap();
-        written(directory.path(), 5).await;
+        write_log(directory.path(), 5).await;
         let path = segments(directory.path()).pop().unwrap();
         let mut bytes = std::fs::read(&path).unwrap();
         change(&mut bytes);
         std::fs::write(&path, &bytes).unwrap();
         for can_rejoin in [false, true] {
-            let refused = CommitLog::open(LogConfig { can_rejoin, ..config(directory.path()) });
-            assert!(matches!(refused, Err(OpenError::OtherVersion { version: 9, .. })));
+            let result = CommitLog::open(LogConfig { can_rejoin, ..config(directory.path()) });
+            assert!(matches!(result, Err(OpenError::UnsupportedVersion { version: 9, .. })));
             assert!(std::fs::read(&path).unwrap() == bytes, "the file must not change");
         }
-        let refused = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
-        assert!(refused.contains("format version 9"), "{refused}");
+        let error = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
+        assert!(error.contains("format version 9"), "{error}");
     }
 
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 5).await;
+    write_log(directory.path(), 5).await;
     let path = directory.path().join("meta");
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[7] = 9;
     let checksum = crc32c::crc32c(&bytes[..100]).to_le_bytes();
     bytes[100..].copy_from_slice(&checksum);
     std::fs::write(&path, bytes).unwrap();
-    let refused = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
-    assert!(refused.contains("format version 9"), "{refused}");
+    let error = inspect::inspect(directory.path(), |_| ()).unwrap_err().to_string();
+    assert!(error.contains("format version 9"), "{error}");
 }
 
 #[tokio::test]
 async fn an_inspection_finds_a_segment_of_another_node() {
     let directory = tempfile::tempdir().unwrap();
-    written(directory.path(), 100).await;
+    write_log(directory.path(), 100).await;
     let path = segments(directory.path()).remove(0);
     let mut bytes = std::fs::read(&path).unwrap();
     // Change the node id in the header.
@@ -462,23 +462,23 @@ async fn an_inspection_finds_a_segment_of_another_node() {
     let checksum = crc32c::crc32c(&bytes[..60]).to_le_bytes();
     bytes[60..64].copy_from_slice(&checksum);
     std::fs::write(&path, bytes).unwrap();
-    let damages = inspect::inspect(directory.path(), |_| ()).unwrap();
-    assert_eq!(Vec::from_iter(damages.into_iter().map(|damage| damage.path)), [path]);
+    let corruptions = inspect::inspect(directory.path(), |_| ()).unwrap();
+    assert_eq!(Vec::from_iter(corruptions.into_iter().map(|corruption| corruption.path)), [path]);
 }
 
 /// A node that lost acknowledged entries or its vote opens with a new identity and the remaining
 /// entries (Raft thesis, section 3.8). Without peers, it fails to open and changes nothing.
 #[tokio::test]
-async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
-    type Damage = fn(&Path);
+async fn node_resets_its_identity_after_losing_entries_or_its_vote() {
+    type InjectFault = fn(&Path);
     fn newest(directory: &Path) -> PathBuf {
         segments(directory).pop().unwrap()
     }
-    fn cut(directory: &Path) {
+    fn truncate_newest(directory: &Path) {
         let file = std::fs::OpenOptions::new().write(true).open(newest(directory)).unwrap();
         file.set_len(file.metadata().unwrap().len() - 10).unwrap();
     }
-    let damages: [(&str, Damage); 8] = [
+    let faults: [(&str, InjectFault); 8] = [
         ("the newest segment is gone", |directory| {
             std::fs::remove_file(newest(directory)).unwrap();
         }),
@@ -489,7 +489,7 @@ async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
             std::fs::remove_file(newest(directory)).unwrap();
             std::fs::remove_file(directory.join("synced")).unwrap();
         }),
-        ("the end of the newest segment is gone", cut),
+        ("the end of the newest segment is gone", truncate_newest),
         ("the newest segment is empty", |directory| std::fs::write(newest(directory), []).unwrap()),
         ("the newest segment is empty and the checkpoint is gone", |directory| {
             std::fs::write(newest(directory), []).unwrap();
@@ -500,35 +500,37 @@ async fn a_node_that_lacks_what_it_promised_gives_up_its_identity() {
             std::fs::write(directory.join("meta"), [1; 96]).unwrap();
         }),
     ];
-    for ((what, damage), has_others) in damages.iter().flat_map(|it| [(it, false), (it, true)]) {
+    for ((description, inject), has_peers) in
+        faults.iter().flat_map(|fault| [(fault, false), (fault, true)])
+    {
         let directory = tempfile::tempdir().unwrap();
         let log = CommitLog::open(config(directory.path())).unwrap();
-        let identity = Identity { is_member: true, has_others, ..log.identity() };
+        let identity = Identity { is_member: true, has_peers, ..log.identity() };
         log.store_identity(identity).await.unwrap();
         let before = log.identity().volume_id;
         for start in (0..300).step_by(10) {
             append(&log, start..start + 10).await;
         }
         drop(log);
-        settle(directory.path());
-        damage(directory.path());
+        wait_for_writer_exit(directory.path());
+        inject(directory.path());
         // The stored membership overrides a stale configuration, unless the meta file is lost.
-        let is_known = !what.starts_with("the vote");
-        let can_rejoin = if is_known { !has_others } else { has_others };
+        let is_known = !description.starts_with("the vote");
+        let can_rejoin = if is_known { !has_peers } else { has_peers };
         let config = LogConfig { can_rejoin, ..config(directory.path()) };
-        if !has_others {
-            assert!(CommitLog::open(config).is_err(), "{what}");
+        if !has_peers {
+            assert!(CommitLog::open(config).is_err(), "{description}");
             continue;
         }
         for _ in 0..2 {
             let log = CommitLog::open(config.clone()).unwrap();
-            assert!(!log.identity().is_member, "{what}");
-            assert_ne!(log.identity().volume_id, before, "{what}");
+            assert!(!log.identity().is_member, "{description}");
+            assert_ne!(log.identity().volume_id, before, "{description}");
             if let Some(last) = log.last() {
                 assert_holds(&log, 0..last.index + 1);
             }
             drop(log);
-            settle(directory.path());
+            wait_for_writer_exit(directory.path());
         }
     }
 }

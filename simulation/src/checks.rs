@@ -37,11 +37,11 @@ use crate::plan::Plan;
 /// and the state.
 #[derive(Default)]
 pub struct Checks {
-    known: Mutex<Known>,
+    model: Mutex<Model>,
 }
 
 #[derive(Default)]
-struct Known {
+struct Model {
     disks: Vec<Disk>,
     /// Every committed entry that contains commands, by index.
     committed: BTreeMap<u64, Committed>,
@@ -66,11 +66,11 @@ struct Known {
     /// The number of installed snapshots.
     installed: u64,
     /// The last status of each node's current incarnation.
-    seen: BTreeMap<u64, Seen>,
+    last_status: BTreeMap<u64, ObservedStatus>,
     /// The last reported volume id of each node.
     volumes: BTreeMap<u64, String>,
     /// Whether entries are flushed before they are acknowledged.
-    flushed: bool,
+    is_sync_flush: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,13 +81,15 @@ struct Committed {
     time_ms: u64,
 }
 
-impl Known {
+impl Model {
     /// Records an entry that is applied for the first time.
     fn add(&mut self, index: u64, entry: Committed, body: &Bytes) {
         self.committed.insert(index, entry);
         self.time_ms = self.time_ms.max(entry.time_ms);
         let mut ids = Vec::new();
-        for command in command::decode_entry(body).map_or_else(|_| Vec::new(), |(_, it)| it) {
+        for command in
+            command::decode_entry(body).map_or_else(|_| Vec::new(), |(_, commands)| commands)
+        {
             match command {
                 Command::Send(send) => {
                     for message in send.messages {
@@ -96,12 +98,12 @@ impl Known {
                         ids.push(id);
                     }
                 }
-                Command::Carry(carry) => {
-                    let records = carry
+                Command::Relocate(relocate) => {
+                    let records = relocate
                         .records
                         .into_iter()
-                        .filter_map(|it| wire::Message::decode(it.record).ok());
-                    ids.extend(records.map(|it| it.message_id));
+                        .filter_map(|relocated| wire::Message::decode(relocated.record).ok());
+                    ids.extend(records.map(|message| message.message_id));
                 }
                 Command::Trim(wire::Trim { before_log_index, .. })
                 | Command::TrimQueues(wire::TrimQueues { before_log_index, .. }) => {
@@ -142,23 +144,23 @@ impl Committed {
 }
 
 #[derive(Clone, Copy, Default)]
-struct Seen {
+struct ObservedStatus {
     incarnation: u64,
     term: u64,
     committed: u64,
     applied: u64,
     /// The number of consecutive status reports whose log indexes were out of order.
-    disorder: u64,
+    out_of_order_count: u64,
 }
 
 /// The number of consecutive status reports that may have log indexes out of order.
-const DISORDER_MAX: u64 = 40;
+const OUT_OF_ORDER_MAX: u64 = 40;
 /// A marker file that exists while a received snapshot is being installed. The state store is then
 /// ahead of the log until all segments have been moved.
-const TAKEN_OVER: &str = "incoming/COMPLETE";
+const INSTALL_MARKER: &str = "incoming/COMPLETE";
 
 /// A key outside all of the broker's key ranges, written to inject a state divergence.
-const WRONG_KEY: &[u8] = &[200];
+const DIVERGENCE_KEY: &[u8] = &[200];
 
 impl Checks {
     /// Creates the checks for a group that runs `plan` on `disks`.
@@ -172,125 +174,133 @@ impl Checks {
             ms => ms,
         };
         let (quorum, flushed) = (plan.node_count as usize / 2 + 1, plan.flush == FlushMode::Sync);
-        let known = Known { disks, quorum, retention_ms, flushed, ..Known::default() };
-        Arc::new(Self { known: Mutex::new(known) })
+        let model =
+            Model { disks, quorum, retention_ms, is_sync_flush: flushed, ..Model::default() };
+        Arc::new(Self { model: Mutex::new(model) })
     }
 
     /// Sets the number of disks that must have a committed entry.
     pub fn set_quorum(&self, quorum: usize) {
-        self.known.lock().quorum = quorum;
+        self.model.lock().quorum = quorum;
     }
 
     /// Returns a state machine for offline recovery. The entries that it applies become the
     /// committed log.
     pub fn watch_recovery(self: &Arc<Self>) -> Box<dyn Recover> {
         let machine = Applier::for_recovery();
-        Box::new(WatchedRecovery { checks: self.clone(), machine, has_skipped: false })
+        Box::new(CheckedRecovery { checks: self.clone(), machine, has_skipped: false })
     }
 
     /// Resets the leaders and the quorum after a recovery has created a new group from the old log.
     pub fn begin_group(&self) {
-        let mut known = self.known.lock();
-        known.leaders.clear();
-        known.quorum = 1;
+        let mut model = self.model.lock();
+        model.leaders.clear();
+        model.quorum = 1;
     }
 
     /// Returns the ids of the messages whose records are in `entries`, by index.
     pub fn records_in(&self, entries: Range<u64>) -> BTreeMap<u64, Vec<String>> {
-        let known = self.known.lock();
-        known.records.range(entries).map(|(index, ids)| (*index, ids.clone())).collect()
+        let model = self.model.lock();
+        model.records.range(entries).map(|(index, ids)| (*index, ids.clone())).collect()
     }
 
     /// Returns the index of the last committed entry that is intact on `disk`.
     pub fn last_committed_on(&self, disk: &Disk) -> u64 {
-        let known = self.known.lock();
+        let model = self.model.lock();
         let is_committed = |(index, term): &(u64, u64)| {
             !log_file::was_flipped(*index)
-                && known.committed.get(index).is_some_and(|it| it.term == *term)
+                && model.committed.get(index).is_some_and(|entry| entry.term == *term)
         };
         log_file::entries(disk).into_iter().rfind(is_committed).map_or(0, |(index, _)| index)
     }
 
     /// Returns the highest index before which retention has ever deleted messages.
     pub fn trimmed_before(&self) -> u64 {
-        self.known.lock().trimmed_before
+        self.model.lock().trimmed_before
     }
 
     /// Makes the next entry that `node_id` applies write a spurious key. `None` clears the fault.
     pub fn diverge(&self, node_id: Option<u64>) {
-        self.known.lock().diverging = node_id.map(|node_id| (node_id, false));
+        self.model.lock().diverging = node_id.map(|node_id| (node_id, false));
     }
 
     /// Returns whether the spurious key of [`Self::diverge`] has been written.
     pub fn has_diverged(&self) -> bool {
-        self.known.lock().diverging.is_some_and(|(_, has_happened)| has_happened)
+        self.model.lock().diverging.is_some_and(|(_, has_happened)| has_happened)
     }
 
     /// Returns the last index at which a node may have had a diverged state.
     pub fn diverged_until(&self) -> u64 {
-        self.known.lock().diverged_until
+        self.model.lock().diverged_until
     }
 
     /// Wraps `machine` so that every entry that it applies is checked.
     pub fn watch(self: &Arc<Self>, process: &Process, machine: Box<dyn Apply>) -> Box<dyn Apply> {
-        Box::new(Watched { checks: self.clone(), process: process.clone(), machine, loaded: false })
+        Box::new(CheckedMachine {
+            checks: self.clone(),
+            process: process.clone(),
+            machine,
+            loaded: false,
+        })
     }
 
     /// Returns the index of the first committed entry that contains the message.
     pub fn stored_at(&self, message_id: &str) -> Option<u64> {
-        self.known.lock().stored.get(message_id).copied()
+        self.model.lock().stored.get(message_id).copied()
     }
 
     /// Returns whether acknowledged entries are guaranteed to be flushed on a quorum.
-    pub fn is_flushed(&self) -> bool {
-        self.known.lock().flushed
+    pub fn is_sync_flush(&self) -> bool {
+        self.model.lock().is_sync_flush
     }
 
     /// Returns the number of entries applied so far.
     pub fn committed_count(&self) -> usize {
-        self.known.lock().committed.len()
+        self.model.lock().committed.len()
     }
 
     /// Returns the latest timestamp in the log, as Unix time in milliseconds.
     pub fn time_ms(&self) -> u64 {
-        self.known.lock().time_ms
+        self.model.lock().time_ms
     }
 
     /// Returns the number of terms that had a leader.
     pub fn leader_count(&self) -> usize {
-        self.known.lock().leaders.len()
+        self.model.lock().leaders.len()
     }
 
     /// Returns the number of installed snapshots.
     pub fn installed(&self) -> u64 {
-        self.known.lock().installed
+        self.model.lock().installed
     }
 
     /// Returns the last volume id that the node reported.
     pub fn volume_id(&self, node_id: u64) -> String {
-        self.known.lock().volumes.get(&node_id).cloned().unwrap_or_default()
+        self.model.lock().volumes.get(&node_id).cloned().unwrap_or_default()
     }
 
-    fn applied(&self, process: &Process, position: LogPosition, body: &Bytes, state: u64) {
-        let mut known = self.known.lock();
+    fn check_applied(&self, process: &Process, position: LogPosition, body: &Bytes, state: u64) {
+        let mut model = self.model.lock();
         let (entry, index) = (Committed::new(position, body, state), position.index);
-        trace::note(format_args!(
+        trace::record(format_args!(
             "{process:?} applies {index} of term {} state {state:x}",
             position.term
         ));
-        let is_wrong = known.diverging == Some((process.node_id(), true));
-        if is_wrong {
-            known.diverged_until = known.diverged_until.max(index);
+        let has_diverged = model.diverging == Some((process.node_id(), true));
+        if has_diverged {
+            model.diverged_until = model.diverged_until.max(index);
         }
         // A state hash of 0 means that the hash is unknown.
-        let entry = Committed { state: if is_wrong { 0 } else { state }, ..entry };
+        let entry = Committed { state: if has_diverged { 0 } else { state }, ..entry };
         // With asynchronous flushing, a power loss can drop an entry from all disks, and a later
         // term then replaces it.
-        if !known.flushed && known.committed.get(&index).is_some_and(|it| it.term < entry.term) {
-            known.committed.split_off(&index);
+        if !model.is_sync_flush
+            && model.committed.get(&index).is_some_and(|it| it.term < entry.term)
+        {
+            model.committed.split_off(&index);
         }
-        if let Some(before) = known.committed.get(&index) {
-            let state = if before.state == 0 || is_wrong { before.state } else { state };
+        if let Some(before) = model.committed.get(&index) {
+            let state = if before.state == 0 || has_diverged { before.state } else { state };
             if *before != (Committed { state, ..entry }) {
                 trace::violation(format_args!(
                     "node {} applied {entry:x?} at index {index}, which conflicts with {before:x?}",
@@ -299,79 +309,85 @@ impl Checks {
             }
             return;
         }
-        let holds = |disk: &&Disk| log_file::holds(disk, position.term, index);
-        let holding = known.disks.iter().filter(holds).count();
-        if known.flushed && holding < known.quorum {
+        let has_entry = |disk: &&Disk| log_file::is_durable(disk, position.term, index);
+        let replicas = model.disks.iter().filter(has_entry).count();
+        if model.is_sync_flush && replicas < model.quorum {
             trace::violation(format_args!(
-                "entry {index} of term {} is committed but durable on only {holding} disks; the \
+                "entry {index} of term {} is committed but durable on only {replicas} disks; the \
                  quorum is {}",
-                position.term, known.quorum
+                position.term, model.quorum
             ));
         }
-        known.add(index, entry, body);
+        model.add(index, entry, body);
     }
 
     /// Checks a node's status report: one leader per term, monotonic progress, ordered log indexes.
-    pub fn status(&self, process: &Process, status: &raftmq_proto::raftmq::NodeStatusResponse) {
-        let mut known = self.known.lock();
+    pub fn check_status(
+        &self,
+        process: &Process,
+        check_status: &raftmq_proto::raftmq::NodeStatusResponse,
+    ) {
+        let mut model = self.model.lock();
         let node_id = process.node_id();
-        known.volumes.insert(node_id, status.volume_id.clone());
-        if status.role == "leader" {
-            let leader = *known.leaders.entry(status.term).or_insert(node_id);
+        model.volumes.insert(node_id, check_status.volume_id.clone());
+        if check_status.role == "leader" {
+            let leader = *model.leaders.entry(check_status.term).or_insert(node_id);
             if leader != node_id {
                 trace::violation(format_args!(
                     "nodes {leader} and {node_id} are both leader in term {}",
-                    status.term
+                    check_status.term
                 ));
             }
         }
-        let seen = known.seen.entry(node_id).or_default();
-        if seen.incarnation != process.incarnation() {
-            *seen = Seen { incarnation: process.incarnation(), ..Seen::default() };
+        let last = model.last_status.entry(node_id).or_default();
+        if last.incarnation != process.incarnation() {
+            *last =
+                ObservedStatus { incarnation: process.incarnation(), ..ObservedStatus::default() };
         }
-        let now = Seen {
+        let now = ObservedStatus {
             incarnation: process.incarnation(),
-            term: status.term,
-            committed: status.commit_index,
-            applied: status.applied_index,
-            disorder: seen.disorder,
+            term: check_status.term,
+            committed: check_status.commit_index,
+            applied: check_status.applied_index,
+            out_of_order_count: last.out_of_order_count,
         };
         // A rebuild reapplies the entries that follow a peer's snapshot.
-        let is_rebuilding = status.trouble.contains("rebuilding its state");
-        let goes_back = now.committed < seen.committed || now.applied < seen.applied;
-        if now.term < seen.term || goes_back && !is_rebuilding {
+        let is_rebuilding = check_status.trouble.contains("rebuilding its state");
+        let has_regressed = now.committed < last.committed || now.applied < last.applied;
+        if now.term < last.term || has_regressed && !is_rebuilding {
             trace::violation(format_args!(
                 "node {node_id} regressed: term {} to {}, committed {} to {}, applied {} to {}",
-                seen.term, now.term, seen.committed, now.committed, seen.applied, now.applied
+                last.term, now.term, last.committed, now.committed, last.applied, now.applied
             ));
         }
-        *seen = now;
-        let ordered = status.message_first_index <= status.raft_first_index
-            && status.raft_first_index <= status.applied_index + 1
-            && status.applied_index <= status.last_log_index;
-        let is_installing = || process.disk().files().iter().any(|path| path.ends_with(TAKEN_OVER));
-        let is_well = ordered || status.last_log_index == 0 || is_installing();
-        seen.disorder = if is_well { 0 } else { seen.disorder + 1 };
-        if seen.disorder > DISORDER_MAX {
+        *last = now;
+        let ordered = check_status.message_first_index <= check_status.raft_first_index
+            && check_status.raft_first_index <= check_status.applied_index + 1
+            && check_status.applied_index <= check_status.last_log_index;
+        let is_installing =
+            || process.disk().files().iter().any(|path| path.ends_with(INSTALL_MARKER));
+        let is_valid = ordered || check_status.last_log_index == 0 || is_installing();
+        last.out_of_order_count = if is_valid { 0 } else { last.out_of_order_count + 1 };
+        if last.out_of_order_count > OUT_OF_ORDER_MAX {
             trace::violation(format_args!(
                 "node {node_id} has log indexes out of order: log start {}, first unpurged {}, \
                  applied {}, last {}",
-                status.message_first_index,
-                status.raft_first_index,
-                status.applied_index,
-                status.last_log_index
+                check_status.message_first_index,
+                check_status.raft_first_index,
+                check_status.applied_index,
+                check_status.last_log_index
             ));
         }
     }
 
     /// Checks, at the end of a run, that the log on each disk matches the applied entries.
-    pub fn logs_match(&self, node_ids: impl Iterator<Item = u64>) {
-        let known = self.known.lock();
+    pub fn check_logs_match(&self, node_ids: impl Iterator<Item = u64>) {
+        let model = self.model.lock();
         for number in node_ids {
-            let disk = &known.disks[number as usize - 1];
+            let disk = &model.disks[number as usize - 1];
             for (index, term) in log_file::entries(disk) {
-                if let Some(entry) = known.committed.get(&index)
-                    && (entry.term > term || entry.term < term && known.flushed)
+                if let Some(entry) = model.committed.get(&index)
+                    && (entry.term > term || entry.term < term && model.is_sync_flush)
                 {
                     trace::violation(format_args!(
                         "disk {number} has term {term} at index {index}, but term {} was committed",
@@ -383,14 +399,14 @@ impl Checks {
     }
 }
 
-struct Watched {
+struct CheckedMachine {
     checks: Arc<Checks>,
     process: Process,
     machine: Box<dyn Apply>,
     loaded: bool,
 }
 
-impl Apply for Watched {
+impl Apply for CheckedMachine {
     fn apply(
         &mut self,
         position: LogPosition,
@@ -399,10 +415,10 @@ impl Apply for Watched {
         mut batch: Batch,
         write: &mut dyn FnMut(Batch),
     ) -> Reply {
-        if let Some((node_id, has_happened @ false)) = &mut self.checks.known.lock().diverging
+        if let Some((node_id, has_happened @ false)) = &mut self.checks.model.lock().diverging
             && *node_id == self.process.node_id()
         {
-            batch.put(WRONG_KEY, b"");
+            batch.put(DIVERGENCE_KEY, b"");
             *has_happened = true;
         }
         let mut state = 0;
@@ -411,7 +427,7 @@ impl Apply for Watched {
             write(batch);
         });
         if !self.process.is_dead() {
-            self.checks.applied(&self.process, position, body, state);
+            self.checks.check_applied(&self.process, position, body, state);
         }
         reply
     }
@@ -419,7 +435,7 @@ impl Apply for Watched {
     fn load(&mut self, store: &StateStore) {
         // The state store is loaded once at startup, and again whenever a snapshot replaces it.
         if std::mem::replace(&mut self.loaded, true) {
-            self.checks.known.lock().installed += 1;
+            self.checks.model.lock().installed += 1;
         }
         self.machine.load(store);
     }
@@ -428,19 +444,19 @@ impl Apply for Watched {
         self.machine.time_ms(body)
     }
 
-    fn applied(&mut self) {
-        self.machine.applied();
+    fn on_batch_applied(&mut self) {
+        self.machine.on_batch_applied();
     }
 }
 
-struct WatchedRecovery {
+struct CheckedRecovery {
     checks: Arc<Checks>,
     machine: Box<dyn Recover>,
     /// Whether a missing entry was skipped. The state then differs from the old group's state.
     has_skipped: bool,
 }
 
-impl Apply for WatchedRecovery {
+impl Apply for CheckedRecovery {
     fn apply(
         &mut self,
         position: LogPosition,
@@ -454,10 +470,10 @@ impl Apply for WatchedRecovery {
             state = batch.state_hash();
             write(batch);
         });
-        let (mut known, index) = (self.checks.known.lock(), position.index);
+        let (mut model, index) = (self.checks.model.lock(), position.index);
         let entry = Committed::new(position, body, state);
-        trace::note(format_args!("a recovery applies {index} of term {}", entry.term));
-        match known.committed.get_mut(&index) {
+        trace::record(format_args!("a recovery applies {index} of term {}", entry.term));
+        match model.committed.get_mut(&index) {
             Some(before) if (before.term, before.body) == (entry.term, entry.body) => {
                 if self.has_skipped {
                     before.state = 0;
@@ -469,12 +485,13 @@ impl Apply for WatchedRecovery {
             }
             // The recovery sources lack the rest of the committed log.
             _ => {
-                let newer = known.committed.iter().find(|(_, it)| it.term > entry.term);
+                let newer =
+                    model.committed.iter().find(|(_, committed)| committed.term > entry.term);
                 let end = newer.map_or(index, |(newer, _)| index.min(*newer));
-                known.truncate(end);
+                model.truncate(end);
                 // The last entry of a recovery is written after these checks, so its hash is not
                 // final.
-                known.add(index, Committed { state: 0, ..entry }, body);
+                model.add(index, Committed { state: 0, ..entry }, body);
             }
         }
         reply
@@ -489,7 +506,7 @@ impl Apply for WatchedRecovery {
     }
 }
 
-impl Recover for WatchedRecovery {
+impl Recover for CheckedRecovery {
     fn skip_entries(&mut self) {
         self.has_skipped = true;
         self.machine.skip_entries();
@@ -509,7 +526,7 @@ pub struct Transaction {
     /// Whether the producer decided to commit.
     pub commits: bool,
     /// Whether the producer has sent its decision to a broker, or is about to.
-    pub said: bool,
+    pub is_decision_sent: bool,
 }
 
 /// The requests that clients made and the responses that they received.
@@ -535,9 +552,9 @@ pub struct History {
     /// group is FIFO.
     pub last_consumed: BTreeMap<String, i64>,
     /// The messages whose consumer acknowledgement had an unknown outcome.
-    pub perhaps_consumed: BTreeSet<String>,
+    pub maybe_consumed: BTreeSet<String>,
     /// The number of client requests.
-    pub calls: u64,
+    pub requests: u64,
     /// The number of client requests with an unknown outcome.
     pub unknown: u64,
 }
@@ -545,7 +562,7 @@ pub struct History {
 impl History {
     /// Checks a message that a consumer received when the latest timestamp in the log was
     /// `time_ms`.
-    pub fn received(&self, message: &v2::SystemProperties, time_ms: u64) {
+    pub fn check_received(&self, message: &v2::SystemProperties, time_ms: u64) {
         let id = &message.message_id;
         let due_ms = message
             .delivery_timestamp
@@ -553,7 +570,9 @@ impl History {
         if due_ms > time_ms {
             trace::violation(format_args!("message {id} arrived {} ms early", due_ms - time_ms));
         }
-        if !self.has_gaps && self.transactions.get(id).is_some_and(|it| !it.commits || !it.said) {
+        if !self.has_gaps
+            && self.transactions.get(id).is_some_and(|txn| !txn.commits || !txn.is_decision_sent)
+        {
             trace::violation(format_args!("uncommitted transactional message {id} was delivered"));
         }
         let last = message.message_group.as_ref().and_then(|group| self.last_consumed.get(group));

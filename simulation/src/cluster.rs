@@ -33,7 +33,7 @@ use crate::votes;
 const FULL_DISK: &str = "no storage space";
 
 /// The interval at which node status is polled.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The delay before the first transaction check, and the interval between checks.
 const TRANSACTION_CHECK: Duration = Duration::from_secs(2);
@@ -63,28 +63,28 @@ struct Slot {
     disk: Disk,
     process: Option<Process>,
     broker: Option<Arc<SimulatedBroker>>,
-    death: Death,
+    next_crash: Crash,
     /// Whether a fault keeps the running node from participating in the group.
-    troubled: bool,
+    is_impaired: bool,
     /// Whether the node was a voter when the group last had a leader and has lost no data since.
-    votes: bool,
+    is_voter: bool,
 }
 
 /// The parameters of a node's next crash.
 #[derive(Clone, Copy, Debug)]
-pub struct Death {
+pub struct Crash {
     /// Whether the host loses power, and with it unflushed data.
     pub power_lost: bool,
     /// The time until the node restarts.
-    pub down: Duration,
+    pub downtime: Duration,
     /// The data that the disk loses while the node is down.
     pub loss: Loss,
 }
 
-impl Default for Death {
+impl Default for Crash {
     fn default() -> Self {
-        let down = Duration::from_millis(300);
-        Self { power_lost: false, down, loss: Loss::Nothing }
+        let downtime = Duration::from_millis(300);
+        Self { power_lost: false, downtime, loss: Loss::Nothing }
     }
 }
 
@@ -99,9 +99,9 @@ impl Cluster {
                 disk: disk.clone(),
                 process: None,
                 broker: None,
-                death: Death::default(),
-                troubled: false,
-                votes: false,
+                next_crash: Crash::default(),
+                is_impaired: false,
+                is_voter: false,
             })
         });
         let nodes = nodes.collect();
@@ -135,15 +135,15 @@ impl Cluster {
     /// Kills a node permanently.
     pub fn retire(&self, node_id: u64) {
         self.members.lock().retain(|id| *id != node_id);
-        self.kill(node_id, Death::default(), "replaced");
+        self.kill(node_id, Crash::default(), "replaced");
     }
 
     /// Kills all nodes, runs `work`, and then lets the nodes restart.
     pub async fn while_stopped<T>(&self, work: impl Future<Output = T>) -> T {
         self.is_stopped.store(true, Ordering::Relaxed);
-        let power_lost = draw().once_in(2);
+        let power_lost = draw().one_in(2);
         for node_id in self.ids() {
-            self.kill(node_id, Death { power_lost, ..Death::default() }, "whole group stopped");
+            self.kill(node_id, Crash { power_lost, ..Crash::default() }, "whole group stopped");
         }
         // Wait until all client requests have timed out.
         tokio::time::sleep(Duration::from_secs(6)).await;
@@ -154,18 +154,18 @@ impl Cluster {
 
     /// Forgets a node's vote and voter status, because its data directory was replaced.
     pub fn forget(&self, node_id: u64) {
-        self.slot(node_id).votes = false;
+        self.slot(node_id).is_voter = false;
         votes::forget(node_id);
     }
 
     /// Returns the `tier_to` setting: the object store location, if tiered storage is enabled.
     pub fn tier_to(&self) -> Option<String> {
-        let place = self.storage.directory().join("tier");
-        self.plan.has(Feature::Tiering).then(|| place.display().to_string())
+        let location = self.storage.directory().join("tier");
+        self.plan.has(Feature::Tiering).then(|| location.display().to_string())
     }
 
     /// Returns the process and the broker of the leader.
-    pub fn leading(&self) -> Option<(Process, Arc<SimulatedBroker>)> {
+    pub fn leader_node(&self) -> Option<(Process, Arc<SimulatedBroker>)> {
         self.node(self.leader()?)
     }
 
@@ -191,21 +191,21 @@ impl Cluster {
 
     /// Returns the first node that considers itself the serving leader.
     pub fn leader(&self) -> Option<u64> {
-        let leads = |node_id: &u64| {
+        let is_leader = |node_id: &u64| {
             self.node(*node_id).is_some_and(|(_, broker)| broker.leading_term().is_some())
         };
-        self.ids().find(leads)
+        self.ids().find(is_leader)
     }
 
     /// Records whether a fault keeps a node from participating in the group.
-    pub fn set_troubled(&self, node_id: u64, troubled: bool) {
-        self.slot(node_id).troubled = troubled;
+    pub fn set_impaired(&self, node_id: u64, is_impaired: bool) {
+        self.slot(node_id).is_impaired = is_impaired;
     }
 
     /// Records which nodes are voters, if there is a leader. Returns whether every node is up,
     /// caught up and a voter.
-    pub fn count_voters(&self) -> bool {
-        let Some((_, leader)) = self.leading() else {
+    pub fn refresh_voters(&self) -> bool {
+        let Some((_, leader)) = self.leader_node() else {
             return false;
         };
         let members = leader.raft().members();
@@ -213,13 +213,13 @@ impl Cluster {
         let mut all = true;
         for node_id in self.ids() {
             // A node that is still catching up reports an outdated membership.
-            let votes = members.iter().any(|member| member.node_id == node_id && member.voter)
+            let is_voter = members.iter().any(|member| member.node_id == node_id && member.voter)
                 && self.node(node_id).is_some_and(|(_, broker)| {
                     let status = broker.raft().status();
                     status.is_member && status.applied_index + CAUGHT_UP_ENTRIES >= applied
                 });
-            self.slot(node_id).votes |= votes;
-            all &= votes;
+            self.slot(node_id).is_voter |= is_voter;
+            all &= is_voter;
         }
         all
     }
@@ -228,44 +228,44 @@ impl Cluster {
     pub fn is_healthy(&self) -> bool {
         let healthy = self.ids().filter(|node_id| {
             let slot = self.slot(*node_id);
-            slot.broker.is_some() && slot.votes && !slot.troubled
+            slot.broker.is_some() && slot.is_voter && !slot.is_impaired
         });
         healthy.count() as u64 > self.plan.node_count / 2
     }
 
     /// Sets the parameters of a node's next crash, whenever it happens.
-    pub fn arrange(&self, node_id: u64, death: Death) {
-        self.slot(node_id).death = death;
+    pub fn set_next_crash(&self, node_id: u64, crash: Crash) {
+        self.slot(node_id).next_crash = crash;
     }
 
     /// Kills the process of a node.
-    pub fn kill(&self, node_id: u64, death: Death, why: &str) {
-        self.arrange(node_id, death);
-        net::set_power(node_id, !death.power_lost);
+    pub fn kill(&self, node_id: u64, crash: Crash, reason: &str) {
+        self.set_next_crash(node_id, crash);
+        net::set_power(node_id, !crash.power_lost);
         if let Some(process) = self.process(node_id) {
-            process.kill(why);
+            process.kill(reason);
         }
     }
 
     /// Returns whether every node is up, is a voter, and has the same applied index, state hash and
     /// last log index.
-    pub fn agrees(&self) -> bool {
+    pub fn has_converged(&self) -> bool {
         let mut first = None;
         self.ids().all(|node_id| {
             let Some((_, broker)) = self.node(node_id) else { return false };
             let status = broker.raft().status();
-            let mind = (status.applied_index, status.state_hash, status.last_log_index);
-            status.membership == "voter" && *first.get_or_insert(mind) == mind
+            let progress = (status.applied_index, status.state_hash, status.last_log_index);
+            status.membership == "voter" && *first.get_or_insert(progress) == progress
         })
     }
 
     /// Starts a node and restarts it whenever it dies, until it is retired.
     pub async fn supervise(self: Arc<Self>, node_id: u64) {
         let disk = self.disk(node_id);
-        let mut left: Option<Left> = None;
+        let mut pre_crash: Option<PreCrashState> = None;
         for incarnation in 0.. {
             while self.is_stopped.load(Ordering::Relaxed) {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             if !self.members.lock().contains(&node_id) {
                 return;
@@ -273,102 +273,102 @@ impl Cluster {
             net::set_power(node_id, true);
             let process = Process::start(node_id, incarnation, disk.clone());
             self.slot(node_id).process = Some(process.clone());
-            trace::note(format_args!("{process:?} starts"));
+            trace::record(format_args!("{process:?} starts"));
             let start = process.run(start(self.clone(), process.clone()));
             tokio::select! {
                 biased;
-                _ = process.dead() => (),
-                started = start => self.started(&process, started, left.take()),
+                _ = process.wait_for_exit() => (),
+                started = start => self.on_started(&process, started, pre_crash.take()),
             }
-            let why = process.dead().await;
-            let death = {
+            let reason = process.wait_for_exit().await;
+            let crash = {
                 let mut slot = self.slot(node_id);
                 slot.broker = None;
-                std::mem::take(&mut slot.death)
+                std::mem::take(&mut slot.next_crash)
             };
             // A crash at the n-th disk operation bypasses `kill`, so cut the power here too.
-            if death.power_lost {
+            if crash.power_lost {
                 net::set_power(node_id, false);
             }
-            let mut remains = Left {
+            let mut state = PreCrashState {
                 // With asynchronous flushing, the group may continue without the last entries.
                 last_index: log_file::last_index(&disk)
                     .filter(|_| self.plan.flush == FlushMode::Sync),
-                promised: votes::promised(node_id),
+                vote: votes::last_persisted(node_id),
                 volume_id: self.checks.volume_id(node_id),
                 loss: Loss::Nothing,
             };
-            disk.crash(death.power_lost);
-            tokio::time::sleep(death.down).await;
-            if death.loss.happen(&disk) {
-                remains.loss = death.loss;
-                if death.loss.breaks_promise() {
+            disk.crash(crash.power_lost);
+            tokio::time::sleep(crash.downtime).await;
+            if crash.loss.inject(&disk) {
+                state.loss = crash.loss;
+                if crash.loss.affects_durable_state() {
                     self.forget(node_id);
                 }
             }
-            left = Some(remains);
-            trace::note(format_args!("node {node_id} was down: {why}"));
+            pre_crash = Some(state);
+            trace::record(format_args!("node {node_id} was down: {reason}"));
         }
     }
 
     /// Checks the outcome of a start against the state before the crash, and starts monitoring the
     /// node.
-    fn started(
+    fn on_started(
         self: &Arc<Self>,
         process: &Process,
         started: Result<SimulatedBroker, StartError>,
-        left: Option<Left>,
+        pre_crash: Option<PreCrashState>,
     ) {
         let node_id = process.node_id();
-        let loss = left.as_ref().map_or(Loss::Nothing, |left| left.loss);
+        let loss = pre_crash.as_ref().map_or(Loss::Nothing, |state| state.loss);
         let broker = match started {
             Ok(broker) => broker,
             Err(error) if error.to_string().contains(FAILED_FLUSH) => {
-                self.kill(node_id, Death::default(), "disk failure during startup");
+                self.kill(node_id, Crash::default(), "disk failure during startup");
                 return;
             }
             Err(error) => {
-                if !loss.breaks_promise() {
+                if !loss.affects_durable_state() {
                     trace::violation(format_args!(
                         "node {node_id} failed to start although it lost no log entry or vote: \
                          {error}"
                     ));
                 }
                 // Wipe the disk, as an operator would.
-                let death = Death { loss: Loss::Everything, ..Death::default() };
-                self.kill(node_id, death, "failed to start");
+                let crash = Crash { loss: Loss::Everything, ..Crash::default() };
+                self.kill(node_id, crash, "failed to start");
                 return;
             }
         };
-        if let Some(left) = left {
-            left.check(node_id, &broker);
+        if let Some(pre_crash) = pre_crash {
+            pre_crash.check(node_id, &broker);
         }
-        self.checks.status(process, &broker.raft().status());
+        self.checks.check_status(process, &broker.raft().status());
         let broker = Arc::new(broker);
         self.slot(node_id).broker = Some(broker.clone());
-        tokio::spawn(process.run(watch(self.clone(), process.clone(), broker.clone())));
-        let ending = process.clone();
+        tokio::spawn(process.run(monitor(self.clone(), process.clone(), broker.clone())));
+        let exiting = process.clone();
         tokio::spawn(process.run(async move {
-            let why = broker.raft().failed().await.to_string();
+            let reason = broker.raft().failed().await.to_string();
             // A real broker exits when its disk fails or is full.
-            if why.contains(FAILED_FLUSH) || why.contains(FULL_DISK) {
-                ending.kill(&format!("Raft stopped: {why}"));
+            if reason.contains(FAILED_FLUSH) || reason.contains(FULL_DISK) {
+                exiting.kill(&format!("Raft stopped: {reason}"));
                 return;
             }
-            trace::violation(format_args!("Raft stopped unexpectedly on node {node_id}: {why}"));
+            trace::violation(format_args!("Raft stopped unexpectedly on node {node_id}: {reason}"));
         }));
     }
 }
 
 /// The durable state that a node must still have after a crash.
-struct Left {
+struct PreCrashState {
     last_index: Option<u64>,
-    promised: Option<VoteRecord>,
+    vote: Option<VoteRecord>,
     volume_id: String,
     loss: Loss,
 }
 
-impl Left {
+impl PreCrashState {
     fn check(&self, node_id: u64, broker: &SimulatedBroker) {
         let group = broker.raft();
         // A node with a new volume id rejoins as a new member and is not bound by the old state.
@@ -389,21 +389,21 @@ impl Left {
         let vote = group.log().vote();
         // Following a leader places no constraint on votes in that term. A node that has voted for
         // itself, or restarts as if it had, cannot vote for another node.
-        let kept = |promised: VoteRecord| {
+        let is_compatible = |persisted: VoteRecord| {
             vote.is_some_and(|vote| {
-                vote.term > promised.term
-                    || (vote.term == promised.term
-                        && (vote.node_id == promised.node_id
+                vote.term > persisted.term
+                    || (vote.term == persisted.term
+                        && (vote.node_id == persisted.node_id
                             || vote.committed
-                            || promised.committed
+                            || persisted.committed
                             || vote.node_id == node_id))
             })
         };
-        if let Some(promised) = self.promised
-            && !kept(promised)
+        if let Some(persisted) = self.vote
+            && !is_compatible(persisted)
         {
             trace::violation(format_args!(
-                "node {node_id} lost {:?}: it persisted {promised:?} but started with {vote:?}",
+                "node {node_id} lost {:?}: it persisted {persisted:?} but started with {vote:?}",
                 self.loss
             ));
         }
@@ -419,10 +419,10 @@ async fn start(cluster: Arc<Cluster>, process: Process) -> Result<SimulatedBroke
     let config = config(&cluster, &process, process.node_id());
     let (dying, flush) = (process.clone(), cluster.plan.flush);
     let on_fatal = Arc::new(move |error: &std::io::Error| {
-        let why = error.to_string();
-        let is_lost = flush == FlushMode::Async && why.contains(LOST_ENTRIES);
-        if !is_lost && !why.contains(FAILED_FLUSH) {
-            trace::violation(format_args!("{dying:?} exited with a fatal error: {why}"));
+        let reason = error.to_string();
+        let is_lost = flush == FlushMode::Async && reason.contains(LOST_ENTRIES);
+        if !is_lost && !reason.contains(FAILED_FLUSH) {
+            trace::violation(format_args!("{dying:?} exited with a fatal error: {reason}"));
         }
         dying.kill(&format!("fatal error: {error}"));
     });
@@ -465,11 +465,11 @@ pub fn config(cluster: &Cluster, process: &Process, node_id: u64) -> Config {
 }
 
 /// Polls and checks the status of a node for as long as it runs.
-async fn watch(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedBroker>) {
+async fn monitor(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedBroker>) {
     // Stagger the polls of different nodes.
     tokio::time::sleep(draw().micros(0, 50_000)).await;
     loop {
-        cluster.checks.status(&process, &broker.raft().status());
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        cluster.checks.check_status(&process, &broker.raft().status());
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

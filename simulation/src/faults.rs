@@ -14,32 +14,32 @@ use raftmq_env::trace;
 use tokio::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::cluster::Death;
+use crate::cluster::Crash;
 use crate::cluster::config;
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
 
 /// The time within which a node that lost its disk must become a voter again, absent other faults.
-pub const REJOIN: Duration = Duration::from_secs(90);
+pub const REJOIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time within which the log must grow enough to be trimmed.
-const TRIM: Duration = Duration::from_secs(60);
+const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// The host of the process that claims a member's node id.
-const STRAY_HOST: u64 = 99;
+const DUPLICATE_NODE_HOST: u64 = 99;
 
 /// Injects faults until the plan's fault phase ends, then heals them all. Returns the number of
 /// injected faults.
-pub async fn torment(operator: &Operator) -> u64 {
+pub async fn run_fault_phase(operator: &Operator) -> u64 {
     let cluster = &operator.cluster;
-    let until = Instant::now() + cluster.plan.chaos;
+    let deadline = Instant::now() + cluster.plan.fault_phase;
     let mut count = 0;
-    while Instant::now() < until {
+    while Instant::now() < deadline {
         let (low, high) = cluster.plan.between_faults_ms;
         tokio::time::sleep(Duration::from_millis(draw().between(low, high))).await;
         let kinds = &cluster.plan.faults;
         let fault = kinds[draw().between(0, kinds.len() as u64 - 1) as usize];
-        trace::note(format_args!("fault {fault:?}"));
-        happen(operator, fault).await;
+        trace::record(format_args!("fault {fault:?}"));
+        inject(operator, fault).await;
         count += 1;
     }
     for node_id in cluster.ids() {
@@ -47,24 +47,24 @@ pub async fn torment(operator: &Operator) -> u64 {
         cluster.disk(node_id).set_faults(|faults| {
             *faults = Faults { flush_us: plan.flush_us, ..Faults::default() };
         });
-        cluster.set_troubled(node_id, false);
+        cluster.set_impaired(node_id, false);
         if let Some(process) = cluster.process(node_id) {
-            process.set_clock_wrong_ms(0);
+            process.set_clock_skew_ms(0);
             process.resume();
         }
     }
-    healthy_links(cluster);
+    heal_links(cluster);
     count
 }
 
 /// Restores every link to the plan's normal latency and removes all partitions.
-pub fn healthy_links(cluster: &Cluster) {
+pub fn heal_links(cluster: &Cluster) {
     each_link(cluster, |from, to| {
         let delay_us = cluster.plan.delay_us;
         net::set_quality(from, to, Quality { delay_us, ..Quality::default() });
         net::set_cut(from, to, false);
     });
-    cluster.ids().for_each(|node_id| cluster.set_troubled(node_id, false));
+    cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, false));
 }
 
 /// Throttles the links to a node to 10 ms per KiB.
@@ -74,16 +74,16 @@ fn slow_links_to(cluster: &Cluster, node_id: u64) {
     others.for_each(|other| net::set_quality(other, node_id, quality));
 }
 
-fn trouble_all(cluster: &Cluster) {
-    cluster.ids().for_each(|node_id| cluster.set_troubled(node_id, true));
+fn mark_all_impaired(cluster: &Cluster) {
+    cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, true));
 }
 
 /// Isolates a node by cutting its outbound links, its inbound links, or both.
-fn cut_off(cluster: &Cluster, node_id: u64, from: bool, to: bool) {
-    cluster.set_troubled(node_id, true);
+fn isolate(cluster: &Cluster, node_id: u64, outbound: bool, inbound: bool) {
+    cluster.set_impaired(node_id, true);
     for other in cluster.ids().filter(|other| *other != node_id) {
-        net::set_cut(node_id, other, from);
-        net::set_cut(other, node_id, to);
+        net::set_cut(node_id, other, outbound);
+        net::set_cut(other, node_id, inbound);
     }
 }
 
@@ -96,152 +96,165 @@ fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
 }
 
 /// Picks the leader half of the time, and otherwise a random node.
-fn some_node(cluster: &Cluster) -> u64 {
+fn pick_node(cluster: &Cluster) -> u64 {
     let any = cluster.any_id();
     let leader = cluster.leader();
-    if draw().once_in(2) { leader.unwrap_or(any) } else { any }
+    if draw().one_in(2) { leader.unwrap_or(any) } else { any }
 }
 
-async fn lasting(cluster: &Cluster) {
+async fn wait_fault_duration(cluster: &Cluster) {
     let (low, high) = cluster.plan.fault_ms;
     tokio::time::sleep(Duration::from_millis(draw().between(low, high))).await;
 }
 
-fn down(low_ms: u64, high_ms: u64) -> Duration {
+fn random_duration(low_ms: u64, high_ms: u64) -> Duration {
     Duration::from_millis(draw().between(low_ms, high_ms))
 }
 
-async fn happen(operator: &Operator, fault: Fault) {
+async fn inject(operator: &Operator, fault: Fault) {
     let cluster = &*operator.cluster;
-    let node_id = some_node(cluster);
+    let node_id = pick_node(cluster);
     let disk = cluster.disk(node_id);
     match fault {
         Fault::Kill => {
-            let death = Death { down: down(10, 2000), ..Death::default() };
-            cluster.kill(node_id, death, "killed");
+            let crash = Crash { downtime: random_duration(10, 2000), ..Crash::default() };
+            cluster.kill(node_id, crash, "killed");
         }
         Fault::PowerCut => {
-            let death = Death { power_lost: true, down: down(100, 3000), ..Death::default() };
-            cluster.arrange(node_id, death);
+            let crash = Crash {
+                power_lost: true,
+                downtime: random_duration(100, 3000),
+                ..Crash::default()
+            };
+            cluster.set_next_crash(node_id, crash);
             // Crash during one of the next disk operations. If the disk is idle, kill the node
             // directly.
             disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 40)));
-            tokio::time::sleep(down(50, 1500)).await;
+            tokio::time::sleep(random_duration(50, 1500)).await;
             if disk.faults().crash_at_change.is_some() {
-                cluster.kill(node_id, death, "power cut");
+                cluster.kill(node_id, crash, "power cut");
             }
         }
         Fault::PowerCutAll => {
             for node_id in cluster.ids() {
-                let death = Death { power_lost: true, down: down(100, 1500), ..Death::default() };
-                cluster.kill(node_id, death, "power cut on all hosts");
+                let crash = Crash {
+                    power_lost: true,
+                    downtime: random_duration(100, 1500),
+                    ..Crash::default()
+                };
+                cluster.kill(node_id, crash, "power cut on all hosts");
             }
         }
         Fault::Pause => {
             if let Some(process) = cluster.process(node_id) {
-                pause(cluster, node_id, &process, lasting(cluster)).await;
+                pause(cluster, node_id, &process, wait_fault_duration(cluster)).await;
             }
         }
-        Fault::CutOff => {
-            let ways = draw().between(0, 2);
-            cut_off(cluster, node_id, ways != 1, ways != 2);
-            lasting(cluster).await;
-            healthy_links(cluster);
+        Fault::Isolate => {
+            let direction = draw().between(0, 2);
+            isolate(cluster, node_id, direction != 1, direction != 2);
+            wait_fault_duration(cluster).await;
+            heal_links(cluster);
         }
-        Fault::Split => {
-            trouble_all(cluster);
-            let side = Vec::from_iter(cluster.ids().filter(|_| draw().once_in(2)));
+        Fault::Partition => {
+            mark_all_impaired(cluster);
+            let side = Vec::from_iter(cluster.ids().filter(|_| draw().one_in(2)));
             each_link(cluster, |from, to| {
                 net::set_cut(from, to, side.contains(&from) != side.contains(&to));
             });
-            lasting(cluster).await;
-            healthy_links(cluster);
+            wait_fault_duration(cluster).await;
+            heal_links(cluster);
         }
         Fault::BadLinks => {
-            trouble_all(cluster);
+            mark_all_impaired(cluster);
             let high = draw().between(1_000, 80_000);
             let lost_permille = draw().between(0, 100);
             let delay_us = (cluster.plan.delay_us.0, high);
             let quality = Quality { delay_us, lost_permille, ..Quality::default() };
             each_link(cluster, |from, to| {
-                if draw().once_in(2) {
+                if draw().one_in(2) {
                     net::set_quality(from, to, quality);
                 }
             });
-            lasting(cluster).await;
-            healthy_links(cluster);
+            wait_fault_duration(cluster).await;
+            heal_links(cluster);
         }
         Fault::SlowDisk => {
             disk.set_faults(|faults| faults.flush_us = (10_000, 200_000));
-            lasting(cluster).await;
+            wait_fault_duration(cluster).await;
             disk.set_faults(|faults| faults.flush_us = cluster.plan.flush_us);
         }
         Fault::HungDisk => {
-            cluster.set_troubled(node_id, true);
+            cluster.set_impaired(node_id, true);
             disk.set_faults(|faults| faults.hangs = true);
-            lasting(cluster).await;
+            wait_fault_duration(cluster).await;
             disk.set_faults(|faults| faults.hangs = false);
-            cluster.set_troubled(node_id, false);
+            cluster.set_impaired(node_id, false);
         }
         Fault::FailedFlush => {
             // The process exits on the error. Its host either keeps running or loses power soon
             // after.
-            let power_lost = draw().once_in(2);
-            let death = Death { power_lost, down: down(100, 1000), ..Death::default() };
-            cluster.arrange(node_id, death);
+            let power_lost = draw().one_in(2);
+            let crash =
+                Crash { power_lost, downtime: random_duration(100, 1000), ..Crash::default() };
+            cluster.set_next_crash(node_id, crash);
             disk.set_faults(|faults| faults.fail_flush = Some(draw().between(1, 20)));
-            lasting(cluster).await;
+            wait_fault_duration(cluster).await;
             disk.set_faults(|faults| faults.fail_flush = None);
         }
         Fault::Transfer => transfer(cluster, node_id, None).await,
         Fault::Clock => {
             if let Some(process) = cluster.process(node_id) {
-                process.set_clock_wrong_ms(draw().between(0, 4000) as i64 - 2000);
+                process.set_clock_skew_ms(draw().between(0, 4000) as i64 - 2000);
             }
         }
-        Fault::Away => {
-            let death = Death { down: down(5_000, 15_000), ..Death::default() };
-            cluster.kill(node_id, death, "long outage");
+        Fault::LongOutage => {
+            let crash = Crash { downtime: random_duration(5_000, 15_000), ..Crash::default() };
+            cluster.kill(node_id, crash, "long outage");
         }
-        Fault::Damage => lose_disk(cluster, node_id, Loss::NewestEntry, rejoined(cluster)).await,
-        Fault::EmptyDisk => lose_disk(cluster, node_id, Loss::Everything, rejoined(cluster)).await,
-        Fault::Loses(loss) => lose_disk(cluster, node_id, loss, rejoined(cluster)).await,
+        Fault::BitFlip => {
+            lose_disk(cluster, node_id, Loss::NewestEntry, wait_for_rejoin(cluster)).await
+        }
+        Fault::EmptyDisk => {
+            lose_disk(cluster, node_id, Loss::Everything, wait_for_rejoin(cluster)).await
+        }
+        Fault::DataLoss(loss) => lose_disk(cluster, node_id, loss, wait_for_rejoin(cluster)).await,
         Fault::InterruptedInstall => {
-            trimmed(cluster).await;
+            wait_for_trim(cluster).await;
             let interrupt = interrupt_install(cluster, node_id);
             lose_disk(cluster, node_id, Loss::Everything, interrupt).await;
         }
         Fault::KilledInstall => {
-            trimmed(cluster).await;
+            wait_for_trim(cluster).await;
             let kill = kill_install(cluster, node_id);
             lose_disk(cluster, node_id, Loss::Everything, kill).await;
         }
         Fault::SmallDisk => {
-            trimmed(cluster).await;
+            wait_for_trim(cluster).await;
             // Allow the current usage plus 50% for the messages that arrive during the rejoin.
             let size_bytes = disk.used_bytes() * 3 / 2;
             let shrink = async {
                 disk.set_faults(|faults| faults.size_bytes = Some(size_bytes));
-                rejoined(cluster).await;
+                wait_for_rejoin(cluster).await;
                 disk.set_faults(|faults| faults.size_bytes = None);
             };
             lose_disk(cluster, node_id, Loss::Everything, shrink).await;
         }
         Fault::SlowJoin => {
-            trimmed(cluster).await;
+            wait_for_trim(cluster).await;
             let slow = async {
                 slow_links_to(cluster, node_id);
-                rejoined(cluster).await;
-                healthy_links(cluster);
+                wait_for_rejoin(cluster).await;
+                heal_links(cluster);
             };
             lose_disk(cluster, node_id, Loss::Everything, slow).await;
         }
         Fault::HungSource => {
-            trimmed(cluster).await;
+            wait_for_trim(cluster).await;
             lose_disk(cluster, node_id, Loss::Everything, hang_source(cluster, node_id)).await;
         }
-        Fault::DamagedSource => damage_source(cluster, node_id).await,
-        Fault::DamagedPair => damage_pair(cluster).await,
+        Fault::CorruptSource => corrupt_source(cluster, node_id).await,
+        Fault::CorruptPair => corrupt_pair(cluster).await,
         Fault::SlowDisks => {
             for node_id in cluster.ids() {
                 let slow = |faults: &mut Faults| faults.flush_us = (800_000, 1_500_000);
@@ -249,18 +262,18 @@ async fn happen(operator: &Operator, fault: Fault) {
             }
             tokio::time::sleep(Duration::from_secs(10)).await;
             if let Some(leader) = cluster.leader() {
-                let death = Death { down: Duration::from_secs(40), ..Death::default() };
-                cluster.kill(leader, death, "leader killed while disks are slow");
+                let crash = Crash { downtime: Duration::from_secs(40), ..Crash::default() };
+                cluster.kill(leader, crash, "leader killed while disks are slow");
             }
             tokio::time::sleep(Duration::from_secs(50)).await;
         }
         Fault::SlowSnapshots => slow_snapshots(cluster).await,
         Fault::SlowReads => slow_reads(cluster, node_id).await,
-        Fault::Stray => stray(cluster, node_id).await,
+        Fault::DuplicateNodeId => start_duplicate_node(cluster, node_id).await,
         Fault::Diverge => diverge(cluster, node_id).await,
         Fault::HungStore => {
             cluster.storage.disk().set_faults(|faults| faults.hangs = true);
-            lasting(cluster).await;
+            wait_fault_duration(cluster).await;
             cluster.storage.disk().set_faults(|faults| faults.hangs = false);
         }
         Fault::Replace => operator.replace(node_id).await,
@@ -272,22 +285,26 @@ async fn happen(operator: &Operator, fault: Fault) {
 
 /// Makes a node's state diverge, and waits until the node has detected that and rebuilt its state.
 async fn diverge(cluster: &Cluster, node_id: u64) {
-    if !settled(cluster, Duration::from_secs(10)).await {
+    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
     cluster.checks.diverge(Some(node_id));
     let is_rebuilt = || {
         let raft = |id| Some(cluster.node(id)?.1.raft());
-        let same =
-            cluster.ids().filter(|id| *id != node_id).filter_map(raft).map(|it| it.applied());
-        let own = raft(node_id).filter(|it| !it.is_quarantined()).map(|it| it.applied());
+        let others = cluster
+            .ids()
+            .filter(|id| *id != node_id)
+            .filter_map(raft)
+            .map(|handle| handle.applied());
+        let own =
+            raft(node_id).filter(|handle| !handle.is_quarantined()).map(|handle| handle.applied());
         cluster.checks.has_diverged()
             && own.is_some_and(|own| {
-                own.position.map_or(0, |it| it.index) >= cluster.checks.diverged_until()
-                    && Vec::from_iter(same).iter().all(|it| it.state_hash == own.state_hash)
+                own.position.map_or(0, |position| position.index) >= cluster.checks.diverged_until()
+                    && Vec::from_iter(others).iter().all(|other| other.state_hash == own.state_hash)
             })
     };
-    if !eventually(REJOIN, is_rebuilt).await {
+    if !eventually(REJOIN_TIMEOUT, is_rebuilt).await {
         trace::violation(format_args!("node {node_id} did not repair its diverged state"));
     }
     cluster.checks.diverge(None);
@@ -297,9 +314,9 @@ async fn diverge(cluster: &Cluster, node_id: u64) {
 pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
     if let Some((process, broker)) = cluster.node(from) {
         let group = broker.raft();
-        let hand_over = process.run(async move { group.transfer_leader(to).await });
+        let request = process.run(async move { group.transfer_leader(to).await });
         // A rejection is a valid outcome.
-        let _ = tokio::time::timeout(Duration::from_secs(6), hand_over).await;
+        let _ = tokio::time::timeout(Duration::from_secs(6), request).await;
     }
 }
 
@@ -307,16 +324,16 @@ async fn pause(
     cluster: &Cluster,
     node_id: u64,
     process: &Process,
-    lasting: impl Future<Output = ()>,
+    duration: impl Future<Output = ()>,
 ) {
-    cluster.set_troubled(node_id, true);
+    cluster.set_impaired(node_id, true);
     process.pause();
-    lasting.await;
+    duration.await;
     process.resume();
-    cluster.set_troubled(node_id, false);
+    cluster.set_impaired(node_id, false);
 }
 
-/// Kills a node and injects `loss` into its disk, then runs `meanwhile` as the node restarts.
+/// Kills a node and injects `loss` into its disk, then runs `during_restart` as the node restarts.
 ///
 /// Does nothing unless all nodes are healthy, because the group cannot survive two concurrent
 /// losses.
@@ -324,26 +341,26 @@ async fn lose_disk(
     cluster: &Cluster,
     node_id: u64,
     loss: Loss,
-    meanwhile: impl Future<Output = ()>,
+    during_restart: impl Future<Output = ()>,
 ) {
-    if !settled(cluster, Duration::from_secs(10)).await {
+    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
-    let death = Death { loss, down: down(10, 500), ..Death::default() };
-    cluster.kill(node_id, death, "disk data loss");
+    let crash = Crash { loss, downtime: random_duration(10, 500), ..Crash::default() };
+    cluster.kill(node_id, crash, "disk data loss");
     tokio::time::sleep(Duration::from_secs(1)).await;
-    meanwhile.await;
+    during_restart.await;
 }
 
 /// Waits until every node has purged old Raft entries, so that a wiped node needs a snapshot.
-async fn trimmed(cluster: &Cluster) {
-    forgotten(cluster, 1, TRIM).await;
+async fn wait_for_trim(cluster: &Cluster) {
+    wait_for_purge(cluster, 1, TRIM_TIMEOUT).await;
 }
 
 /// Waits until every node has purged the Raft entry at `index`.
-async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
-    let until = Instant::now() + patience;
-    while Instant::now() < until {
+async fn wait_for_purge(cluster: &Cluster, index: u64, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
         let first = |node_id| {
             let (_, broker) = cluster.node(node_id)?;
             Some(broker.raft().status().raft_first_index)
@@ -355,13 +372,13 @@ async fn forgotten(cluster: &Cluster, index: u64, patience: Duration) {
     }
     trace::violation(format_args!(
         "retention did not purge entry {index} within {} s",
-        patience.as_secs()
+        timeout.as_secs()
     ));
 }
 
 /// Waits until every node is a voter again.
-pub async fn rejoined(cluster: &Cluster) {
-    if !settled(cluster, REJOIN).await {
+pub async fn wait_for_rejoin(cluster: &Cluster) {
+    if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
         let state = |node_id| {
             let status = cluster.node(node_id)?.1.raft().status();
             Some((status.membership, status.applied_index, status.trouble))
@@ -369,7 +386,7 @@ pub async fn rejoined(cluster: &Cluster) {
         let states: Vec<_> = cluster.ids().map(state).collect();
         trace::violation(format_args!(
             "a node did not rejoin as a voter within {} s despite no other faults: {states:?}",
-            REJOIN.as_secs()
+            REJOIN_TIMEOUT.as_secs()
         ));
     }
 }
@@ -377,44 +394,45 @@ pub async fn rejoined(cluster: &Cluster) {
 /// Repeatedly breaks the connections of a joining node while its disk is slow.
 async fn interrupt_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
-    disk.set_faults(|faults| (faults.name_us, faults.read_us) = ((50_000, 400_000), 50));
+    disk.set_faults(|faults| (faults.directory_op_us, faults.read_us) = ((50_000, 400_000), 50));
     for _ in 0..4 {
-        if until_receiving(&disk, Duration::from_secs(15)).await {
-            tokio::time::sleep(down(0, 4000)).await;
+        if wait_for_incoming_snapshot(&disk, Duration::from_secs(15)).await {
+            tokio::time::sleep(random_duration(0, 4000)).await;
         }
         // The outage lasts long enough for the peers to detect it.
-        let silence = tokio::time::sleep(down(5_500, 9_000));
+        let outage = tokio::time::sleep(random_duration(5_500, 9_000));
         match cluster.process(node_id) {
-            Some(process) if draw().once_in(2) => pause(cluster, node_id, &process, silence).await,
+            Some(process) if draw().one_in(2) => pause(cluster, node_id, &process, outage).await,
             _ => {
-                cut_off(cluster, node_id, true, true);
-                silence.await;
-                healthy_links(cluster);
+                isolate(cluster, node_id, true, true);
+                outage.await;
+                heal_links(cluster);
             }
         }
     }
-    disk.set_faults(|faults| (faults.name_us, faults.read_us) = ((0, 0), 0));
-    rejoined(cluster).await;
+    disk.set_faults(|faults| (faults.directory_op_us, faults.read_us) = ((0, 0), 0));
+    wait_for_rejoin(cluster).await;
 }
 
 /// Crashes a joining node at a random disk operation after it has started to receive a snapshot.
 async fn kill_install(cluster: &Cluster, node_id: u64) {
     let disk = cluster.disk(node_id);
     for _ in 0..4 {
-        if until_receiving(&disk, Duration::from_secs(15)).await {
+        if wait_for_incoming_snapshot(&disk, Duration::from_secs(15)).await {
             disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 250)));
         }
-        tokio::time::sleep(down(500, 2_000)).await;
+        tokio::time::sleep(random_duration(500, 2_000)).await;
     }
     disk.set_faults(|faults| faults.crash_at_change = None);
-    rejoined(cluster).await;
+    wait_for_rejoin(cluster).await;
 }
 
 /// Makes the leader's disk reads hang while a joining node fetches a snapshot from it, and
 /// transfers leadership to another node.
 async fn hang_source(cluster: &Cluster, node_id: u64) {
     slow_links_to(cluster, node_id);
-    let is_receiving = until_receiving(&cluster.disk(node_id), Duration::from_secs(15)).await;
+    let is_receiving =
+        wait_for_incoming_snapshot(&cluster.disk(node_id), Duration::from_secs(15)).await;
     if let Some(source) = cluster.leader().filter(|_| is_receiving) {
         cluster.disk(source).set_faults(|faults| faults.read_us = 1_000_000_000);
         let successor = cluster.ids().find(|other| ![source, node_id].contains(other));
@@ -422,19 +440,19 @@ async fn hang_source(cluster: &Cluster, node_id: u64) {
             transfer(cluster, source, successor).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        healthy_links(cluster);
+        heal_links(cluster);
         // The node waits a minute before it tries another source.
-        settled(cluster, REJOIN).await;
+        wait_for_healthy(cluster, REJOIN_TIMEOUT).await;
         cluster.disk(source).set_faults(|faults| faults.read_us = 0);
     }
-    healthy_links(cluster);
-    rejoined(cluster).await;
+    heal_links(cluster);
+    wait_for_rejoin(cluster).await;
 }
 
 /// Waits until a disk starts to receive a snapshot. Returns `false` on timeout.
-async fn until_receiving(disk: &Disk, patience: Duration) -> bool {
-    let until = Instant::now() + patience;
-    while Instant::now() < until {
+async fn wait_for_incoming_snapshot(disk: &Disk, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
         if disk.files().iter().any(|path| path.starts_with("incoming")) {
             return true;
         }
@@ -444,37 +462,37 @@ async fn until_receiving(disk: &Disk, patience: Duration) -> bool {
 }
 
 /// Corrupts an old entry on a node, makes that node the leader, and wipes another node.
-async fn damage_source(cluster: &Cluster, node_id: u64) {
-    lose_disk(cluster, node_id, Loss::OldEntry, rejoined(cluster)).await;
+async fn corrupt_source(cluster: &Cluster, node_id: u64) {
+    lose_disk(cluster, node_id, Loss::OldEntry, wait_for_rejoin(cluster)).await;
     if let Some(leader) = cluster.leader().filter(|leader| *leader != node_id) {
         transfer(cluster, leader, Some(node_id)).await;
     }
     let other = node_id % cluster.plan.node_count + 1;
-    let needs_it = async { tokio::time::sleep(Duration::from_secs(20)).await };
-    lose_disk(cluster, other, Loss::Everything, needs_it).await;
+    let catch_up = async { tokio::time::sleep(Duration::from_secs(20)).await };
+    lose_disk(cluster, other, Loss::Everything, catch_up).await;
     // Wipe the node with the corrupt log, as an operator would.
-    lose_disk(cluster, node_id, Loss::Everything, rejoined(cluster)).await;
+    lose_disk(cluster, node_id, Loss::Everything, wait_for_rejoin(cluster)).await;
 }
 
 /// Two nodes each lose their state store and one entry, while the third stays down for a minute.
-async fn damage_pair(cluster: &Cluster) {
+async fn corrupt_pair(cluster: &Cluster) {
     // Let the log grow to several segments.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    if !settled(cluster, Duration::from_secs(10)).await {
+    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
     for node_id in cluster.ids() {
         let (seconds, loss) = match node_id {
-            1 | 2 => (1, Loss::TablesAndEntry(node_id as usize)),
+            1 | 2 => (1, Loss::StateAndEntry(node_id as usize)),
             _ => (60, Loss::Nothing),
         };
-        let death = Death { down: Duration::from_secs(seconds), loss, ..Death::default() };
-        cluster.kill(node_id, death, "whole group stopped");
+        let crash = Crash { downtime: Duration::from_secs(seconds), loss, ..Crash::default() };
+        cluster.kill(node_id, crash, "whole group stopped");
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let until = Instant::now() + Duration::from_secs(40);
+    let deadline = Instant::now() + Duration::from_secs(40);
     while cluster.leader().is_none() {
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             trace::violation(format_args!(
                 "two nodes that need entries from each other did not start"
             ));
@@ -482,12 +500,12 @@ async fn damage_pair(cluster: &Cluster) {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    rejoined(cluster).await;
+    wait_for_rejoin(cluster).await;
 }
 
 /// Makes all snapshots slow until every entry that is now in the log has been purged.
 async fn slow_snapshots(cluster: &Cluster) {
-    trimmed(cluster).await;
+    wait_for_trim(cluster).await;
     let slow = |checkpoint_us| {
         for node_id in cluster.ids() {
             cluster.disk(node_id).set_faults(|faults| faults.checkpoint_us = checkpoint_us);
@@ -496,28 +514,28 @@ async fn slow_snapshots(cluster: &Cluster) {
     slow(11_000_000);
     let nodes = cluster.ids().filter_map(|node_id| cluster.node(node_id));
     let newest = nodes.map(|(_, broker)| broker.raft().status().last_log_index).max();
-    forgotten(cluster, newest.unwrap_or(0), 4 * TRIM).await;
+    wait_for_purge(cluster, newest.unwrap_or(0), 4 * TRIM_TIMEOUT).await;
     slow(0);
 }
 
 /// Lets a follower return after a long outage. The other nodes restart during the outage, so the
 /// leader must read the missing entries from disk.
 async fn slow_reads(cluster: &Cluster, follower: u64) {
-    if !settled(cluster, Duration::from_secs(10)).await {
+    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
-    let away = Death { down: Duration::from_secs(20), ..Death::default() };
-    cluster.kill(follower, away, "long outage");
+    let outage = Crash { downtime: Duration::from_secs(20), ..Crash::default() };
+    cluster.kill(follower, outage, "long outage");
     tokio::time::sleep(Duration::from_secs(8)).await;
     for other in cluster.ids().filter(|other| *other != follower) {
-        cluster.kill(other, Death::default(), "restarted to clear its caches");
+        cluster.kill(other, Crash::default(), "restarted to clear its caches");
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
-    let leading = || {
+    let leader_and_term = || {
         let node_id = cluster.leader()?;
         Some((node_id, cluster.node(node_id)?.1.leading_term()?))
     };
-    let before = leading();
+    let before = leader_and_term();
     let Some((process, broker)) = before.and_then(|(leader, _)| cluster.node(leader)) else {
         return;
     };
@@ -533,21 +551,21 @@ async fn slow_reads(cluster: &Cluster, follower: u64) {
     tokio::spawn(process.run(async move { group.snapshot().await }));
     tokio::time::sleep(Duration::from_secs(15)).await;
     slow(0, 0);
-    let after = leading();
+    let after = leader_and_term();
     if after != before {
         trace::violation(format_args!(
             "a leader with slow reads lost leadership: {before:?} became {after:?}"
         ));
     }
-    rejoined(cluster).await;
+    wait_for_rejoin(cluster).await;
 }
 
 /// Starts a second process with a member's node id, an empty disk and a different address.
-async fn stray(cluster: &Cluster, node_id: u64) {
-    if !settled(cluster, Duration::from_secs(10)).await {
+async fn start_duplicate_node(cluster: &Cluster, node_id: u64) {
+    if !wait_for_healthy(cluster, Duration::from_secs(10)).await {
         return;
     }
-    let process = Process::start(STRAY_HOST, draw().between(0, u64::MAX), Disk::default());
+    let process = Process::start(DUPLICATE_NODE_HOST, draw().between(0, u64::MAX), Disk::default());
     let config = config(cluster, &process, node_id);
     tokio::spawn(process.run(async move {
         let on_fatal = Arc::new(|_: &std::io::Error| ());
@@ -557,20 +575,21 @@ async fn stray(cluster: &Cluster, node_id: u64) {
     }));
     tokio::time::sleep(Duration::from_secs(15)).await;
     process.kill("duplicate node stopped");
-    rejoined(cluster).await;
+    wait_for_rejoin(cluster).await;
 }
 
 /// Waits until every node is a voter and has all its segments. Returns `false` on timeout.
-pub async fn settled(cluster: &Cluster, patience: Duration) -> bool {
-    let has_all = |id| cluster.node(id).is_some_and(|(_, it)| !it.raft().status().is_fetching);
-    eventually(patience, || cluster.count_voters() && cluster.ids().all(has_all)).await
+pub async fn wait_for_healthy(cluster: &Cluster, timeout: Duration) -> bool {
+    let has_all =
+        |id| cluster.node(id).is_some_and(|(_, broker)| !broker.raft().status().is_fetching);
+    eventually(timeout, || cluster.refresh_voters() && cluster.ids().all(has_all)).await
 }
 
 /// Polls the condition until it is true. Returns `false` on timeout.
-pub async fn eventually(patience: Duration, holds: impl Fn() -> bool) -> bool {
-    let until = Instant::now() + patience;
-    while !holds() {
-        if Instant::now() >= until {
+pub async fn eventually(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -38,9 +38,9 @@ const LITE_TOPIC: &str = "sessions";
 /// The consumer group of [`TOPIC`].
 pub const GROUP: &str = "billing";
 /// The client id of the producer that responds to transaction checks.
-const ASKED: &str = "asked@1";
+const CHECKER_CLIENT_ID: &str = "asked@1";
 /// The timeout of one client request.
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of attempts for one send.
 const SEND_ATTEMPTS: u64 = 12;
 const RECEIVE_WAIT: Duration = Duration::from_secs(2);
@@ -73,14 +73,14 @@ impl Load {
             let Some(leader) = self.cluster.leader() else { continue };
             let Some((process, broker)) = self.cluster.node(leader) else { continue };
             let (queue_count, fifo) = (self.cluster.plan.queue_count, self.cluster.plan.fifo);
-            let make = process.run(async move {
+            let create = process.run(async move {
                 use MessageType::*;
                 for (name, types) in [
                     (TOPIC, &[Normal, Fifo, Delay, Transaction][..]),
                     (COMPACTED_TOPIC, &[Normal]),
                     (LITE_TOPIC, &[Lite]),
                 ] {
-                    let message_types = types.iter().map(|it| i32::from(*it)).collect();
+                    let message_types = types.iter().map(|kind| i32::from(*kind)).collect();
                     let (name, compacted) = (name.to_owned(), name == COMPACTED_TOPIC);
                     let topic = CreateTopic {
                         name,
@@ -93,7 +93,7 @@ impl Load {
                 }
                 broker.create_group(GROUP, 1000, fifo).await
             });
-            if let Ok(Ok(_)) = tokio::time::timeout(CALL_TIMEOUT, make).await {
+            if let Ok(Ok(_)) = tokio::time::timeout(REQUEST_TIMEOUT, create).await {
                 return;
             }
         }
@@ -110,7 +110,7 @@ impl Load {
             ))
             .await;
             let count = draw().between(1, plan.messages_max as u64);
-            let (topic, kind) = kind(&client, &plan);
+            let (topic, kind) = pick_message_kind(&client, &plan);
             let messages: Vec<_> = (0..count)
                 .map(|_| {
                     next += 1;
@@ -119,7 +119,7 @@ impl Load {
                 })
                 .collect();
             if topic != TOPIC {
-                let unread = messages.iter().map(|it| (id_of(it), kind.keys.first().cloned()));
+                let unread = messages.iter().map(|sent| (id_of(sent), kind.keys.first().cloned()));
                 self.history.lock().unread.extend(unread);
             }
             match kind.message_type() {
@@ -131,23 +131,23 @@ impl Load {
 
     /// Sends half messages and ends each transaction once, twice, or not until a broker checks it.
     async fn transact(&self, client: &str, messages: &[v2::Message]) {
-        let new = || Transaction { commits: !draw().once_in(3), said: false };
+        let new = || Transaction { commits: !draw().one_in(3), is_decision_sent: false };
         let transactions = messages.iter().map(|message| (id_of(message), new()));
         self.history.lock().transactions.extend(transactions);
         self.send(client, messages).await;
         for message in messages {
             for _ in 0..draw().between(0, 2) {
-                self.end(client, &id_of(message)).await;
+                self.end_transaction(client, &id_of(message)).await;
             }
         }
     }
 
     /// Ends a transaction according to its producer's decision.
-    async fn end(&self, client: &str, id: &str) {
+    async fn end_transaction(&self, client: &str, id: &str) {
         let commits = {
             let mut history = self.history.lock();
             let Some(transaction) = history.transactions.get_mut(id) else { return };
-            transaction.said = true;
+            transaction.is_decision_sent = true;
             transaction.commits
         };
         let (commit, rollback) = (TransactionResolution::Commit, TransactionResolution::Rollback);
@@ -160,7 +160,7 @@ impl Load {
 
     /// Sends `EndTransaction` and returns whether the broker confirmed it.
     async fn resolve(&self, client: &str, id: &str, resolution: TransactionResolution) -> bool {
-        self.history.lock().calls += 1;
+        self.history.lock().requests += 1;
         let end = v2::EndTransactionRequest {
             topic: Some(resource(TOPIC)),
             message_id: id.to_owned(),
@@ -168,20 +168,20 @@ impl Load {
             resolution: resolution.into(),
             ..Default::default()
         };
-        let request = request(client, end, CALL_TIMEOUT);
-        let answer = self
+        let request = request(client, end, REQUEST_TIMEOUT);
+        let response = self
             .call(|broker| async move {
-                broker.end_transaction(request).await.ok().map(|answer| answer.into_inner())
+                broker.end_transaction(request).await.ok().map(|response| response.into_inner())
             })
             .await;
-        let code = answer.and_then(|answer| code(&answer.status));
-        trace::note(format_args!("{client}: {resolution:?} of {id}: {code:?}"));
+        let code = response.and_then(|response| code(&response.status));
+        trace::record(format_args!("{client}: {resolution:?} of {id}: {code:?}"));
         code == Some(Code::Ok)
     }
 
     /// Runs a producer that stays connected to one node, leader or follower, and responds to
     /// transaction checks.
-    pub async fn answer_checks(self) {
+    pub async fn serve_transaction_checks(self) {
         let publishing = v2::Publishing { topics: vec![resource(TOPIC)], ..Default::default() };
         let pub_sub = Some(PubSub::Publishing(publishing));
         let settings = Command::Settings(v2::Settings { pub_sub, ..Default::default() });
@@ -191,19 +191,23 @@ impl Load {
             let Some((process, broker)) = self.cluster.node(self.cluster.any_id()) else {
                 continue;
             };
-            let (load, request) = (self.clone(), request(ASKED, settings.clone(), CALL_TIMEOUT));
+            let (load, request) =
+                (self.clone(), request(CHECKER_CLIENT_ID, settings.clone(), REQUEST_TIMEOUT));
             tokio::spawn(process.run(async move {
-                let Ok(answer) = broker.client().telemetry(request).await else { return };
-                let mut commands = answer.into_inner();
-                while let Some(Ok(answer)) = commands.next().await {
-                    if let Some(Command::RecoverOrphanedTransactionCommand(check)) = answer.command
+                let Ok(response) = broker.client().telemetry(request).await else { return };
+                let mut commands = response.into_inner();
+                while let Some(Ok(received)) = commands.next().await {
+                    if let Some(Command::RecoverOrphanedTransactionCommand(check)) =
+                        received.command
                     {
                         let load = load.clone();
-                        tokio::spawn(async move { load.end(ASKED, &check.transaction_id).await });
+                        tokio::spawn(async move {
+                            load.end_transaction(CHECKER_CLIENT_ID, &check.transaction_id).await
+                        });
                     }
                 }
             }));
-            process.dead().await;
+            process.wait_for_exit().await;
         }
     }
 
@@ -212,31 +216,31 @@ impl Load {
         for attempt in 1..=SEND_ATTEMPTS {
             {
                 let mut history = self.history.lock();
-                history.calls += 1;
+                history.requests += 1;
                 for id in &ids {
                     history.sent.insert(id.clone(), attempt);
                 }
             }
             let sent = v2::SendMessageRequest { messages: messages.to_vec() };
-            let request = request(client, sent, CALL_TIMEOUT);
-            let answer = self
+            let request = request(client, sent, REQUEST_TIMEOUT);
+            let response = self
                 .call(|broker| async move {
-                    broker.send_message(request).await.ok().map(|answer| answer.into_inner())
+                    broker.send_message(request).await.ok().map(|response| response.into_inner())
                 })
                 .await;
-            let done = answer.filter(|answer| code(&answer.status) == Some(Code::Ok));
-            if let Some(answer) = done {
+            let done = response.filter(|response| code(&response.status) == Some(Code::Ok));
+            if let Some(response) = done {
                 let mut history = self.history.lock();
-                for (id, entry) in ids.iter().zip(&answer.entries) {
-                    trace::note(format_args!("{client}: {id} acknowledged at {}", entry.offset));
-                    if history.transactions.get(id).is_none_or(|it| it.commits) {
+                for (id, entry) in ids.iter().zip(&response.entries) {
+                    trace::record(format_args!("{client}: {id} acknowledged at {}", entry.offset));
+                    if history.transactions.get(id).is_none_or(|txn| txn.commits) {
                         history.acknowledged.insert(id.clone(), entry.offset);
                     }
                 }
                 return;
             }
             self.history.lock().unknown += 1;
-            trace::note(format_args!("{client}: unknown outcome for {ids:?}"));
+            trace::record(format_args!("{client}: unknown outcome for {ids:?}"));
             tokio::time::sleep(draw().micros(1_000, 300_000)).await;
         }
     }
@@ -253,24 +257,24 @@ impl Load {
                 continue;
             }
             // Message groups with a message awaiting redelivery. Their later messages must wait.
-            let mut waiting = BTreeSet::new();
+            let mut blocked = BTreeSet::new();
             for message in messages {
-                trace::note(format_args!("{client}: received {}", id_of(&message)));
+                trace::record(format_args!("{client}: received {}", id_of(&message)));
                 let properties = message.system_properties.as_ref().filter(|_| fifo);
-                let group = properties.and_then(|it| it.message_group.clone());
-                if group.is_some() && waiting.contains(&group) {
+                let group = properties.and_then(|properties| properties.message_group.clone());
+                if group.is_some() && blocked.contains(&group) {
                     continue;
                 }
-                let succeeds = *reliable.borrow() || !draw().once_in(8);
+                let succeeds = *reliable.borrow() || !draw().one_in(8);
                 if !succeeds || !self.acknowledge(&client, &message).await {
-                    waiting.insert(group);
+                    blocked.insert(group);
                 }
             }
         }
     }
 
     async fn receive(&self, client: &str) -> Vec<v2::Message> {
-        self.history.lock().calls += 1;
+        self.history.lock().requests += 1;
         let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
         let message = v2::ReceiveMessageRequest {
             group: Some(resource(GROUP)),
@@ -284,14 +288,14 @@ impl Load {
             long_polling_timeout: prost_types::Duration::try_from(RECEIVE_WAIT).ok(),
             ..Default::default()
         };
-        let request = request(client, message, RECEIVE_WAIT + CALL_TIMEOUT);
-        let parts = self
+        let request = request(client, message, RECEIVE_WAIT + REQUEST_TIMEOUT);
+        let items = self
             .call(|broker| async move {
-                let answer = broker.receive_message(request).await.ok()?;
-                Some(answer.into_inner().collect::<Vec<_>>().await)
+                let response = broker.receive_message(request).await.ok()?;
+                Some(response.into_inner().collect::<Vec<_>>().await)
             })
             .await;
-        let contents = parts.into_iter().flatten().filter_map(|part| part.ok()?.content);
+        let contents = items.into_iter().flatten().filter_map(|item| item.ok()?.content);
         let messages = contents.filter_map(|content| match content {
             Content::Message(message) => Some(*message),
             Content::Status(_) | Content::DeliveryTimestamp(_) => None,
@@ -299,38 +303,38 @@ impl Load {
         let messages = Vec::from_iter(messages);
         // With asynchronous flushing, lost entries can cause repeated deliveries, so skip the
         // checks.
-        if self.cluster.checks.is_flushed() {
+        if self.cluster.checks.is_sync_flush() {
             let (history, time_ms) = (self.history.lock(), self.cluster.checks.time_ms());
             let received = messages.iter().filter_map(|message| message.system_properties.as_ref());
-            received.for_each(|message| history.received(message, time_ms));
+            received.for_each(|message| history.check_received(message, time_ms));
         }
         messages
     }
 
     /// Acknowledges a message and returns whether the broker confirmed it.
     async fn acknowledge(&self, client: &str, message: &v2::Message) -> bool {
-        self.history.lock().calls += 1;
+        self.history.lock().requests += 1;
         let properties = message.system_properties.clone().unwrap_or_default();
         let entry = v2::AckMessageEntry {
             message_id: properties.message_id.clone(),
             receipt_handle: properties.receipt_handle.unwrap_or_default(),
             lite_topic: None,
         };
-        let acknowledged = v2::AckMessageRequest {
+        let ack = v2::AckMessageRequest {
             group: Some(resource(GROUP)),
             topic: Some(resource(TOPIC)),
             entries: vec![entry],
         };
-        let request = request(client, acknowledged, CALL_TIMEOUT);
-        let answer = self
+        let request = request(client, ack, REQUEST_TIMEOUT);
+        let response = self
             .call(|broker| async move {
-                broker.ack_message(request).await.ok().map(|answer| answer.into_inner())
+                broker.ack_message(request).await.ok().map(|response| response.into_inner())
             })
             .await;
         let id = properties.message_id;
-        match answer.and_then(|answer| code(&answer.status)) {
+        match response.and_then(|response| code(&response.status)) {
             Some(Code::Ok) => {
-                trace::note(format_args!("{client}: consumed {id}"));
+                trace::record(format_args!("{client}: consumed {id}"));
                 let mut history = self.history.lock();
                 history.consumed.insert(id);
                 let offset = properties.queue_offset.unwrap_or_default();
@@ -343,7 +347,7 @@ impl Load {
             _ => {
                 let mut history = self.history.lock();
                 history.unknown += 1;
-                history.perhaps_consumed.insert(id);
+                history.maybe_consumed.insert(id);
                 false
             }
         }
@@ -362,12 +366,12 @@ impl Load {
         }
         let (process, broker) = &up[draw().between(0, up.len() as u64 - 1) as usize];
         let call = process.run(call(broker.client()));
-        tokio::time::timeout(CALL_TIMEOUT + RECEIVE_WAIT, call).await.ok().flatten()
+        tokio::time::timeout(REQUEST_TIMEOUT + RECEIVE_WAIT, call).await.ok().flatten()
     }
 }
 
 /// Picks the topic and the system properties of the next send.
-fn kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProperties) {
+fn pick_message_kind(client: &str, plan: &Plan) -> (&'static str, v2::SystemProperties) {
     let mut kind = v2::SystemProperties::default();
     match draw().between(0, 6) {
         0 if plan.has(Feature::DelayedMessages) => {

@@ -28,16 +28,16 @@ pub fn segments(disk: &Disk) -> Vec<String> {
 }
 
 /// Returns whether the entry at `index` with `term` would survive a power loss now.
-pub fn holds(disk: &Disk, term: u64, index: u64) -> bool {
+pub fn is_durable(disk: &Disk, term: u64, index: u64) -> bool {
     // Segments are named after their zero-padded first index, so the names sort numerically.
     let after = format!("{:020}.log", index + 1);
     let names = segments(disk);
     let Some(name) = names.iter().rfind(|name| **name < after) else { return false };
-    let mut holds = false;
+    let mut found = false;
     disk.read_durable(DIRECTORY, name, |segment| {
-        each_frame(segment, |_, _, position| holds |= position == (term, index));
+        each_frame(segment, |_, _, position| found |= position == (term, index));
     });
-    holds
+    found
 }
 
 /// Returns the terms, by index, of all entries that would survive a power loss now.
@@ -66,51 +66,58 @@ pub fn last_index(disk: &Disk) -> Option<u64> {
 }
 
 /// Flips a bit in an entry of the newest segment. Returns whether an entry was corrupted.
-pub fn damage_newest(disk: &Disk) -> bool {
+pub fn corrupt_newest(disk: &Disk) -> bool {
     let Some(name) = segments(disk).pop() else { return false };
     // A killed process may leave a newer segment whose directory entry is not flushed. The newest
     // durable segment is then closed, and the node would repair it.
     let is_newer = |file: &PathBuf| file.starts_with(DIRECTORY) && *file > path(&name);
     let is_closed =
-        disk.files().iter().any(|it| is_newer(it) && it.extension() == Some("log".as_ref()));
+        disk.files().iter().any(|file| is_newer(file) && file.extension() == Some("log".as_ref()));
     // Spare the last entries, so that acknowledged entries follow the corrupt entry.
-    !is_closed && damage(disk, &name, |frames| frames.checked_sub(4))
+    !is_closed && corrupt_segment(disk, &name, |frames| frames.checked_sub(4))
 }
 
 /// Flips a bit in a random entry of a closed segment. Returns whether an entry was corrupted.
-pub fn damage_closed(disk: &Disk) -> bool {
+pub fn corrupt_closed(disk: &Disk) -> bool {
     let mut segments = segments(disk);
     segments.pop();
     let Some(last) = segments.len().checked_sub(1) else { return false };
     let name = &segments[draw().between(0, last as u64) as usize];
-    damage(disk, name, |frames| Some(draw().between(0, frames.checked_sub(1)? as u64) as usize))
+    corrupt_segment(disk, name, |frames| {
+        Some(draw().between(0, frames.checked_sub(1)? as u64) as usize)
+    })
 }
 
 /// Flips a bit in one entry of a segment. `choose` receives the number of entries and returns the
 /// position to corrupt. Returns whether an entry was corrupted.
-pub fn damage(disk: &Disk, name: &str, choose: impl FnOnce(usize) -> Option<usize>) -> bool {
+pub fn corrupt_segment(
+    disk: &Disk,
+    name: &str,
+    choose: impl FnOnce(usize) -> Option<usize>,
+) -> bool {
     let mut frames = Vec::new();
     disk.read_durable(DIRECTORY, name, |segment| {
         each_frame(segment, |offset, length, (_, index)| frames.push((offset, length, index)));
     });
-    let Some(&(offset, length, index)) = choose(frames.len()).and_then(|it| frames.get(it)) else {
+    let Some(&(offset, length, index)) = choose(frames.len()).and_then(|chosen| frames.get(chosen))
+    else {
         return false;
     };
     FLIPPED.lock().insert(index);
     // If the entry has no body, flip the checksum, because this module trusts the rest of the
     // header.
     let byte = if length > format::FRAME_HEADER_BYTES { offset + length - 1 } else { offset };
-    disk.flip(&path(name), byte).is_ok()
+    disk.flip_bit(&path(name), byte).is_ok()
 }
 
 /// Flips a bit of the entry at `index`, if the disk has it.
-pub fn damage_entry(disk: &Disk, index: u64) {
+pub fn corrupt_entry(disk: &Disk, index: u64) {
     let first_index = |name: &String| name.trim_end_matches(".log").parse::<u64>().ok();
     let mut segments = segments(disk).into_iter().rev();
     if let Some((first, name)) =
-        segments.find_map(|it| Some((first_index(&it).filter(|first| *first <= index)?, it)))
+        segments.find_map(|name| Some((first_index(&name).filter(|first| *first <= index)?, name)))
     {
-        damage(disk, &name, |_| Some((index - first) as usize));
+        corrupt_segment(disk, &name, |_| Some((index - first) as usize));
     }
 }
 

@@ -28,25 +28,25 @@ pub enum Loss {
     /// All segments and the vote.
     Log,
     /// All segments, the vote, the state store and the snapshots.
-    LogAndTables,
+    LogAndState,
     /// The vote file.
     Vote,
     /// The state store.
-    Tables,
+    State,
     /// Some files of the state store.
-    SomeTables,
+    PartialState,
     /// The state store and the last snapshot.
-    TablesAndSnapshots,
+    StateAndSnapshots,
     /// The state store and the last snapshot. In addition, a bit flips in an entry that lies this
     /// many thirds of the way through the closed segments.
-    TablesAndEntry(usize),
+    StateAndEntry(usize),
     /// The checkpoint that records how far the log was flushed.
-    Mark,
+    FlushCheckpoint,
 }
 
 impl Loss {
     /// Injects the loss into `disk`. Returns `false` if the disk had no such data.
-    pub fn happen(self, disk: &Disk) -> bool {
+    pub fn inject(self, disk: &Disk) -> bool {
         let lose = |path: &str| disk.lose(Path::new(path)).is_ok();
         let segments = log_file::segments(disk);
         let closed = segments.split_last().map_or(&[][..], |(_, closed)| closed);
@@ -56,18 +56,18 @@ impl Loss {
                 disk.wipe();
                 true
             }
-            Self::NewestEntry => log_file::damage_newest(disk),
-            Self::OldEntry => log_file::damage_closed(disk),
+            Self::NewestEntry => log_file::corrupt_newest(disk),
+            Self::OldEntry => log_file::corrupt_closed(disk),
             Self::Footer => closed.last().is_some_and(|name| {
                 let length = disk.read_durable("log", name, <[u8]>::len).unwrap_or(0);
                 // The flipped bit is in the footer's last-index field.
-                length > 24 && disk.flip(&log_file::path(name), length - 24).is_ok()
+                length > 24 && disk.flip_bit(&log_file::path(name), length - 24).is_ok()
             }),
             Self::NewestSegment => {
                 let entries = log_file::entries(disk);
                 let Some((last, _)) = entries.last_key_value() else { return false };
-                let holds = |name: &&String| **name <= format!("{last:020}.log");
-                let from = segments.iter().rfind(holds).cloned();
+                let may_contain_last = |name: &&String| **name <= format!("{last:020}.log");
+                let from = segments.iter().rfind(may_contain_last).cloned();
                 // Any newer, empty segment is removed too.
                 segments.iter().filter(|name| from.as_ref() <= Some(*name)).for_each(|name| {
                     let _ = disk.lose(&log_file::path(name));
@@ -79,31 +79,32 @@ impl Loss {
                 closed.iter().take(count).filter(|name| lose(&format!("log/{name}"))).count() > 0
             }
             Self::Log => lose("log"),
-            Self::LogAndTables => lose("state") && lose("snapshots") && lose("log"),
+            Self::LogAndState => lose("state") && lose("snapshots") && lose("log"),
             Self::Vote => lose("log/meta"),
-            Self::Tables => lose("state"),
-            Self::SomeTables => {
-                let mut tables = disk.files();
-                tables.retain(|path| path.starts_with("state"));
-                let kept = draw().between(0, tables.len() as u64) as usize;
-                tables.iter().skip(kept).filter(|path| disk.lose(path).is_ok()).count() > 0
+            Self::State => lose("state"),
+            Self::PartialState => {
+                let mut files = disk.files();
+                files.retain(|path| path.starts_with("state"));
+                let kept = draw().between(0, files.len() as u64) as usize;
+                files.iter().skip(kept).filter(|path| disk.lose(path).is_ok()).count() > 0
             }
-            Self::TablesAndSnapshots => lose("state") && lose("snapshots"),
-            Self::TablesAndEntry(thirds) => {
+            Self::StateAndSnapshots => lose("state") && lose("snapshots"),
+            Self::StateAndEntry(thirds) => {
                 // There may be no snapshot yet.
                 lose("snapshots");
                 let name = closed.get(closed.len() * thirds / 3);
-                let damage = |name: &String| log_file::damage(disk, name, |n| n.checked_sub(1));
-                lose("state") && name.is_some_and(damage)
+                let corrupt =
+                    |name: &String| log_file::corrupt_segment(disk, name, |n| n.checked_sub(1));
+                lose("state") && name.is_some_and(corrupt)
             }
-            Self::Mark => lose("log/synced"),
+            Self::FlushCheckpoint => lose("log/synced"),
         }
     }
 
     /// Returns whether the loss affects data that Raft requires to be durable: log entries or the
     /// vote. If so, the node may refuse to start or rejoin with a new identity. Otherwise it must
     /// start normally.
-    pub fn breaks_promise(self) -> bool {
+    pub fn affects_durable_state(self) -> bool {
         match self {
             Self::Everything
             | Self::NewestEntry
@@ -111,15 +112,15 @@ impl Loss {
             | Self::NewestSegment
             | Self::OldSegments
             | Self::Log
-            | Self::LogAndTables
-            | Self::TablesAndEntry(_)
+            | Self::LogAndState
+            | Self::StateAndEntry(_)
             | Self::Vote => true,
             Self::Nothing
             | Self::Footer
-            | Self::Tables
-            | Self::SomeTables
-            | Self::TablesAndSnapshots
-            | Self::Mark => false,
+            | Self::State
+            | Self::PartialState
+            | Self::StateAndSnapshots
+            | Self::FlushCheckpoint => false,
         }
     }
 }

@@ -104,7 +104,7 @@ enum Command {
 }
 
 /// Injected bugs that the simulation must detect.
-const FINDABLE: &[&str] = &[
+const DETECTABLE_BUGS: &[&str] = &[
     "ack-before-fsync",
     "ack-before-write",
     "flush-error-ignored",
@@ -129,7 +129,7 @@ const FINDABLE: &[&str] = &[
 ];
 
 /// Injected bugs that need a combination of features. The `swarm` plan must detect them.
-const FINDABLE_BY_SWARM: &[&str] = &[
+const SWARM_BUGS: &[&str] = &[
     "segment-dated-early",
     "corrupt-entry-skipped",
     "recovery-stops-at-damage",
@@ -159,18 +159,18 @@ fn main() -> anyhow::Result<ExitCode> {
         }
         Command::Plans => {
             for plan in plan::DIRECTED {
-                let state = if plan.open { "open" } else { "holds" };
-                println!("{:20} {state:5} {}", plan.name, plan.holds);
+                let state = if plan.is_known_failure { "open" } else { "holds" };
+                println!("{:20} {state:5} {}", plan.name, plan.property);
             }
             Ok(ExitCode::SUCCESS)
         }
         Command::Run { seeds, plan, trace, stop_at_first, budget_s } => {
             let mut seeds = parse_seeds(&seeds)?;
-            let until = budget_s.map(|seconds| Instant::now() + Duration::from_secs(seconds));
+            let deadline = budget_s.map(|seconds| Instant::now() + Duration::from_secs(seconds));
             let mut summary = Summary::new(arguments.output == "json");
             let suite = Suite { plan, ..suite(None, trace, stop_at_first) };
             // Run the seeds in batches, so that the time budget is checked between batches.
-            while !seeds.is_empty() && until.is_none_or(|until| Instant::now() < until) {
+            while !seeds.is_empty() && deadline.is_none_or(|deadline| Instant::now() < deadline) {
                 let rest = seeds.split_off(seeds.len().min(suite.jobs * 8));
                 suite.run(std::mem::replace(&mut seeds, rest), |report| summary.add(report))?;
                 if stop_at_first && !summary.failed.is_empty() {
@@ -179,7 +179,9 @@ fn main() -> anyhow::Result<ExitCode> {
             }
             summary.print(&suite)
         }
-        Command::Twice { seeds } => twice(&suite(None, false, false), &parse_seeds(&seeds)?),
+        Command::Twice { seeds } => {
+            check_determinism(&suite(None, false, false), &parse_seeds(&seeds)?)
+        }
         Command::Selftest { bug } => selftest(bug.as_deref(), suite),
     }
 }
@@ -201,14 +203,20 @@ fn parse_seeds(text: &str) -> anyhow::Result<Vec<u64>> {
 struct Summary {
     json: bool,
     started: Instant,
-    all: Vec<run::Report>,
+    reports: Vec<run::Report>,
     failed: Vec<(u64, String)>,
     simulated_ms: u64,
 }
 
 impl Summary {
     fn new(json: bool) -> Self {
-        Self { json, started: Instant::now(), all: Vec::new(), failed: Vec::new(), simulated_ms: 0 }
+        Self {
+            json,
+            started: Instant::now(),
+            reports: Vec::new(),
+            failed: Vec::new(),
+            simulated_ms: 0,
+        }
     }
 
     fn add(&mut self, report: &run::Report) {
@@ -219,51 +227,51 @@ impl Summary {
             }
             self.failed.push((report.seed, violation.clone()));
         }
-        self.all.push(report.clone());
+        self.reports.push(report.clone());
     }
 
-    fn total(&self, of: impl Fn(&run::Report) -> u64) -> u64 {
-        self.all.iter().map(of).sum()
+    fn total(&self, field: impl Fn(&run::Report) -> u64) -> u64 {
+        self.reports.iter().map(field).sum()
     }
 
     fn print(mut self, suite: &Suite) -> anyhow::Result<ExitCode> {
         self.failed.sort();
-        let took = self.started.elapsed();
-        let ratio = self.simulated_ms as f64 / 1e3 / took.as_secs_f64();
+        let elapsed = self.started.elapsed();
+        let ratio = self.simulated_ms as f64 / 1e3 / elapsed.as_secs_f64();
         let first = self.failed.first().map(|(seed, violation)| (*seed, violation.clone()));
         let mut trace = None;
         if let Some((seed, _)) = first {
             // Runs are deterministic, so rerun the seed to get its trace.
-            let again = Suite {
+            let rerun = Suite {
                 trace: true,
                 directory: suite.directory.clone(),
                 plan: suite.plan.clone(),
                 bug: suite.bug.clone(),
                 ..*suite
             };
-            again.run([seed], |_| ())?;
+            rerun.run([seed], |_| ())?;
             trace = Some(suite.trace_file(seed));
         }
         if self.json {
             let text = serde_json::json!({
-                "seeds": self.all.len(),
+                "seeds": self.reports.len(),
                 "failed": self.failed.iter().map(|(seed, violation)| {
                     serde_json::json!({ "seed": seed, "violation": violation })
                 }).collect::<Vec<_>>(),
                 "simulated_s": self.simulated_ms / 1000,
-                "took_s": took.as_secs_f64(),
+                "took_s": elapsed.as_secs_f64(),
                 "times_real_time": ratio,
                 "trace": trace,
-                "runs": self.all,
+                "runs": self.reports,
             });
             println!("{text}");
         } else {
             println!(
                 "{} seeds, {} failed; {} simulated seconds in {:.1} s: {:.0} times real time",
-                self.all.len(),
+                self.reports.len(),
                 self.failed.len(),
                 self.simulated_ms / 1000,
-                took.as_secs_f64(),
+                elapsed.as_secs_f64(),
                 ratio
             );
             println!(
@@ -297,7 +305,7 @@ impl Summary {
     }
 }
 
-fn twice(suite: &Suite, seeds: &[u64]) -> anyhow::Result<ExitCode> {
+fn check_determinism(suite: &Suite, seeds: &[u64]) -> anyhow::Result<ExitCode> {
     let mut runs: Vec<run::Report> = Vec::new();
     for _ in 0..2 {
         suite.run(seeds.iter().copied(), |report| runs.push(report.clone()))?;
@@ -305,13 +313,13 @@ fn twice(suite: &Suite, seeds: &[u64]) -> anyhow::Result<ExitCode> {
     runs.sort_by_key(|report| report.seed);
     let mut differ = 0;
     for pair in runs.chunks(2) {
-        let [one, other] = pair else { continue };
-        let same = (&one.trace_hash, one.events) == (&other.trace_hash, other.events);
-        if !same || one.events == 0 {
+        let [first, second] = pair else { continue };
+        let same = (&first.trace_hash, first.events) == (&second.trace_hash, second.events);
+        if !same || first.events == 0 {
             differ += 1;
             println!(
                 "seed {}: {} events with hash {}, then {} with {}",
-                one.seed, one.events, one.trace_hash, other.events, other.trace_hash
+                first.seed, first.events, first.trace_hash, second.events, second.trace_hash
             );
         }
     }
@@ -325,10 +333,10 @@ fn selftest(
 ) -> anyhow::Result<ExitCode> {
     let mut missed = 0;
     for bug in
-        FINDABLE_BY_SWARM.iter().chain(FINDABLE).filter(|bug| only.is_none_or(|only| only == **bug))
+        SWARM_BUGS.iter().chain(DETECTABLE_BUGS).filter(|bug| only.is_none_or(|only| only == **bug))
     {
         let started = Instant::now();
-        let plan = FINDABLE_BY_SWARM.contains(bug).then(|| "swarm".to_owned());
+        let plan = SWARM_BUGS.contains(bug).then(|| "swarm".to_owned());
         let suite = Suite { plan, ..suite(Some((*bug).to_owned()), false, true) };
         let mut caught: Option<(u64, String)> = None;
         suite.run(1..=SELFTEST_SEEDS, |report| {
@@ -338,12 +346,14 @@ fn selftest(
                 caught = Some((seed, violation));
             }
         })?;
-        let took = started.elapsed().as_secs_f64();
+        let elapsed_s = started.elapsed().as_secs_f64();
         match caught {
-            Some((seed, how)) => println!("{bug}: seed {seed}, {took:.1} s: {how}"),
+            Some((seed, violation)) => {
+                println!("{bug}: seed {seed}, {elapsed_s:.1} s: {violation}")
+            }
             None => {
                 missed += 1;
-                println!("{bug}: NOT FOUND in {SELFTEST_SEEDS} seeds, {took:.1} s");
+                println!("{bug}: NOT FOUND in {SELFTEST_SEEDS} seeds, {elapsed_s:.1} s");
             }
         }
     }

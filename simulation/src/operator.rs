@@ -19,7 +19,7 @@ use raftmq_env::trace;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::commit_log::format;
-use raftmq_raft_store::objects::Objects;
+use raftmq_raft_store::objects::ObjectStore;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Survivor;
@@ -28,11 +28,11 @@ use tokio::time::Instant;
 
 use crate::checks::History;
 use crate::cluster::Cluster;
-use crate::cluster::Death;
+use crate::cluster::Crash;
 use crate::faults;
-use crate::faults::REJOIN;
+use crate::faults::REJOIN_TIMEOUT;
 use crate::faults::eventually;
-use crate::faults::settled;
+use crate::faults::wait_for_healthy;
 use crate::log_file;
 use crate::plan::Feature;
 
@@ -41,10 +41,10 @@ const TOOL_HOST: u64 = 200;
 /// The timeout of an admin request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 /// The time for which an operation waits for a healthy group before it is skipped.
-const SETTLE: Duration = Duration::from_secs(10);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which retention or tiered storage must remove all sealed segments from the
 /// disks.
-const SHRINK: Duration = Duration::from_secs(90);
+const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Performs the admin operations of a run.
 #[derive(Clone)]
@@ -96,39 +96,41 @@ impl Operator {
         let (process, broker) = node.context("the node is down or there is no leader")?;
         tokio::select! {
             biased;
-            _ = process.dead() => anyhow::bail!("the node died"),
+            _ = process.wait_for_exit() => anyhow::bail!("the node died"),
             response = tokio::time::timeout(REQUEST_TIMEOUT, process.run(request(broker))) => response?,
         }
     }
 
     /// Retries `attempt` until it succeeds. Reports a violation if that takes longer than
-    /// [`REJOIN`].
-    async fn insist(&self, what: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<()>) {
-        let until = Instant::now() + REJOIN;
+    /// [`REJOIN_TIMEOUT`].
+    async fn retry(&self, action: &str, mut attempt: impl AsyncFnMut() -> anyhow::Result<()>) {
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
         while let Err(error) = attempt().await {
-            if Instant::now() >= until {
-                return trace::violation(format_args!("the operator failed to {what}: {error:#}"));
+            if Instant::now() >= deadline {
+                return trace::violation(format_args!(
+                    "the operator failed to {action}: {error:#}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
-    /// Returns the leader's handle once the group is healthy, or `None` after [`SETTLE`].
-    async fn settled_leader(&self) -> Option<RaftHandle> {
-        settled(&self.cluster, SETTLE).await.then_some(())?;
-        self.cluster.leading().map(|(_, broker)| broker.raft())
+    /// Returns the leader's handle once the group is healthy, or `None` after [`HEALTHY_TIMEOUT`].
+    async fn healthy_leader(&self) -> Option<RaftHandle> {
+        wait_for_healthy(&self.cluster, HEALTHY_TIMEOUT).await.then_some(())?;
+        self.cluster.leader_node().map(|(_, broker)| broker.raft())
     }
 
     async fn back_up(&self, node_id: u64) -> anyhow::Result<()> {
         let backup = self.request(Some(node_id), |broker| read_backup(broker.raft())).await?;
-        trace::note(format_args!("backed up {:?} from node {node_id}", backup.entries));
+        trace::record(format_args!("backed up {:?} from node {node_id}", backup.entries));
         *self.backup.lock() = Some(backup);
         Ok(())
     }
 
     /// Adds a running node to the group and waits until it is a voter.
     async fn add_node(&self, node_id: u64, replaces: Option<u64>) {
-        self.insist("add a node", async || {
+        self.retry("add a node", async || {
             self.request(self.cluster.leader(), move |broker| async move {
                 let added =
                     broker.raft().add_node(&format!("node-{node_id}:8082"), replaces, true).await?;
@@ -143,18 +145,18 @@ impl Operator {
     /// Replaces the member `old` with a new node. The leader may be killed during the replacement.
     pub async fn replace(&self, old: u64) {
         let cluster = &self.cluster;
-        if !settled(cluster, SETTLE).await {
+        if !wait_for_healthy(cluster, HEALTHY_TIMEOUT).await {
             return;
         }
         let Some(new) = cluster.start_spare() else { return };
-        faults::healthy_links(cluster);
-        if draw().once_in(2) {
+        faults::heal_links(cluster);
+        if draw().one_in(2) {
             cluster.retire(old);
         }
         let kill_leader = async {
             tokio::time::sleep(draw().micros(0, 3_000_000)).await;
-            if let Some(leader) = cluster.leader().filter(|_| draw().once_in(2)) {
-                cluster.kill(leader, Death::default(), "killed during a replacement");
+            if let Some(leader) = cluster.leader().filter(|_| draw().one_in(2)) {
+                cluster.kill(leader, Crash::default(), "killed during a replacement");
             }
         };
         tokio::join!(self.add_node(new, Some(old)), kill_leader);
@@ -162,19 +164,18 @@ impl Operator {
         let commit = |broker: Arc<SimulatedBroker>| async move {
             broker.raft().confirm_leadership().await.map_err(anyhow::Error::msg)
         };
-        self.insist("reach the leader", async || self.request(cluster.leader(), commit).await)
-            .await;
+        self.retry("reach the leader", async || self.request(cluster.leader(), commit).await).await;
         cluster.retire(old);
     }
 
     /// Corrupts every copy of one entry on the disks, and accepts the loss if no other copy exists.
     pub async fn lose_entry(&self) {
         let cluster = &self.cluster;
-        let Some(raft) = self.settled_leader().await else { return };
+        let Some(raft) = self.healthy_leader().await else { return };
         let sealed = raft.log().closed_segments();
-        let Some(index) =
-            self.some_entry(raft.log().message_first()..sealed.last().map_or(0, |it| it.start))
-        else {
+        let Some(index) = self.pick_entry(
+            raft.log().log_start_index()..sealed.last().map_or(0, |segment| segment.start),
+        ) else {
             return;
         };
         // If all nodes had to apply the entry again, only `raftmq cluster recover` could help.
@@ -186,14 +187,15 @@ impl Operator {
                 return;
             }
         }
-        let flip =
-            async { cluster.ids().for_each(|id| log_file::damage_entry(&cluster.disk(id), index)) };
+        let flip = async {
+            cluster.ids().for_each(|id| log_file::corrupt_entry(&cluster.disk(id), index))
+        };
         cluster.while_stopped(flip).await;
-        self.insist("accept a loss", async || self.accept_losses(index).await).await;
+        self.retry("accept a loss", async || self.accept_losses(index).await).await;
     }
 
     /// Returns the index of a random entry in `entries` that contains messages.
-    fn some_entry(&self, entries: Range<u64>) -> Option<u64> {
+    fn pick_entry(&self, entries: Range<u64>) -> Option<u64> {
         let records = self.cluster.checks.records_in(entries.start.min(entries.end)..entries.end);
         records.keys().nth(draw().between(1, records.len() as u64) as usize - 1).copied()
     }
@@ -206,7 +208,7 @@ impl Operator {
             let raft = broker.raft();
             let read = raft.read_entries(index..index + 1, 0);
             for entries in raft.unavailable_entries().await {
-                operator.excuse(entries.clone());
+                operator.allow_loss(entries.clone());
                 broker.accept_loss(entries).await?;
             }
             let manifest = raft.store().manifest();
@@ -221,9 +223,9 @@ impl Operator {
 
     /// Records that the messages in `entries` may be lost. Reports a violation unless every entry
     /// is corrupt or expired.
-    fn excuse(&self, entries: Range<u64>) {
+    fn allow_loss(&self, entries: Range<u64>) {
         let checks = &self.cluster.checks;
-        trace::note(format_args!("the operator accepts the loss of {entries:?}"));
+        trace::record(format_args!("the operator accepts the loss of {entries:?}"));
         let is_intact =
             |index: &u64| !log_file::was_flipped(*index) && *index >= checks.trimmed_before();
         if let Some(index) = entries.clone().find(is_intact) {
@@ -237,32 +239,32 @@ impl Operator {
     /// Stops the group and recovers a new group from some of its disks and the object store.
     pub async fn recover(&self) {
         let cluster = &self.cluster;
-        let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
+        let Some(old_group) = self.healthy_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
         let first = cluster.any_id();
-        let others = cluster.ids().filter(|id| *id != first && draw().once_in(3));
+        let others = cluster.ids().filter(|id| *id != first && draw().one_in(3));
         let survivors = Vec::from_iter([first].into_iter().chain(others));
         let recovery = cluster.while_stopped(async {
             for disk in survivors.iter().map(|id| cluster.disk(*id)) {
                 let last = log_file::last_index(&disk).unwrap_or(0);
-                let corrupt = self.some_entry(last.saturating_sub(draw().between(5, 200))..last);
+                let corrupt = self.pick_entry(last.saturating_sub(draw().between(5, 200))..last);
                 if let Some(index) = corrupt.filter(|_| cluster.plan.has(Feature::BitFlips)) {
-                    log_file::damage_entry(&disk, index);
+                    log_file::corrupt_entry(&disk, index);
                 }
             }
             let expected = survivors
                 .iter()
                 .map(|id| cluster.checks.last_committed_on(&cluster.disk(*id)))
                 .max();
-            if draw().once_in(3) {
+            if draw().one_in(3) {
                 // Crash the command midway. It must leave its sources usable.
                 let disk = cluster.disk(first);
                 disk.set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 100)));
-                let _ = self.merge(&survivors, false).await;
-                disk.crash(draw().once_in(2));
+                let _ = self.run_recover_command(&survivors, false).await;
+                disk.crash(draw().one_in(2));
             }
-            let report = self.merge(&survivors, true).await;
+            let report = self.run_recover_command(&survivors, true).await;
             self.begin_group(first, report, expected.unwrap_or(0))
         });
         if recovery.await {
@@ -271,7 +273,7 @@ impl Operator {
     }
 
     /// Runs `raftmq cluster recover` in the directory of the first of `survivors`.
-    async fn merge(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
+    async fn run_recover_command(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
         let tools = Vec::from_iter(survivors.iter().map(|id| self.tool(*id)));
         let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
         let tier_to = self.cluster.tier_to();
@@ -280,8 +282,9 @@ impl Operator {
             let (survivors, mut recovery) =
                 (read.collect::<io::Result<Vec<_>>>()?, Recovery::default());
             survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
-            if let Some(place) = tier_to {
-                recovery.add_object_store(Objects::open(&place)?.into(), survivors[0].group_id);
+            if let Some(location) = tier_to {
+                recovery
+                    .add_object_store(ObjectStore::open(&location)?.into(), survivors[0].group_id);
             }
             let target = Target::replacing(&survivors[0])?;
             let report = recovery.run(&target, machine).await?;
@@ -292,7 +295,7 @@ impl Operator {
         };
         tokio::select! {
             biased;
-            why = tool.dead() => Err(io::Error::other(why)),
+            reason = tool.wait_for_exit() => Err(io::Error::other(reason)),
             report = tool.run(merge) => report,
         }
     }
@@ -306,13 +309,14 @@ impl Operator {
     /// Wipes all disks, and restores the last backup.
     pub async fn restore(&self) {
         let cluster = &self.cluster;
-        let Some(old_group) = self.settled_leader().await.map(|raft| raft.broker_group_id()) else {
+        let Some(old_group) = self.healthy_leader().await.map(|raft| raft.broker_group_id()) else {
             return;
         };
         // A backup copies a diverged state if it is taken before the node has compared state
         // hashes.
-        let is_usable = |it: &Backup| {
-            it.source.group_id == old_group && it.requested_at > cluster.checks.diverged_until()
+        let is_usable = |backup: &Backup| {
+            backup.source.group_id == old_group
+                && backup.requested_at > cluster.checks.diverged_until()
         };
         let Some(backup) = self.backup.lock().take().filter(is_usable) else { return };
         let first = cluster.any_id();
@@ -320,18 +324,18 @@ impl Operator {
             cluster.disk(first).wipe();
             let (tool, expected) = (self.tool(first), backup.requested_at);
             let (directory, machine) = (tool.directory(), cluster.checks.watch_recovery());
-            let place = cluster.storage.directory().join("backup").display().to_string();
+            let location = cluster.storage.directory().join("backup").display().to_string();
             let report = tool.run(async move {
                 let (target, mut recovery) = (Target::empty(&directory)?, Recovery::default());
                 for (file, bytes) in backup.source.files.iter().zip(&backup.files) {
                     target.add_snapshot_file(&backup.source.snapshot_id, &file.name, bytes)?;
                 }
-                let store = Arc::new(Objects::open(&place)?);
+                let store = Arc::new(ObjectStore::open(&location)?);
                 store.write("log", &backup.frames).await?;
                 recovery.add_backup(&store, vec![(backup.entries, "log".to_owned())]);
                 recovery.is_self_contained = true;
-                recovery.renew_ms =
-                    time::wall().duration_since(UNIX_EPOCH).ok().map(|it| it.as_millis() as u64);
+                recovery.retention_start_ms =
+                    time::wall().duration_since(UNIX_EPOCH).ok().map(|now| now.as_millis() as u64);
                 let report = recovery.run(&target, machine).await?;
                 if !report.is_complete() {
                     return Err(io::Error::other(format!("the backup lacks entries: {report:?}")));
@@ -349,7 +353,7 @@ impl Operator {
     /// nodes. Returns whether the run can continue.
     fn begin_group(&self, first: u64, report: io::Result<Report>, expected: u64) -> bool {
         let (cluster, checks) = (&self.cluster, &self.cluster.checks);
-        trace::note(format_args!("node {first} starts a new group: {report:?}"));
+        trace::record(format_args!("node {first} starts a new group: {report:?}"));
         let report = match report {
             Ok(report) if report.last_index >= expected => report,
             other => {
@@ -363,7 +367,7 @@ impl Operator {
             .missing
             .iter()
             .chain(&report.unapplied)
-            .for_each(|entries| self.excuse(entries.clone()));
+            .for_each(|entries| self.allow_loss(entries.clone()));
         let mut history = self.history.lock();
         // Messages that existed only on the destroyed disks are an accepted loss.
         history.acknowledged.retain(|id, _| checks.stored_at(id).is_some());
@@ -390,7 +394,7 @@ impl Operator {
     /// once `raftmq cluster status` no longer reports that they are needed.
     async fn complete_group(&self, first: u64, old_group: u64) {
         let cluster = &self.cluster;
-        if draw().once_in(2) {
+        if draw().one_in(2) {
             cluster
                 .disk(first)
                 .set_faults(|faults| faults.crash_at_change = Some(draw().between(1, 60)));
@@ -398,16 +402,16 @@ impl Operator {
         for node_id in cluster.ids().filter(|id| *id != first) {
             self.add_node(node_id, None).await;
         }
-        faults::rejoined(cluster).await;
+        faults::wait_for_rejoin(cluster).await;
         cluster.checks.set_quorum(cluster.ids().len() / 2 + 1);
         if cluster.tier_to().is_some() {
             tokio::time::sleep(2 * cluster.plan.retention_interval).await;
             let is_copied = || {
-                cluster
-                    .leading()
-                    .is_some_and(|(_, it)| !it.raft().status().trouble.contains("older group"))
+                cluster.leader_node().is_some_and(|(_, broker)| {
+                    !broker.raft().status().trouble.contains("older group")
+                })
             };
-            if !eventually(REJOIN, is_copied).await {
+            if !eventually(REJOIN_TIMEOUT, is_copied).await {
                 trace::violation(format_args!(
                     "the new group did not copy the objects of the old group"
                 ));
@@ -422,31 +426,35 @@ impl Operator {
     /// log shrinks.
     pub async fn check_group_works(&self) {
         let cluster = &self.cluster;
-        faults::rejoined(cluster).await;
-        let sealed =
-            cluster.leading().map_or(0, |(_, it)| it.raft().applied().open_segment.first_index);
+        faults::wait_for_rejoin(cluster).await;
+        let sealed = cluster
+            .leader_node()
+            .map_or(0, |(_, broker)| broker.raft().applied().open_segment.first_index);
         for node_id in cluster.ids() {
-            self.insist("transfer leadership", async || {
+            self.retry("transfer leadership", async || {
                 faults::transfer(cluster, cluster.leader().context("no leader")?, Some(node_id))
                     .await;
-                let leads =
+                let is_leader =
                     eventually(Duration::from_secs(2), || cluster.leader() == Some(node_id));
-                anyhow::ensure!(leads.await, "node {node_id} did not become the leader");
+                anyhow::ensure!(is_leader.await, "node {node_id} did not become the leader");
                 Ok(())
             })
             .await;
         }
-        self.insist("take a backup", async || self.back_up(cluster.any_id()).await).await;
-        let first_files = || {
-            cluster.ids().map(|id| cluster.node(id).map(|(_, it)| it.raft().log().message_first()))
+        self.retry("take a backup", async || self.back_up(cluster.any_id()).await).await;
+        let log_starts = || {
+            cluster
+                .ids()
+                .map(|id| cluster.node(id).map(|(_, broker)| broker.raft().log().log_start_index()))
         };
         let shrinks =
             cluster.plan.has(Feature::Tiering) || cluster.plan.has(Feature::ShortRetention);
-        if shrinks && !eventually(SHRINK, || first_files().all(|first| first >= Some(sealed))).await
+        if shrinks
+            && !eventually(SHRINK_TIMEOUT, || log_starts().all(|first| first >= Some(sealed))).await
         {
-            let first_files = Vec::from_iter(first_files());
+            let log_starts = Vec::from_iter(log_starts());
             trace::violation(format_args!(
-                "the logs did not shrink to entry {sealed}: they start at {first_files:?}"
+                "the logs did not shrink to entry {sealed}: they start at {log_starts:?}"
             ));
         }
     }

@@ -27,9 +27,9 @@ pub enum Fault {
     /// A process stalls for a while.
     Pause,
     /// A node is isolated from the others, in one or both directions.
-    CutOff,
+    Isolate,
     /// The network is partitioned into two sets of nodes.
-    Split,
+    Partition,
     /// Links drop and delay packets.
     BadLinks,
     /// A disk flushes slowly.
@@ -43,9 +43,9 @@ pub enum Fault {
     /// A wall clock jumps.
     Clock,
     /// A node is down for a long time.
-    Away,
+    LongOutage,
     /// A bit flips on the disk of a stopped node.
-    Damage,
+    BitFlip,
     /// A node restarts with an empty disk.
     EmptyDisk,
     /// A node restarts with an empty disk, and its connections break during a slow snapshot
@@ -61,11 +61,11 @@ pub enum Fault {
     /// A node restarts with an empty disk, and reads hang on the node that sends it the snapshot.
     HungSource,
     /// A disk loses data while its node is down.
-    Loses(Loss),
+    DataLoss(Loss),
     /// A node with a corrupt old entry becomes the leader, and another node needs that entry.
-    DamagedSource,
+    CorruptSource,
     /// All nodes stop and only two restart, each of which needs an entry from the other.
-    DamagedPair,
+    CorruptPair,
     /// All disks become slow for the rest of the fault phase, and the leader is killed.
     SlowDisks,
     /// Snapshots take longer than a retention round waits for them.
@@ -74,7 +74,7 @@ pub enum Fault {
     /// lacks.
     SlowReads,
     /// A second process claims a member's node id, with an empty disk and a different address.
-    Stray,
+    DuplicateNodeId,
     /// A node with a new id replaces a member, which may be dead.
     Replace,
     /// One entry is corrupt on all nodes, and an operator accepts its loss.
@@ -127,16 +127,16 @@ impl Fault {
         Self::PowerCut,
         Self::PowerCutAll,
         Self::Pause,
-        Self::CutOff,
-        Self::Split,
+        Self::Isolate,
+        Self::Partition,
         Self::BadLinks,
         Self::SlowDisk,
         Self::HungDisk,
         Self::FailedFlush,
         Self::Transfer,
         Self::Clock,
-        Self::Away,
-        Self::Damage,
+        Self::LongOutage,
+        Self::BitFlip,
         Self::EmptyDisk,
     ];
 }
@@ -154,7 +154,7 @@ pub struct Plan {
     /// The number of nodes in the group.
     pub node_count: u64,
     /// The duration of the fault phase.
-    pub chaos: Duration,
+    pub fault_phase: Duration,
     /// The enabled faults. A fault that is listed more than once is chosen more often.
     pub faults: Vec<Fault>,
     /// The minimum and maximum pause between two faults, in milliseconds.
@@ -196,202 +196,202 @@ pub struct Plan {
 }
 
 /// A named plan that overrides parts of a seed's plan to target one scenario.
-pub struct Directed {
+pub struct DirectedPlan {
     /// The name used on the command line.
     pub name: &'static str,
     /// The property that the plan checks.
-    pub holds: &'static str,
+    pub property: &'static str,
     /// Whether the plan exposes a known, unfixed bug. Such a plan runs only when it is requested by
     /// name; seeds pick the other plans at random.
-    pub open: bool,
-    change: fn(&mut Plan),
+    pub is_known_failure: bool,
+    apply: fn(&mut Plan),
 }
 
 /// All directed plans.
-pub const DIRECTED: &[Directed] = &[
-    Directed {
+pub const DIRECTED: &[DirectedPlan] = &[
+    DirectedPlan {
         name: "swarm",
-        holds: "no mix of features, admin operations and faults loses acknowledged messages",
-        open: false,
-        change: Plan::swarm,
+        property: "no mix of features, admin operations and faults loses acknowledged messages",
+        is_known_failure: false,
+        apply: Plan::swarm,
     },
-    Directed {
+    DirectedPlan {
         name: "interrupted-install",
-        holds: "a node gets all messages even if its snapshot transfer is interrupted",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::InterruptedInstall]);
-            plan.trims();
+        property: "a node gets all messages even if its snapshot transfer is interrupted",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::InterruptedInstall]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "killed-install",
-        holds: "a node that crashes while installing a snapshot can restart",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::KilledInstall]);
-            plan.trims();
+        property: "a node that crashes while installing a snapshot can restart",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::KilledInstall]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "small-disk",
-        holds: "a wiped node does not need disk space for a second copy of the data",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::SmallDisk]);
-            plan.trims();
+        property: "a wiped node does not need disk space for a second copy of the data",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::SmallDisk]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "slow-join",
-        holds: "a wiped node rejoins over a slow link while clients keep running",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::SlowJoin]);
-            plan.trims();
+        property: "a wiped node rejoins over a slow link while clients keep running",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::SlowJoin]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "hung-source",
-        holds: "a wiped node switches to another snapshot source if the source's disk hangs",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::HungSource]);
-            plan.trims();
+        property: "a wiped node switches to another snapshot source if the source's disk hangs",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::HungSource]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "lost-log",
-        holds: "a node that lost log entries or its vote does not remain a voter",
-        open: false,
-        change: |plan| {
-            let losses = [Loss::NewestSegment, Loss::Log, Loss::LogAndTables, Loss::Vote];
-            plan.only(&losses.map(Fault::Loses));
+        property: "a node that lost log entries or its vote does not remain a voter",
+        is_known_failure: false,
+        apply: |plan| {
+            let losses = [Loss::NewestSegment, Loss::Log, Loss::LogAndState, Loss::Vote];
+            plan.restrict_faults(&losses.map(Fault::DataLoss));
         },
     },
-    Directed {
+    DirectedPlan {
         name: "lost-old-segments",
-        holds: "a node that lost old segments fetches them again",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::Loses(Loss::OldSegments)]);
-            plan.keeps_all();
+        property: "a node that lost old segments fetches them again",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::DataLoss(Loss::OldSegments)]);
+            plan.disable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "lost-tables",
-        holds: "a node rebuilds or copies its state store after losing part or all of it",
-        open: false,
-        change: |plan| {
-            let losses = [Loss::Tables, Loss::SomeTables, Loss::TablesAndSnapshots];
-            plan.only(&losses.map(Fault::Loses));
-            plan.trims();
+        property: "a node rebuilds or copies its state store after losing part or all of it",
+        is_known_failure: false,
+        apply: |plan| {
+            let losses = [Loss::State, Loss::PartialState, Loss::StateAndSnapshots];
+            plan.restrict_faults(&losses.map(Fault::DataLoss));
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "lost-mark",
-        holds: "a node that lost only its flush checkpoint keeps working",
-        open: false,
-        change: |plan| plan.only(&[Fault::Loses(Loss::Mark)]),
+        property: "a node that lost only its flush checkpoint keeps working",
+        is_known_failure: false,
+        apply: |plan| plan.restrict_faults(&[Fault::DataLoss(Loss::FlushCheckpoint)]),
     },
-    Directed {
+    DirectedPlan {
         name: "damaged-footer",
-        holds: "a node starts if only a segment footer is corrupt",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::Loses(Loss::Footer)]);
-            plan.keeps_all();
+        property: "a node starts if only a segment footer is corrupt",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::DataLoss(Loss::Footer)]);
+            plan.disable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "frame-in-body",
-        holds: "a node restarts after a power loss, whatever the message bodies contain",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::PowerCut]);
+        property: "a node restarts after a power loss, whatever the message bodies contain",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::PowerCut]);
             plan.frames_in_bodies = true;
             plan.body_bytes_max = 2500;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "async-flush",
-        holds: "a node with asynchronous flushing restarts after a power loss",
+        property: "a node with asynchronous flushing restarts after a power loss",
         // Fails for about one seed in 300: in debug builds, Raft runs into the lost entries before
         // the node detects the loss.
-        open: true,
-        change: |plan| {
-            plan.only(&[Fault::PowerCut]);
-            plan.trims();
+        is_known_failure: true,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::PowerCut]);
+            plan.enable_trimming();
             plan.flush = FlushMode::Async;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "few-descriptors",
-        holds: "the number of open files does not grow with the log",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::Kill]);
-            plan.keeps_all();
+        property: "the number of open files does not grow with the log",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::Kill]);
+            plan.disable_trimming();
             // Each segment holds only one or two messages.
             plan.segment_bytes = 1 << 10;
             plan.open_files_max = 160;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "slow-disks",
-        holds: "a group elects a leader even if all its disks are slow",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::SlowDisks]);
+        property: "a group elects a leader even if all its disks are slow",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::SlowDisks]);
             // Creating a segment costs several flushes, and real segments take more than a second
             // to fill.
             plan.segment_bytes = 128 << 10;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "slow-snapshots",
-        holds: "retention makes progress when a snapshot takes longer than a retention round",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::SlowSnapshots]);
-            plan.trims();
+        property: "retention makes progress when a snapshot takes longer than a retention round",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::SlowSnapshots]);
+            plan.enable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "slow-reads",
-        holds: "a leader with slow reads keeps leading during a snapshot and a follower's catch-up",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::SlowReads]);
-            plan.keeps_all();
+        property: "a leader with slow reads keeps leading during a snapshot and a follower's catch-up",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::SlowReads]);
+            plan.disable_trimming();
             // A segment is read in one operation, which takes longer than the election timeout.
             plan.segment_bytes = 128 << 10;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "damaged-source",
-        holds: "a leader survives an entry that it can no longer read",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::DamagedSource]);
-            plan.keeps_all();
+        property: "a leader survives an entry that it can no longer read",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::CorruptSource]);
+            plan.disable_trimming();
         },
     },
-    Directed {
+    DirectedPlan {
         name: "damaged-pair",
-        holds: "two nodes that need entries from each other start without the third node",
-        open: false,
-        change: |plan| {
-            plan.only(&[Fault::DamagedPair]);
-            plan.keeps_all();
+        property: "two nodes that need entries from each other start without the third node",
+        is_known_failure: false,
+        apply: |plan| {
+            plan.restrict_faults(&[Fault::CorruptPair]);
+            plan.disable_trimming();
             plan.node_count = 3;
         },
     },
-    Directed {
+    DirectedPlan {
         name: "stray-process",
-        holds: "a second process with the node id of a live member has no effect",
-        open: false,
-        change: |plan| plan.only(&[Fault::Stray]),
+        property: "a second process with the node id of a live member has no effect",
+        is_known_failure: false,
+        apply: |plan| plan.restrict_faults(&[Fault::DuplicateNodeId]),
     },
 ];
 
@@ -402,18 +402,18 @@ impl Plan {
     /// # Errors
     /// Fails if no directed plan is called `name`.
     pub fn new(seed: u64, name: Option<&str>) -> anyhow::Result<Self> {
-        let mut plan = Self::of(seed);
+        let mut plan = Self::from_seed(seed);
         let directed = match name {
             Some(name) => DIRECTED.iter().find(|directed| directed.name == name),
             None => {
-                let closed = DIRECTED.iter().filter(|directed| !directed.open);
+                let passing = DIRECTED.iter().filter(|directed| !directed.is_known_failure);
                 // Half of the seeds get a directed plan.
-                let choices = closed.map(Some).flat_map(|directed| [directed, None]);
+                let choices = passing.map(Some).flat_map(|directed| [directed, None]);
                 choices.choose(&mut ChaCha8Rng::seed_from_u64(!seed)).flatten()
             }
         };
         anyhow::ensure!(name.is_none() || directed.is_some(), "unknown plan: {name:?}");
-        directed.map_or(Self::swarm as fn(&mut Self), |directed| directed.change)(&mut plan);
+        directed.map_or(Self::swarm as fn(&mut Self), |directed| directed.apply)(&mut plan);
         Ok(plan)
     }
 
@@ -439,10 +439,10 @@ impl Plan {
             faults.extend_from_slice(match feature {
                 Feature::Tiering => &[Fault::HungStore],
                 Feature::NodeReplacement => {
-                    &[Fault::Replace, Fault::Loses(Loss::TablesAndSnapshots)]
+                    &[Fault::Replace, Fault::DataLoss(Loss::StateAndSnapshots)]
                 }
                 Feature::BitFlips => {
-                    &[Fault::Loses(Loss::OldEntry), Fault::LostEntry, Fault::Diverge]
+                    &[Fault::DataLoss(Loss::OldEntry), Fault::LostEntry, Fault::Diverge]
                 }
                 Feature::RestoreOrRecover if self.has(Feature::Backups) => {
                     &[Fault::Recover, Fault::Restore]
@@ -454,34 +454,34 @@ impl Plan {
         self.faults.extend(faults);
     }
 
-    fn only(&mut self, faults: &[Fault]) {
+    fn restrict_faults(&mut self, faults: &[Fault]) {
         self.faults = faults.to_vec();
     }
 
     /// Enables size-based retention, so that a wiped node needs a snapshot.
-    fn trims(&mut self) {
-        self.some_load();
+    fn enable_trimming(&mut self) {
+        self.set_moderate_load();
         self.segment_bytes = 16 << 10;
         self.retention_bytes = 6 * self.segment_bytes;
     }
 
     /// Disables retention and uses small segments, so that the log has many of them.
-    fn keeps_all(&mut self) {
-        self.some_load();
+    fn disable_trimming(&mut self) {
+        self.set_moderate_load();
         self.segment_bytes = 4 << 10;
         self.retention_bytes = 0;
     }
 
     /// Configures a load of about 20 KB/s.
-    fn some_load(&mut self) {
-        self.chaos = Duration::from_secs(30);
+    fn set_moderate_load(&mut self) {
+        self.fault_phase = Duration::from_secs(30);
         self.producers = 2;
         self.think_ms = (50, 200);
         self.messages_max = 1;
         self.body_bytes_max = 2500;
     }
 
-    fn of(seed: u64) -> Self {
+    fn from_seed(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut pick = |choices: &[u64]| choices[rng.random_range(0..choices.len())];
         let node_count = pick(&[3, 3, 3, 5]);
@@ -511,7 +511,7 @@ impl Plan {
             retention: Duration::ZERO,
             tier_after: Duration::ZERO,
             node_count,
-            chaos,
+            fault_phase: chaos,
             faults,
             between_faults_ms: (between / 10, between),
             fault_ms: (fault_ms / 10, fault_ms),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use crate::votes;
 use anyhow::Context;
 use parking_lot::Mutex;
-use raftmq_broker::simulation::Stored;
+use raftmq_broker::simulation::StoredMessage;
 use raftmq_env::Process;
 use raftmq_env::draw;
 use raftmq_env::time;
@@ -27,16 +27,16 @@ use crate::operator::Operator;
 use crate::plan::Plan;
 
 /// The time for the group to converge after all faults are healed.
-const HEALING: Duration = Duration::from_secs(240);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(240);
 /// The time for a new group to start serving.
-const FOUNDING: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for a node to fetch the data that its disk lost.
-const REPAIR: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for reading all messages of a node.
-const READ_MAX: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time within which a healthy quorum must elect a leader.
-const ELECTION_MAX: Duration = Duration::from_secs(25);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The result and statistics of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
         "system entropy is not deterministic in this process; use: sim run --seeds {seed}"
     );
     draw().seed(seed);
-    votes::listen();
+    votes::install_subscriber();
     if let Some(path) = trace_file {
         let file = std::fs::File::create(path);
         trace::to_file(file.with_context(|| format!("failed to create {}", path.display()))?);
@@ -109,16 +109,16 @@ pub fn run(seed: u64, plan: Option<&str>, trace_file: Option<&Path>) -> anyhow::
 
 async fn simulate(seed: u64, plan: Plan) -> Report {
     time::elapsed();
-    trace::note(format_args!("{plan:?}"));
+    trace::record(format_args!("{plan:?}"));
     let cluster = Cluster::new(plan);
     let history = Arc::new(Mutex::new(History::default()));
     let load = Load { cluster: cluster.clone(), history: history.clone() };
-    let mut progress = Progress { cluster: cluster.clone(), load, faults: 0 };
+    let mut scenario = Scenario { cluster: cluster.clone(), load, faults: 0 };
     tokio::select! {
         biased;
-        () = until_violated() => (),
-        () = until_without_leader(&cluster) => (),
-        () = progress.everything() => (),
+        () = wait_for_violation() => (),
+        () = watch_for_missing_leader(&cluster) => (),
+        () = scenario.run() => (),
     }
     let (hash, events) = trace::finish();
     let history = history.lock();
@@ -126,13 +126,13 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
         |node_id| cluster.process(node_id).map_or(0, |process| process.incarnation());
     Report {
         seed,
-        violation: trace::violated(),
+        violation: trace::first_violation(),
         trace_hash: format!("{hash:016x}"),
         events,
         simulated_ms: time::elapsed().as_millis() as u64,
         node_count: cluster.plan.node_count,
-        faults: progress.faults,
-        calls: history.calls,
+        faults: scenario.faults,
+        calls: history.requests,
         unknown: history.unknown,
         acknowledged: history.acknowledged.len() as u64,
         consumed: history.consumed.len() as u64,
@@ -144,43 +144,43 @@ async fn simulate(seed: u64, plan: Plan) -> Report {
     }
 }
 
-async fn until_violated() {
-    while trace::violated().is_none() {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+async fn wait_for_violation() {
+    while trace::first_violation().is_none() {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Reports a violation and returns if a healthy quorum has had no leader for too long.
-async fn until_without_leader(cluster: &Cluster) {
-    let mut without_since = Instant::now();
+async fn watch_for_missing_leader(cluster: &Cluster) {
+    let mut leaderless_since = Instant::now();
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        cluster.count_voters();
+        tokio::time::sleep(POLL_INTERVAL).await;
+        cluster.refresh_voters();
         if cluster.leader().is_some() || !cluster.is_healthy() {
-            without_since = Instant::now();
-        } else if without_since.elapsed() > ELECTION_MAX {
+            leaderless_since = Instant::now();
+        } else if leaderless_since.elapsed() > LEADERLESS_TIMEOUT {
             trace::violation(format_args!(
                 "no leader was elected for {} s although a quorum is healthy",
-                ELECTION_MAX.as_secs()
+                LEADERLESS_TIMEOUT.as_secs()
             ));
             return;
         }
     }
 }
 
-struct Progress {
+struct Scenario {
     cluster: Arc<Cluster>,
     load: Load,
     faults: u64,
 }
 
-impl Progress {
-    async fn everything(&mut self) {
-        faults::healthy_links(&self.cluster);
+impl Scenario {
+    async fn run(&mut self) {
+        faults::heal_links(&self.cluster);
         for node_id in self.cluster.ids() {
             tokio::spawn(self.cluster.clone().supervise(node_id));
         }
-        if tokio::time::timeout(FOUNDING, self.load.prepare()).await.is_err() {
+        if tokio::time::timeout(BOOTSTRAP_TIMEOUT, self.load.prepare()).await.is_err() {
             trace::violation(format_args!("the new group did not start serving"));
             return;
         }
@@ -193,48 +193,52 @@ impl Progress {
         for number in 0..self.cluster.plan.consumers {
             tokio::spawn(self.load.clone().consume(number, healed.clone()));
         }
-        tokio::spawn(self.load.clone().answer_checks());
+        tokio::spawn(self.load.clone().serve_transaction_checks());
         let operator = Operator::start(self.cluster.clone(), self.load.history.clone());
-        self.faults = faults::torment(&operator).await;
-        trace::note(format_args!("all faults are healed"));
+        self.faults = faults::run_fault_phase(&operator).await;
+        trace::record(format_args!("all faults are healed"));
         heal.send_replace(true);
         operator.check_group_works().await;
         stop.send_replace(true);
-        let until = Instant::now() + HEALING;
+        let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
         for producer in producers {
             // A producer that does not stop is abandoned at the deadline.
-            let _ = tokio::time::timeout_at(until, producer).await;
+            let _ = tokio::time::timeout_at(deadline, producer).await;
         }
-        while let Some(lacking) = self.lacks() {
-            if Instant::now() >= until {
+        while let Some(pending) = self.pending_condition() {
+            if Instant::now() >= deadline {
                 // Inspect the messages first, because a problem with them may be the root cause.
                 self.inspect().await;
-                trace::violation(format_args!("the group did not converge: {lacking}"));
+                trace::violation(format_args!("the group did not converge: {pending}"));
                 return;
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.inspect().await;
     }
 
     /// Returns the reason why the group has not converged yet, or `None` if it has.
-    fn lacks(&self) -> Option<String> {
+    fn pending_condition(&self) -> Option<String> {
         if self.cluster.leader().is_none() {
             return Some("there is no leader".to_owned());
         }
-        if !self.cluster.agrees() {
-            let says = |node_id| {
+        if !self.cluster.has_converged() {
+            let summarize = |node_id| {
                 let (_, broker) = self.cluster.node(node_id)?;
                 let status = broker.raft().status();
                 Some((status.role, status.membership, status.applied_index, status.last_log_index))
             };
-            let nodes: Vec<_> = self.cluster.ids().map(says).collect();
+            let nodes: Vec<_> = self.cluster.ids().map(summarize).collect();
             return Some(format!("the nodes differ: {nodes:?}"));
         }
-        if self.cluster.ids().any(|id| self.cluster.node(id).is_some_and(|it| it.1.has_timers())) {
+        if self
+            .cluster
+            .ids()
+            .any(|id| self.cluster.node(id).is_some_and(|node| node.1.has_timers()))
+        {
             return Some("timers are still pending".to_owned());
         }
-        if !self.cluster.checks.is_flushed() {
+        if !self.cluster.checks.is_sync_flush() {
             return None;
         }
         let trimmed = self.trimmed_before();
@@ -242,7 +246,7 @@ impl Progress {
         let missing: Vec<&String> = history
             .acknowledged
             .keys()
-            .filter(|id| !history.consumed.contains(*id) && !history.perhaps_consumed.contains(*id))
+            .filter(|id| !history.consumed.contains(*id) && !history.maybe_consumed.contains(*id))
             .filter(|id| !history.unread.contains_key(*id) && !history.lost.contains(*id))
             .filter(|id| self.cluster.checks.stored_at(id).is_none_or(|index| index >= trimmed))
             .collect();
@@ -257,23 +261,23 @@ impl Progress {
 
     /// Verifies the logs and messages of all nodes at the end of the run.
     async fn inspect(&self) {
-        self.cluster.checks.logs_match(self.cluster.ids());
+        self.cluster.checks.check_logs_match(self.cluster.ids());
         // Retention keeps running, so contents are compared only between equal state hashes.
         let mut contents_by_hash = BTreeMap::new();
         for node_id in self.cluster.ids() {
             let Some((process, broker)) = self.cluster.node(node_id) else { continue };
-            let until = Instant::now() + REPAIR;
+            let deadline = Instant::now() + REPAIR_TIMEOUT;
             loop {
                 let (reader, hash) = (broker.clone(), broker.raft().applied().state_hash);
                 let contents = process.run(async move { reader.contents() });
-                let Ok(contents) = tokio::time::timeout(READ_MAX, contents).await else {
+                let Ok(contents) = tokio::time::timeout(READ_TIMEOUT, contents).await else {
                     return trace::violation(format_args!(
                         "reading the messages of node {node_id} timed out"
                     ));
                 };
                 // The node may still be fetching lost data from a peer.
-                let is_whole = contents.iter().all(|message| message.body.is_ok());
-                if is_whole || Instant::now() >= until {
+                let is_complete = contents.iter().all(|message| message.body.is_ok());
+                if is_complete || Instant::now() >= deadline {
                     self.check_node(node_id, &contents);
                     if hash == broker.raft().applied().state_hash {
                         let (first, expected) =
@@ -294,7 +298,7 @@ impl Progress {
 
     /// Checks that a node holds every acknowledged message that was not deleted, replaced or
     /// accepted as lost.
-    fn check_node(&self, node_id: u64, contents: &[Stored]) {
+    fn check_node(&self, node_id: u64, contents: &[StoredMessage]) {
         let (checks, trimmed) = (&self.cluster.checks, self.trimmed_before());
         let history = self.load.history.lock();
         check_contents(node_id, contents, &history);
@@ -308,14 +312,15 @@ impl Progress {
                 *index = checks.stored_at(id).max(*index);
             }
         }
-        for (id, offset) in history.acknowledged.iter().filter(|_| checks.is_flushed()) {
+        for (id, offset) in history.acknowledged.iter().filter(|_| checks.is_sync_flush()) {
             let stored = checks.stored_at(id);
             let is_gone = match history.unread.get(id) {
                 Some(key @ Some(_)) => newest.get(key).is_some_and(|newest| *newest >= stored),
                 _ => stored.is_some_and(|index| index < trimmed),
             };
-            let holds = held.get(id.as_str()).is_some_and(|at| *offset < 0 || at == offset);
-            if !is_gone && !holds && !history.lost.contains(id) {
+            let is_present =
+                held.get(id.as_str()).is_some_and(|actual| *offset < 0 || actual == offset);
+            if !is_gone && !is_present && !history.lost.contains(id) {
                 trace::violation(format_args!(
                     "message {id} was acknowledged at offset {offset}; node {node_id} lacks it"
                 ));
@@ -324,7 +329,7 @@ impl Progress {
     }
 }
 
-fn check_contents(node_id: u64, contents: &[Stored], history: &History) {
+fn check_contents(node_id: u64, contents: &[StoredMessage], history: &History) {
     let (mut ids, mut keys) = (BTreeSet::new(), BTreeSet::new());
     for message in contents.iter().filter(|message| !message.topic.starts_with('%')) {
         let id = &message.message_id;

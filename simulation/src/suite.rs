@@ -16,7 +16,7 @@ use crate::run::Report;
 
 const ENTROPY: &str = include_str!("../entropy.c");
 /// The wall-clock timeout of one seed, chosen for a busy machine. A hang counts as a failure.
-const SEED_LIMIT: Duration = Duration::from_secs(300);
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Options for running a set of seeds.
 pub struct Suite {
@@ -52,7 +52,7 @@ impl Suite {
         mut done: impl FnMut(&Report),
     ) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.directory)?;
-        let entropy = entropy(&self.directory)?;
+        let entropy = build_entropy_library(&self.directory)?;
         let mut waiting: VecDeque<u64> = seeds.into_iter().collect();
         let mut running: Vec<Running> = Vec::new();
         let mut stop = false;
@@ -64,16 +64,16 @@ impl Suite {
             if running.is_empty() {
                 return Ok(());
             }
-            let mut at = 0;
-            while at < running.len() {
-                let one = &mut running[at];
-                let over = one.child.try_wait()?.is_some();
-                if !over && one.started.elapsed() < SEED_LIMIT {
-                    at += 1;
+            let mut index = 0;
+            while index < running.len() {
+                let job = &mut running[index];
+                let has_exited = job.child.try_wait()?.is_some();
+                if !has_exited && job.started.elapsed() < SEED_TIMEOUT {
+                    index += 1;
                     continue;
                 }
-                let one = running.swap_remove(at);
-                let finished = finish(one, over)?;
+                let job = running.swap_remove(index);
+                let finished = finish(job, has_exited)?;
                 stop |= self.stop_at_first && finished.violation.is_some();
                 done(&finished);
             }
@@ -112,28 +112,32 @@ impl Suite {
     }
 }
 
-fn finish(mut one: Running, over: bool) -> anyhow::Result<Report> {
-    if !over {
-        one.child.kill()?;
+fn finish(mut job: Running, has_exited: bool) -> anyhow::Result<Report> {
+    if !has_exited {
+        job.child.kill()?;
     }
-    let seed = one.seed;
-    let output = one.child.wait_with_output()?;
+    let seed = job.seed;
+    let output = job.child.wait_with_output()?;
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let text = String::from_utf8_lossy(&output.stderr);
         let tail: Vec<&str> = text.lines().rev().take(5).collect();
-        let how = if over { format!("the run exited with {}", output.status) } else { hung() };
-        Report::failed(seed, format!("{how}: {}", tail.join(" | ")))
+        let cause = if has_exited {
+            format!("the run exited with {}", output.status)
+        } else {
+            timeout_message()
+        };
+        Report::failed(seed, format!("{cause}: {}", tail.join(" | ")))
     });
     Ok(report)
 }
 
-fn hung() -> String {
-    format!("the run timed out after {} s", SEED_LIMIT.as_secs())
+fn timeout_message() -> String {
+    format!("the run timed out after {} s", SEED_TIMEOUT.as_secs())
 }
 
 /// Returns the path of the preload library that makes system entropy deterministic. The library is
 /// compiled once for each version of its source.
-fn entropy(directory: &Path) -> anyhow::Result<PathBuf> {
+fn build_entropy_library(directory: &Path) -> anyhow::Result<PathBuf> {
     let library = directory.join(format!("entropy-{:016x}.so", xxh3_64(ENTROPY.as_bytes())));
     if !library.exists() {
         let source = directory.join(format!("entropy-{}.c", std::process::id()));

@@ -19,53 +19,55 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// The `tracing` target that logs a `debug` event when a vote has become durable.
-const SOURCE: &str = "raftmq_raft_store::log_store";
+const VOTE_LOG_TARGET: &str = "raftmq_raft_store::log_store";
 
 /// The last persisted vote of each node.
-static PROMISED: Mutex<BTreeMap<u64, VoteRecord>> = Mutex::new(BTreeMap::new());
+static PERSISTED_VOTES: Mutex<BTreeMap<u64, VoteRecord>> = Mutex::new(BTreeMap::new());
 
 /// Installs a `tracing` subscriber that tracks votes and copies the nodes' warnings to the trace.
-pub fn listen() {
-    let votes = Targets::new().with_target(SOURCE, LevelFilter::DEBUG);
+pub fn install_subscriber() {
+    let votes = Targets::new().with_target(VOTE_LOG_TARGET, LevelFilter::DEBUG);
     let warnings = Targets::new().with_target("raftmq", LevelFilter::WARN);
     tracing_subscriber::registry()
-        .with(Votes.with_filter(votes))
-        .with(Warnings.with_filter(warnings))
+        .with(VoteLayer.with_filter(votes))
+        .with(WarningLayer.with_filter(warnings))
         .init();
 }
 
 /// Returns the last vote that `node_id` reported as durable.
-pub fn promised(node_id: u64) -> Option<VoteRecord> {
-    PROMISED.lock().get(&node_id).copied()
+pub fn last_persisted(node_id: u64) -> Option<VoteRecord> {
+    PERSISTED_VOTES.lock().get(&node_id).copied()
 }
 
 /// Forgets the vote of a node that rejoins with a new identity and is not bound by earlier votes.
 pub fn forget(node_id: u64) {
-    PROMISED.lock().remove(&node_id);
+    PERSISTED_VOTES.lock().remove(&node_id);
 }
 
-struct Warnings;
+struct WarningLayer;
 
-impl<S: Subscriber> Layer<S> for Warnings {
+impl<S: Subscriber> Layer<S> for WarningLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = String::new();
         event.record(&mut |field: &Field, value: &dyn std::fmt::Debug| {
             text += &format!(" {field}={value:?}");
         });
         if let Some(process) = Process::try_current() {
-            trace::note(format_args!("{process:?} warns:{text}"));
+            trace::record(format_args!("{process:?} warns:{text}"));
         }
     }
 }
 
-struct Votes;
+struct VoteLayer;
 
-impl<S: Subscriber> Layer<S> for Votes {
+impl<S: Subscriber> Layer<S> for VoteLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let (Some(process), mut vote) = (Process::try_current(), Vote::default()) else { return };
+        let (Some(process), mut vote) = (Process::try_current(), VoteFields::default()) else {
+            return;
+        };
         event.record(&mut vote);
         if let (Some(term), Some(voted_for)) = (vote.term, vote.voted_for) {
-            promise(
+            record_vote(
                 process.node_id(),
                 VoteRecord { term, node_id: voted_for, committed: vote.committed },
             );
@@ -73,27 +75,27 @@ impl<S: Subscriber> Layer<S> for Votes {
     }
 }
 
-fn promise(node_id: u64, vote: VoteRecord) {
-    let before = PROMISED.lock().insert(node_id, vote);
+fn record_vote(node_id: u64, vote: VoteRecord) {
+    let before = PERSISTED_VOTES.lock().insert(node_id, vote);
     let Some(before) = before else { return };
     // A candidate may later follow another node that won the election in the same term.
-    let twice = before.term == vote.term
+    let voted_twice = before.term == vote.term
         && before.node_id != vote.node_id
         && (before.committed || !vote.committed);
-    if twice || before.term > vote.term {
+    if voted_twice || before.term > vote.term {
         trace::violation(format_args!("node {node_id} persisted {before:?} and then {vote:?}"));
     }
 }
 
 /// The fields of a vote log event.
 #[derive(Default)]
-struct Vote {
+struct VoteFields {
     term: Option<u64>,
     voted_for: Option<u64>,
     committed: bool,
 }
 
-impl Visit for Vote {
+impl Visit for VoteFields {
     fn record_u64(&mut self, field: &Field, value: u64) {
         match field.name() {
             "term" => self.term = Some(value),

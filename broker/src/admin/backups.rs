@@ -4,19 +4,21 @@ use raftmq_proto::raftmq as wire;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::change;
+use super::propose;
 use crate::node::Node;
 use crate::state::command::Command;
 
 /// A streaming response.
-pub(crate) type Parts<T> = ReceiverStream<Result<T, Status>>;
+pub(crate) type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 
 pub(crate) async fn begin(
     node: &Node,
     request: wire::BeginBackupRequest,
-) -> Result<Parts<wire::BackupSource>, Status> {
+) -> Result<ResponseStream<wire::BackupSource>, Status> {
     if !request.at_leader && node.leading_term().is_some() {
-        return Err(Status::unavailable("this node is the leader; back up from a follower instead"));
+        return Err(Status::unavailable(
+            "this node is the leader; back up from a follower instead",
+        ));
     }
     node.raft.begin_backup().await.map_err(Status::unavailable)
 }
@@ -24,25 +26,25 @@ pub(crate) async fn begin(
 pub(crate) async fn read_file(
     node: &Node,
     request: wire::ReadSnapshotFileRequest,
-) -> Result<Parts<wire::SnapshotFileChunk>, Status> {
+) -> Result<ResponseStream<wire::SnapshotFileChunk>, Status> {
     node.raft.read_backup_file(&request)
 }
 
 pub(crate) async fn read_log(
     node: &Node,
     request: wire::ReadLogRequest,
-) -> Result<Parts<wire::LogChunk>, Status> {
+) -> Result<ResponseStream<wire::LogChunk>, Status> {
     node.raft.read_backup_log(request)
 }
 
-pub(crate) async fn note(
+pub(crate) async fn record(
     node: &Node,
     request: wire::NoteBackupRequest,
 ) -> Result<wire::NoteBackupResponse, Status> {
-    let backup = wire::NoteBackup {
+    let backup = wire::RecordBackup {
         broker_group_id: node.raft.broker_group_id(),
         begun_ms: request.begun_ms,
     };
-    change(node, &Command::NoteBackup(backup)).await?;
+    propose(node, &Command::RecordBackup(backup)).await?;
     Ok(wire::NoteBackupResponse {})
 }

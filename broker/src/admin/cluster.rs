@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Added;
+use raftmq_raft_store::AddNodeProgress;
 use raftmq_raft_store::ChangeError;
 use raftmq_raft_store::MemberInfo;
 use tonic::Status;
 
-use super::reading;
+use super::run_blocking;
 use crate::node::Node;
-use crate::node::room;
+use crate::node::disk_budget;
 
 /// The timeout of a status request to a member.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter timeout for a member that the leader considers unreachable. Console pages wait for
 /// it to elapse.
-const SILENT_TIMEOUT: Duration = Duration::from_millis(500);
+const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the status of all members of the broker group concurrently.
 pub(crate) async fn status(
@@ -25,17 +25,17 @@ pub(crate) async fn status(
 ) -> Result<wire::ClusterStatusResponse, Status> {
     let mut members = node.raft.members();
     let voter_count = members.iter().filter(|member| member.voter).count() as u32;
-    let own = node.config.node_id;
-    if !members.iter().any(|member| member.node_id == own) {
+    let local_id = node.config.node_id;
+    if !members.iter().any(|member| member.node_id == local_id) {
         // Include this node anyway: its status explains why it is not a member.
-        members.push(MemberInfo { node_id: own, ..MemberInfo::default() });
+        members.push(MemberInfo { node_id: local_id, ..MemberInfo::default() });
     }
-    let asked = members.into_iter().map(async |member| {
-        let within = if member.silent { SILENT_TIMEOUT } else { STATUS_TIMEOUT };
-        let status = if member.node_id == own {
+    let requests = members.into_iter().map(async |member| {
+        let timeout = if member.unreachable { UNREACHABLE_STATUS_TIMEOUT } else { STATUS_TIMEOUT };
+        let status = if member.node_id == local_id {
             Ok(node.raft.status())
         } else {
-            node.peer_status(&member.peer_address, within).await
+            node.peer_status(&member.peer_address, timeout).await
         };
         let (status, unreachable) = match status {
             Ok(status) => (Some(status), String::new()),
@@ -51,11 +51,11 @@ pub(crate) async fn status(
             lag_entries: 0,
             leaving: member.leaving,
             replaces: member.replaces,
-            disk_reserve_bytes: room::reserve_bytes(disk_bytes),
+            disk_reserve_bytes: disk_budget::reserve_bytes(disk_bytes),
         }
     });
-    let mut members = futures::future::join_all(asked).await;
-    note_lag(&mut members);
+    let mut members = futures::future::join_all(requests).await;
+    fill_replication_lag(&mut members);
     Ok(wire::ClusterStatusResponse {
         cluster: node.config.cluster.clone(),
         group: node.config.broker_group.clone(),
@@ -71,25 +71,25 @@ pub(crate) async fn broker_groups(
     node: &Node,
     _: wire::ListBrokerGroupsRequest,
 ) -> Result<wire::ListClusterResponse, Status> {
-    let own = node.route_without_topics();
-    let cluster_id = own.cluster_id;
-    let own = wire::BrokerGroup {
+    let route = node.route_without_topics();
+    let cluster_id = route.cluster_id;
+    let local = wire::BrokerGroup {
         cluster_id,
-        name: own.group,
-        group_id: own.group_id,
-        leader_peer_address: own.leader_peer_address,
-        definitions: own.definitions,
-        is_draining: own.is_draining,
+        name: route.group,
+        group_id: route.group_id,
+        leader_peer_address: route.leader_peer_address,
+        definitions: route.definitions,
+        is_draining: route.is_draining,
     };
     let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
     Ok(wire::ListClusterResponse {
-        groups: std::iter::once(own).chain(others).collect(),
+        groups: std::iter::once(local).chain(others).collect(),
         cluster_id,
     })
 }
 
 /// Sets the replication lag of each follower from the leader's matched indexes.
-fn note_lag(members: &mut [wire::MemberStatus]) {
+fn fill_replication_lag(members: &mut [wire::MemberStatus]) {
     let leader = members
         .iter()
         .filter_map(|member| member.status.clone())
@@ -107,7 +107,7 @@ pub(crate) async fn settings(
     node: &Node,
     _: wire::ListSettingsRequest,
 ) -> Result<wire::ListSettingsResponse, Status> {
-    reading(node, |node| {
+    run_blocking(node, |node| {
         let settings = node.config.settings.as_ref();
         Ok(settings.map(|settings| settings.list()).unwrap_or_default())
     })
@@ -119,7 +119,7 @@ pub(crate) async fn change_setting(
     node: &Node,
     request: wire::ChangeSettingRequest,
 ) -> Result<wire::Setting, Status> {
-    reading(node, move |node| {
+    run_blocking(node, move |node| {
         let settings = node.config.settings.as_ref();
         let settings =
             settings.ok_or_else(|| Status::failed_precondition("settings are read-only"))?;
@@ -134,7 +134,7 @@ pub(crate) async fn transfer_leader(
 ) -> Result<wire::TransferLeaderResult, Status> {
     let wire::TransferLeaderCommand { to_node_id, from_node_id, is_stopping } = request;
     if is_stopping {
-        node.raft.let_stop(from_node_id).map_err(Status::failed_precondition)?;
+        node.raft.approve_stop(from_node_id).map_err(Status::failed_precondition)?;
     }
     if from_node_id == 0 || from_node_id == node.config.node_id {
         let to = Some(to_node_id).filter(|to| *to != 0);
@@ -154,9 +154,9 @@ pub(crate) async fn add_node(
         ChangeError::Unreachable { .. } if request.has_begun => {
             Status::unavailable(error.to_string())
         }
-        error => refused(&error),
+        error => membership_error_status(&error),
     });
-    let Added { node_id, done, lag_entries, log_entries } = added?;
+    let AddNodeProgress { node_id, done, lag_entries, log_entries } = added?;
     Ok(wire::AddNodeResponse { node_id, done, lag_entries, log_entries })
 }
 
@@ -164,21 +164,24 @@ pub(crate) async fn remove_node(
     node: &Node,
     request: wire::RemoveNodeRequest,
 ) -> Result<wire::RemoveNodeResponse, Status> {
-    node.raft.remove_node(request.node_id).await.map_err(|error| refused(&error))?;
+    node.raft
+        .remove_node(request.node_id)
+        .await
+        .map_err(|error| membership_error_status(&error))?;
     Ok(wire::RemoveNodeResponse {})
 }
 
-fn refused(error: &ChangeError) -> Status {
+fn membership_error_status(error: &ChangeError) -> Status {
     let text = error.to_string();
     match error {
         ChangeError::NotLeader | ChangeError::Busy | ChangeError::Raft(_) => {
             Status::unavailable(text)
         }
         ChangeError::Unknown(_) => Status::not_found(text),
-        ChangeError::UnderWay(_)
+        ChangeError::InProgress(_)
         | ChangeError::Unreachable { .. }
         | ChangeError::Unusable { .. }
-        | ChangeError::Majority { .. } => Status::failed_precondition(text),
+        | ChangeError::NoQuorum { .. } => Status::failed_precondition(text),
     }
 }
 

@@ -11,16 +11,16 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::change;
-use super::limit;
-use super::no_group;
-use super::read_if_there;
-use super::reading;
-use crate::call::Failure;
+use super::group_not_found;
+use super::propose;
+use super::read_if_present;
+use super::run_blocking;
+use super::validate_limit;
 use crate::consume::lite_topics;
-use crate::lanes::Filter;
+use crate::dispatch::Filter;
 use crate::node::Node;
 use crate::produce;
+use crate::request::HandleError;
 use crate::state;
 use crate::state::CommandReply;
 use crate::state::IndexEntry;
@@ -37,11 +37,12 @@ pub(crate) async fn list(
     node: &Node,
     _: wire::ListDeadLettersRequest,
 ) -> Result<wire::ListDeadLettersResponse, Status> {
-    let topics = node.state.in_topics(|topic| topic.is_of_dead_letters().then(|| topic.clone()));
-    reading(node, move |node| {
+    let topics =
+        node.state.filter_map_topics(|topic| topic.is_dead_letter_topic().then(|| topic.clone()));
+    run_blocking(node, move |node| {
         let statuses = topics.iter().map(|topic| status(node, topic));
         let mut queues: Vec<_> = statuses.filter(|status| status.count > 0).collect();
-        queues.sort_by(|one, other| one.group.cmp(&other.group));
+        queues.sort_by(|left, right| left.group.cmp(&right.group));
         Ok(wire::ListDeadLettersResponse { queues })
     })
     .await
@@ -59,23 +60,23 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
     for (queue_id, queue) in (0..).zip(&topic.queues) {
         let (store, topic_id) = (node.raft.store(), topic.record.id);
         let Queue { min, max, .. } = *queue;
-        let mut note = |count: u64, entry: IndexEntry| {
+        let mut add = |count: u64, entry: IndexEntry| {
             status.count += count;
             status.oldest_stored_ms = status.oldest_stored_ms.min(entry.stored_ms);
             status.newest_stored_ms = status.newest_stored_ms.max(entry.stored_ms);
         };
-        if !queue.is_whole() {
+        if !queue.is_contiguous() {
             state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {
-                note(1, entry);
+                add(1, entry);
                 true
             });
         } else if let Some((first, entry)) =
             state::first_index_entry(store, topic_id, queue_id, min, max)
         {
             // The queue has no gaps, so avoid scanning what may be millions of entries.
-            note(max - first, entry);
+            add(max - first, entry);
             let last = state::index_entry(store, topic_id, queue_id, max - 1);
-            note(0, last.unwrap_or(entry));
+            add(0, last.unwrap_or(entry));
         }
     }
     status
@@ -85,83 +86,92 @@ pub(crate) async fn redrive(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(dead) = dead_letters(node, &request)? else { return Ok(nothing()) };
-    let (topic_id, page) = (dead.topic_id, page(node, dead, &request).await?);
+    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
+    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
     let lite = match request.dry_run {
         true => None,
-        false => Some(lite_queues(node, &page.found).await?),
+        false => Some(lite_queues(node, &page.matches).await?),
     };
-    let to = |found: &Found| {
-        let (to_topic_id, to_queue_id) = origin(node, found, lite.as_ref())?;
+    let to_redriven = |found: &MatchedDeadLetter| {
+        let (to_topic_id, to_queue_id) = redrive_target(node, found, lite.as_ref())?;
         let (queue_id, offset) = (DEAD_LETTER_QUEUE, found.offset);
-        Some(wire::Redriven { queue_id, offset, to_topic_id, to_queue_id })
+        Some(wire::RedrivenMessage { queue_id, offset, to_topic_id, to_queue_id })
     };
-    let messages: Vec<_> = page.found.iter().filter_map(to).collect();
+    let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
     let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
-    page.carry_out(node, topic_id, &messages, &request, command).await
+    page.execute(node, topic_id, &messages, &request, command).await
 }
 
 pub(crate) async fn purge(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(dead) = dead_letters(node, &request)? else { return Ok(nothing()) };
-    let (topic_id, page) = (dead.topic_id, page(node, dead, &request).await?);
-    let position =
-        |found: &Found| wire::QueueOffset { queue_id: DEAD_LETTER_QUEUE, offset: found.offset };
-    let messages: Vec<_> = page.found.iter().map(position).collect();
+    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
+    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
+    let position = |found: &MatchedDeadLetter| wire::QueueOffset {
+        queue_id: DEAD_LETTER_QUEUE,
+        offset: found.offset,
+    };
+    let messages: Vec<_> = page.matches.iter().map(position).collect();
     let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
-    page.carry_out(node, topic_id, &messages, &request, command).await
+    page.execute(node, topic_id, &messages, &request, command).await
 }
 
 /// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
 /// cursor.
 const DEAD_LETTER_QUEUE: u32 = 0;
 
-struct DeadLetters {
+struct DeadLetterQueue {
     topic_id: u32,
     queue: Queue,
 }
 
 /// Returns the dead-letter queue of the requested consumer group, or `None` if the group exists but
 /// has no dead-letter topic.
-fn dead_letters(
+fn dead_letter_queue(
     node: &Node,
     request: &wire::DeadLettersRequest,
-) -> Result<Option<DeadLetters>, Status> {
+) -> Result<Option<DeadLetterQueue>, Status> {
     let state = node.state.read();
     let name = names::dead_letter_topic(&request.group);
     match (state.topic(&name), state.group(&request.group)) {
         // Dead letters outlive their consumer group.
         (Some(topic), _) => {
             let queue = topic.queues.first().copied().unwrap_or_default();
-            Ok(Some(DeadLetters { topic_id: topic.record.id, queue }))
+            Ok(Some(DeadLetterQueue { topic_id: topic.record.id, queue }))
         }
         (None, Some(_)) => Ok(None),
-        (None, None) => Err(no_group(&request.group)),
+        (None, None) => Err(group_not_found(&request.group)),
     }
 }
 
-fn nothing() -> wire::DeadLettersResponse {
+fn empty_response() -> wire::DeadLettersResponse {
     wire::DeadLettersResponse::default()
 }
 
 /// Returns the (topic ID, queue ID) to redrive a dead letter to: the topic that currently has the
 /// original name, and the queue that a new send would choose. In a dry run `lite` is `None`; the
 /// queue of a lite topic is then unknown and may not exist.
-fn origin(node: &Node, found: &Found, lite: Option<&LiteQueues>) -> Option<(u32, u32)> {
+fn redrive_target(
+    node: &Node,
+    found: &MatchedDeadLetter,
+    lite: Option<&LiteQueues>,
+) -> Option<(u32, u32)> {
     let state = node.state.read();
     // Skip compacted topics, which may have a newer message for the key, and topics that have moved
     // to another broker group.
-    let stays = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
-    let topic = state.topic(&found.origin).filter(stays)?;
+    let is_eligible = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
+    let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
         let (topic_id, name) = (topic.record.id, found.lite_topic.as_ref()?);
         let Some(lite) = lite else { return Some((topic_id, 0)) };
         return Some((topic_id, *lite.get(&topic_id)?.get(name)?));
     }
-    let priority = topic.is_by_priority().then_some(found.priority);
-    Some((topic.record.id, produce::queue(&topic.record, found.message_group_hash, priority)))
+    let priority = topic.is_priority_topic().then_some(found.priority);
+    Some((
+        topic.record.id,
+        produce::choose_queue(&topic.record, found.message_group_hash, priority),
+    ))
 }
 
 /// Queue IDs of lite topics, by parent topic ID and lite topic name.
@@ -169,37 +179,39 @@ type LiteQueues = BTreeMap<u32, BTreeMap<String, u32>>;
 
 /// Returns the queues of the lite topics that the dead letters came from, and recreates missing
 /// ones.
-async fn lite_queues(node: &Node, found: &[Found]) -> Result<LiteQueues, Status> {
+async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQueues, Status> {
     let mut names: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
     {
         let state = node.state.read();
-        for (one, lite_topic) in found.iter().filter_map(|it| Some((it, it.lite_topic.as_ref()?))) {
-            if let Some(topic) = state.topic(&one.origin).filter(|topic| topic.is_lite()) {
+        for (letter, lite_topic) in
+            found.iter().filter_map(|letter| Some((letter, letter.lite_topic.as_ref()?)))
+        {
+            if let Some(topic) = state.topic(&letter.origin).filter(|topic| topic.is_lite()) {
                 names.entry(topic.record.id).or_default().insert(lite_topic.clone());
             }
         }
     }
     let mut queues = LiteQueues::new();
     for (topic_id, names) in names {
-        let of_topic = lite_topics::queue_ids(node, topic_id, &names).await;
-        let of_topic = of_topic.map_err(|failure| match failure {
-            Failure::Refused(refusal) => Status::failed_precondition(refusal.to_string()),
-            Failure::Elsewhere(error) => Status::unavailable(error.to_string()),
+        let queue_ids = lite_topics::queue_ids(node, topic_id, &names).await;
+        let queue_ids = queue_ids.map_err(|error| match error {
+            HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
+            HandleError::RetryOnLeader(error) => Status::unavailable(error.to_string()),
         });
-        queues.insert(topic_id, of_topic?);
+        queues.insert(topic_id, queue_ids?);
     }
     Ok(queues)
 }
 
 /// One scanned page of a dead-letter queue.
 struct Page {
-    found: Vec<Found>,
-    looked_at: u64,
+    matches: Vec<MatchedDeadLetter>,
+    scanned_count: u64,
     next_offset: Option<u64>,
 }
 
 /// A dead letter that matches the request.
-struct Found {
+struct MatchedDeadLetter {
     offset: u64,
     /// The topic that the message was originally sent to.
     origin: String,
@@ -209,54 +221,61 @@ struct Found {
     lite_topic: Option<String>,
 }
 
-async fn page(
+async fn scan_page(
     node: &Node,
-    dead: DeadLetters,
+    dead_queue: DeadLetterQueue,
     request: &wire::DeadLettersRequest,
 ) -> Result<Page, Status> {
-    let count = limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
+    let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
     let filter = request.filter.as_ref().map_or(Ok(Filter::All), Filter::try_from);
-    let filter = filter.map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
-    let (from, topic) = (request.from_offset.max(dead.queue.min), request.topic.clone());
-    let to = request.to_offset.unwrap_or(u64::MAX).min(dead.queue.max).max(from);
-    reading(node, move |node| {
+    let filter = filter.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let (from, topic) = (request.from_offset.max(dead_queue.queue.min), request.topic.clone());
+    let to = request.to_offset.unwrap_or(u64::MAX).min(dead_queue.queue.max).max(from);
+    run_blocking(node, move |node| {
         let mut entries = Vec::new();
         let store = node.raft.store();
-        state::index_entries(store, dead.topic_id, DEAD_LETTER_QUEUE, from, to, |offset, entry| {
-            entries.push((offset, entry));
-            entries.len() <= count
-        });
+        state::index_entries(
+            store,
+            dead_queue.topic_id,
+            DEAD_LETTER_QUEUE,
+            from,
+            to,
+            |offset, entry| {
+                entries.push((offset, entry));
+                entries.len() <= count
+            },
+        );
         let next_offset = match entries.len() > count {
             true => entries.pop().map(|(offset, _)| offset),
             false => None,
         };
         let mut found = Vec::new();
         for (offset, entry) in &entries {
-            found.extend(wanted(node, *offset, entry, &topic, &filter)?);
+            found.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
         }
-        Ok(Page { found, looked_at: entries.len() as u64, next_offset })
+        Ok(Page { matches: found, scanned_count: entries.len() as u64, next_offset })
     })
     .await
 }
 
 /// Reads a dead letter. Returns `None` if it is missing or does not match `topic` and `filter`.
-fn wanted(
+fn read_if_matching(
     node: &Node,
     offset: u64,
     entry: &IndexEntry,
     topic: &str,
     filter: &Filter,
-) -> Result<Option<Found>, Status> {
+) -> Result<Option<MatchedDeadLetter>, Status> {
     if !filter.may_match(entry.tag_hash) {
         return Ok(None);
     }
-    let Some(message) = read_if_there(node, entry)? else { return Ok(None) };
-    let elsewhere = !topic.is_empty() && message.topic != topic;
-    if elsewhere || !filter.matches_message(&message, entry.dead_letter) {
+    let Some(message) = read_if_present(node, entry)? else { return Ok(None) };
+    let is_other_topic = !topic.is_empty() && message.topic != topic;
+    if is_other_topic || !filter.matches_message(&message, entry.dead_letter) {
         return Ok(None);
     }
     let message = message.into_message();
-    Ok(Some(Found {
+    Ok(Some(MatchedDeadLetter {
         offset,
         origin: message.topic,
         message_group_hash: entry.message_group_hash,
@@ -267,7 +286,7 @@ fn wanted(
 
 impl Page {
     /// Proposes `command` for `messages` in batches. A dry run only counts the messages.
-    async fn carry_out<T: Clone>(
+    async fn execute<T: Clone>(
         &self,
         node: &Node,
         topic_id: u32,
@@ -277,20 +296,20 @@ impl Page {
     ) -> Result<wire::DeadLettersResponse, Status> {
         // Each message is removed from its queue, may be added to another, and is removed from
         // every consumer group that reads the dead-letter topic.
-        let changes = 2 + node.state.read().consumptions.of_topic(topic_id).count();
+        let changes = 2 + node.state.read().consumer_states.for_topic(topic_id).count();
         let mut done_count: u64 = 0;
-        for part in messages.chunks((CHANGES_MAX / changes).max(1)) {
+        for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {
             done_count += match request.dry_run {
-                true => part.len() as u64,
-                false => match change(node, &command(part.to_vec())).await? {
-                    CommandReply::Moved { count } => count,
+                true => batch.len() as u64,
+                false => match propose(node, &command(batch.to_vec())).await? {
+                    CommandReply::Processed { count } => count,
                     other => panic!("unexpected reply to a redrive or purge: {other:?}"),
                 },
             };
         }
         Ok(wire::DeadLettersResponse {
             done_count,
-            skipped_count: self.looked_at.saturating_sub(done_count),
+            skipped_count: self.scanned_count.saturating_sub(done_count),
             next_offset: self.next_offset,
         })
     }
@@ -299,30 +318,30 @@ impl Page {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
     use crate::state::command::NewMessage;
     use crate::state::command::Send;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_large_page_takes_several_entries() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn large_page_is_split_across_log_entries() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
-        change(&node, &Command::CreateTopic(topic)).await.unwrap();
+        propose(&node, &Command::CreateTopic(topic)).await.unwrap();
         let message = |number: u32| {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, ..Default::default() }
         };
         let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
-        change(&node, &Command::Send(send)).await.unwrap();
+        propose(&node, &Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        let page = Page { found: Vec::new(), looked_at: 600, next_offset: None };
+        let page = Page { matches: Vec::new(), scanned_count: 600, next_offset: None };
         let all = Vec::from_iter((0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }));
         let request = wire::DeadLettersRequest::default();
         let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
-        let answer = page.carry_out(&node, 1, &all, &request, command).await.unwrap();
-        assert_eq!(answer.done_count, 600);
+        let response = page.execute(&node, 1, &all, &request, command).await.unwrap();
+        assert_eq!(response.done_count, 600);
         assert!(applied() - before >= 3);
         raft.shutdown().await;
     }

@@ -22,29 +22,29 @@ use tokio::time::Instant;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::change;
-use super::reading;
-use crate::background::definitions;
+use super::propose;
+use super::run_blocking;
+use crate::background::metadata_sync;
 use crate::gauges::Lag;
 use crate::node::Node;
-use crate::node::neighbours::Moving;
+use crate::node::cluster_view::TopicMoveGuard;
 use crate::state;
 use crate::state::MOVING;
 use crate::state::Topic;
 use crate::state::command::Command;
-use crate::state::definitions::Kind;
+use crate::state::metadata::Kind;
 
 /// The maximum number of topics that one request tries to move.
-const MOVED_MAX: usize = 64;
+const MOVE_BATCH_MAX: usize = 64;
 /// The maximum time for which sends to a topic are paused while its consumers catch up. Clients
 /// time out after 3 s.
-const HELD_MAX: Duration = Duration::from_secs(1);
+const SEND_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The largest backlog, in messages, with which a move is attempted.
-const NEARLY_CONSUMED: u64 = 1000;
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const MOVE_BACKLOG_MAX: u64 = 1000;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of timers (delayed messages and transactions) to scan for their topics. While
 /// there are more, no new move starts.
-const WAITING_MAX: usize = 100_000;
+const TIMER_SCAN_MAX: usize = 100_000;
 /// The maximum length of each list in a response.
 const LISTED_MAX: usize = 10;
 
@@ -54,11 +54,11 @@ pub(crate) async fn drain(
 ) -> Result<wire::DrainBrokerGroupResponse, Status> {
     let is_cancelled = request.cancel;
     if is_cancelled {
-        change(node, &Command::Drain(wire::Drain::default())).await?;
+        propose(node, &Command::Drain(wire::Drain::default())).await?;
     }
-    let topics = reading(node, move |node| Ok(movable(node, is_cancelled))).await?;
+    let topics = run_blocking(node, move |node| Ok(movable_topics(node, is_cancelled))).await?;
     if !is_cancelled || !topics.is_empty() {
-        let others = node.following_broker_groups().await;
+        let others = node.metadata_sync_targets().await;
         let others = others.map_err(Status::failed_precondition)?.into_iter();
         let others = Vec::from_iter(others.filter(|other| !other.is_draining));
         // Read the flag only now, because the name server request may have been slow.
@@ -79,13 +79,14 @@ pub(crate) async fn drain(
         }
         move_topics(node, &topics, &others, !is_cancelled).await?;
     }
-    reading(node, |node| Ok(left(node))).await
+    run_blocking(node, |node| Ok(drain_status(node))).await
 }
 
 /// Returns the FIFO topics that belong to this broker group.
 fn fifo_topics(node: &Node) -> Vec<Arc<wire::TopicRecord>> {
-    let is_one = |topic: &Topic| topic.is_ordered() && !topic.record.compacted && topic.is_here();
-    node.state.in_topics(|topic| is_one(topic).then(|| topic.record.clone()))
+    let is_local_fifo =
+        |topic: &Topic| topic.is_ordered() && !topic.record.compacted && topic.is_local();
+    node.state.filter_map_topics(|topic| is_local_fifo(topic).then(|| topic.record.clone()))
 }
 
 /// Returns whether the topic's move has started: this broker group no longer accepts messages for
@@ -97,34 +98,34 @@ fn is_closed(node: &Node, topic_id: u32) -> bool {
 /// Returns the IDs of topics with delayed messages or pending transactions, which remoting
 /// producers can send to any topic. These messages are enqueued in this broker group, so they would
 /// never be consumed after a move. Returns `None` if there are too many timers to scan.
-fn with_waiting(node: &Node) -> Option<HashSet<u32>> {
+fn topics_with_timers(node: &Node) -> Option<HashSet<u32>> {
     let next_due_ms = node.state.read().next_due_ms;
     let (mut topic_ids, mut count) = (HashSet::new(), 0);
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, _| {
         topic_ids.insert(timer.topic_id);
         count += 1;
-        count < WAITING_MAX
+        count < TIMER_SCAN_MAX
     });
-    (count < WAITING_MAX).then_some(topic_ids)
+    (count < TIMER_SCAN_MAX).then_some(topic_ids)
 }
 
 /// Selects the topics to move in one request. Smaller backlogs go first, so that topics whose
 /// consumers have left do not block the others.
-fn movable(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
+fn movable_topics(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
     // Scan the timers only if a topic needs the result.
-    let waiting = LazyCell::new(|| with_waiting(node));
+    let with_timers = LazyCell::new(|| topics_with_timers(node));
     let with_count = fifo_topics(node).into_iter().filter_map(|topic| {
         let count = match is_closed(node, topic.id) {
             true => 0,
             false if only_closed => return None,
-            false if waiting.as_ref().is_none_or(|ids| ids.contains(&topic.id)) => return None,
+            false if with_timers.as_ref().is_none_or(|ids| ids.contains(&topic.id)) => return None,
             false => node.state.read().unconsumed_count(topic.id),
         };
-        (count <= NEARLY_CONSUMED).then_some((count, topic))
+        (count <= MOVE_BACKLOG_MAX).then_some((count, topic))
     });
     let mut topics = Vec::from_iter(with_count);
     topics.sort_by_key(|(count, _)| *count);
-    topics.into_iter().take(MOVED_MAX).map(|(_, topic)| topic).collect()
+    topics.into_iter().take(MOVE_BATCH_MAX).map(|(_, topic)| topic).collect()
 }
 
 async fn move_topics(
@@ -133,71 +134,76 @@ async fn move_topics(
     others: &[wire::BrokerGroup],
     draining: bool,
 ) -> Result<(), Status> {
-    let begin = |topic: &Arc<wire::TopicRecord>| node.neighbours.begin_to_move(topic.id);
+    let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id);
     let moving = Vec::from_iter(topics.iter().map(begin));
     // This command is also a barrier: sends that started before the pause are ordered before it.
-    change(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
+    propose(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
     // Select the topics again, because an earlier send may have added a delayed message.
-    let still = reading(node, move |node| Ok(movable(node, !draining))).await?;
-    let still: HashSet<u32> = still.iter().map(|topic| topic.id).collect();
-    let moving = topics.iter().zip(moving).filter(|(topic, _)| still.contains(&topic.id));
+    let movable = run_blocking(node, move |node| Ok(movable_topics(node, !draining))).await?;
+    let movable_ids: HashSet<u32> = movable.iter().map(|topic| topic.id).collect();
+    let moving = topics.iter().zip(moving).filter(|(topic, _)| movable_ids.contains(&topic.id));
     let moved = moving.map(|(topic, moving)| move_topic(node, topic, moving, others));
     join_all(moved).await.into_iter().collect()
 }
 
-/// Moves a topic, unless its consumers do not catch up within [`HELD_MAX`].
+/// Moves a topic, unless its consumers do not catch up within [`SEND_PAUSE_MAX`].
 async fn move_topic(
     node: &Node,
     topic: &wire::TopicRecord,
-    _sends_wait: Moving<'_>,
+    _move_guard: TopicMoveGuard<'_>,
     others: &[wire::BrokerGroup],
 ) -> Result<(), Status> {
     if !is_closed(node, topic.id) {
-        let deadline = Instant::now() + HELD_MAX;
+        let deadline = Instant::now() + SEND_PAUSE_MAX;
         while node.state.read().unconsumed_count(topic.id) > 0 {
             if Instant::now() >= deadline {
                 return Ok(());
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        note(node, topic.id, MOVING).await?;
+        record_topic_owner(node, topic.id, MOVING).await?;
         if !is_closed(node, topic.id) {
             // The close had no effect, because the topic has unconsumed messages again.
             return Ok(());
         }
     }
-    let Some(other) = taker(node, &topic.name, others).await? else { return Ok(()) };
-    let definition = wire::Definition {
+    let Some(target) = choose_target(node, &topic.name, others).await? else { return Ok(()) };
+    let definition = wire::MetadataEntry {
         kind: Kind::Topic.into(),
         name: topic.name.clone(),
         topic: Some(topic.clone()),
         consumers: node.state.read().consumers(topic.id),
         ..Default::default()
     };
-    definitions::tell(node, &other, definition).await.map_err(Status::unavailable)?;
-    note(node, topic.id, other.group_id).await
+    metadata_sync::push(node, &target, definition).await.map_err(Status::unavailable)?;
+    record_topic_owner(node, topic.id, target.group_id).await
 }
 
 /// Records which broker group stores the topic.
-async fn note(node: &Node, topic_id: u32, to_broker_group_id: u64) -> Result<(), Status> {
+async fn record_topic_owner(
+    node: &Node,
+    topic_id: u32,
+    to_broker_group_id: u64,
+) -> Result<(), Status> {
     // Preserve the current flag: the drain may have been cancelled concurrently.
     let draining = node.state.read().is_draining;
     let drain = Command::Drain(wire::Drain { draining, topic_id, to_broker_group_id });
-    change(node, &drain).await.map(drop)
+    propose(node, &drain).await.map(drop)
 }
 
 /// Chooses the target broker group for a topic. A previous leader may already have handed the topic
 /// over. Name servers report that shortly afterwards; until then, rendezvous hashing picks the same
 /// group.
-async fn taker(
+async fn choose_target(
     node: &Node,
     topic: &str,
     others: &[wire::BrokerGroup],
 ) -> Result<Option<wire::BrokerGroup>, Status> {
-    let asked = wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
-    let having = node.other_broker_groups(asked).await.map_err(Status::failed_precondition)?;
+    let request =
+        wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+    let owners = node.other_broker_groups(request).await.map_err(Status::failed_precondition)?;
     let rank = |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.group_id);
-    Ok(having.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
+    Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
 }
 
 /// Counts the messages in all queues and lite topics of a topic that the consumer group has not
@@ -208,14 +214,14 @@ fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return count };
-        let consumption = group_id.and_then(|id| state.consumptions.get(&(id, topic_id)));
-        let is_all = state.step(topic.queues_from(from), |(queue_id, queue)| {
+        let consumer_state = group_id.and_then(|id| state.consumer_states.get(&(id, topic_id)));
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
             from = queue_id.saturating_add(1);
-            if consumption.is_none_or(|it| it.progress(queue_id).is_none()) {
+            if consumer_state.is_none_or(|consumer| consumer.cursor(queue_id).is_none()) {
                 count += queue.count_from(queue.min);
             }
         });
-        if is_all {
+        if is_done {
             return count;
         }
     }
@@ -228,36 +234,36 @@ fn first_due_ms(node: &Node) -> u64 {
     let (mut due_ms, mut count) = (0, 0);
     state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
         count += 1;
-        let counts =
-            count >= WAITING_MAX || node.state.read().topics.contains_key(&record.topic_id);
-        if counts {
+        let is_relevant =
+            count >= TIMER_SCAN_MAX || node.state.read().topics.contains_key(&record.topic_id);
+        if is_relevant {
             due_ms = timer.due_ms;
         }
-        !counts
+        !is_relevant
     });
     due_ms
 }
 
 /// Reports the work that remains before the broker group is drained.
-fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
+fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
     // Read the timers first, so that a message whose timer fires concurrently is counted in its
     // queue.
     let next_due_ms = first_due_ms(node);
-    let ids = node.state.consumed();
+    let ids = node.state.consumer_state_ids();
     let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
     let lags = ids.into_iter().filter_map(|ids| {
         // Count unread queues before the lag. A queue that the group starts to read concurrently is
         // then counted twice instead of being missed.
         let unread = unread_count(node, ids.1, Some(ids.0));
-        let lag = Lag::of(node, ids)?;
+        let lag = Lag::compute(node, ids)?;
         let count = unread + lag.ready + lag.inflight;
         Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
     });
     let mut backlogs = Vec::from_iter(lags);
     let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
-    let without_consumers = node.state.in_topics(|topic| {
+    let without_consumers = node.state.filter_map_topics(|topic| {
         let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();
-        if topic.is_of_dead_letters() {
+        if topic.is_dead_letter_topic() {
             dead_letter_count += count;
             return None;
         }
@@ -287,7 +293,7 @@ fn left(node: &Node) -> wire::DrainBrokerGroupResponse {
         next_due_ms,
         dead_letter_count,
         compacted_topics,
-        sent_count: state.totals(state.time_ms)[0].now,
+        sent_count: state.totals(state.time_ms)[0].current,
     }
 }
 
@@ -297,14 +303,14 @@ mod tests {
     use raftmq_proto::raftmq::MessageType;
 
     use super::*;
-    use crate::broker::assemble_alone;
-    use crate::broker::for_peers;
+    use crate::broker::peer_routes;
+    use crate::broker::single_node_fixture;
     use crate::log::clock;
+    use crate::state::ApplyError;
     use crate::state::CommandReply;
-    use crate::state::Rejection;
     use crate::state::command::NewMessage;
-    use crate::state::command::Release;
     use crate::state::command::Send;
+    use crate::state::command::Visibility;
 
     fn fifo_topic(name: &str) -> Command {
         Command::CreateTopic(wire::CreateTopic {
@@ -320,67 +326,67 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_move_that_was_cut_off_leaves_one_place_for_messages_and_goes_on_later() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
-        change(&node, &fifo_topic("t")).await.unwrap();
-        let silent = wire::BrokerGroup {
+    async fn interrupted_move_keeps_topic_closed_and_resumes_later() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        propose(&node, &fifo_topic("t")).await.unwrap();
+        let unreachable = wire::BrokerGroup {
             group_id: 7,
             leader_peer_address: "127.0.0.1:1".to_owned(),
             ..Default::default()
         };
-        move_topics(&node, &movable(&node, false), &[silent], true).await.unwrap_err();
+        move_topics(&node, &movable_topics(&node, false), &[unreachable], true).await.unwrap_err();
         // The target group may have taken over the topic even though its response was lost.
         let reply = node.proposer.propose(&send(1)).await.unwrap();
-        assert_eq!(reply, CommandReply::Rejected(Rejection::TopicMoved));
+        assert_eq!(reply, CommandReply::Rejected(ApplyError::TopicMoved));
         assert_eq!(
-            (left(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
+            (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
             (1, 1)
         );
 
-        let (taker, taking, _other_directory) = assemble_alone().await;
-        taker.until_leading().await;
+        let (target, target_raft, _other_directory) = single_node_fixture().await;
+        target.wait_for_leadership().await;
         let peers = net::Listener::bind("127.0.0.1:0").unwrap();
         let other = wire::BrokerGroup {
-            group_id: taker.raft.broker_group_id(),
+            group_id: target.raft.broker_group_id(),
             leader_peer_address: peers.local_addr().unwrap().to_string(),
             ..Default::default()
         };
-        taking.serve_peers(peers, 100, for_peers(&taker)).unwrap();
+        target_raft.serve_peers(peers, 100, peer_routes(&target)).unwrap();
         // The move completes even if the drain is cancelled.
-        let topics = movable(&node, true);
+        let topics = movable_topics(&node, true);
         move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();
         assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.group_id);
         assert_eq!(
-            (left(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
+            (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
             (0, 0)
         );
-        taker.proposer.propose(&send(1)).await.unwrap();
-        assert_eq!(taker.state.read().unconsumed_count(1), 1);
+        target.proposer.propose(&send(1)).await.unwrap();
+        assert_eq!(target.state.read().unconsumed_count(1), 1);
         raft.shutdown().await;
-        taking.shutdown().await;
+        target_raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn name_servers_that_restart_do_not_end_a_drain() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
-        let ask = async || {
+    async fn name_server_restart_does_not_abort_a_drain() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let error_code = async || {
             let drained = drain(&node, wire::DrainBrokerGroupRequest::default()).await;
             drained.unwrap_err().code()
         };
-        assert_eq!(ask().await, tonic::Code::FailedPrecondition);
+        assert_eq!(error_code().await, tonic::Code::FailedPrecondition);
         let begin = wire::Drain { draining: true, ..Default::default() };
-        change(&node, &Command::Drain(begin)).await.unwrap();
+        propose(&node, &Command::Drain(begin)).await.unwrap();
         // `raftmq cluster drain-group` retries on this code.
-        assert_eq!(ask().await, tonic::Code::Unavailable);
+        assert_eq!(error_code().await, tonic::Code::Unavailable);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_drain_that_was_cancelled_does_not_go_on() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn cancelled_drain_is_not_resumed() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let again = wire::DrainBrokerGroupRequest { has_begun: true, ..Default::default() };
         assert_eq!(drain(&node, again).await.unwrap_err().code(), tonic::Code::Aborted);
         assert!(!node.state.read().is_draining);
@@ -389,39 +395,41 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_topic_stays_until_its_delayed_messages_are_delivered() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
-        change(&node, &fifo_topic("t")).await.unwrap();
-        let topics = movable(&node, false);
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        propose(&node, &fifo_topic("t")).await.unwrap();
+        let topics = movable_topics(&node, false);
         assert_eq!(topics.len(), 1);
-        let release = Release::At(clock::now_ms() + 3_600_000);
-        let messages = vec![NewMessage { release, ..NewMessage::default() }];
-        change(&node, &Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        let release = Visibility::Delayed(clock::now_ms() + 3_600_000);
+        let messages = vec![NewMessage { visibility: release, ..NewMessage::default() }];
+        propose(&node, &Command::Send(Send { topic_id: 1, messages })).await.unwrap();
         // The delayed message arrived after the topic was selected.
         move_topics(&node, &topics, &[], true).await.unwrap();
         assert!(!is_closed(&node, 1));
-        assert!(movable(&node, false).is_empty());
+        assert!(movable_topics(&node, false).is_empty());
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn topics_whose_consumers_have_gone_hold_up_no_others() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
-        let names = Vec::from_iter((0..=MOVED_MAX).map(|number| number.to_string()));
-        let create = names.iter().map(async |name| change(&node, &fifo_topic(name)).await.unwrap());
+    async fn topics_without_consumers_do_not_block_other_moves() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let names = Vec::from_iter((0..=MOVE_BATCH_MAX).map(|number| number.to_string()));
+        let create =
+            names.iter().map(async |name| propose(&node, &fifo_topic(name)).await.unwrap());
         join_all(create).await;
-        let fill = (1..=MOVED_MAX as u32).map(async |id| change(&node, &send(id)).await.unwrap());
+        let fill =
+            (1..=MOVE_BATCH_MAX as u32).map(async |id| propose(&node, &send(id)).await.unwrap());
         join_all(fill).await;
-        let ids = Vec::from_iter(movable(&node, false).iter().map(|topic| topic.id));
-        assert_eq!((ids[0], ids.len()), (MOVED_MAX as u32 + 1, MOVED_MAX));
+        let ids = Vec::from_iter(movable_topics(&node, false).iter().map(|topic| topic.id));
+        assert_eq!((ids[0], ids.len()), (MOVE_BATCH_MAX as u32 + 1, MOVE_BATCH_MAX));
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn unread_lite_topics_count_with_and_without_subscribers() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let parent = wire::CreateTopic {
             name: "chats".to_owned(),
             message_types: vec![MessageType::Lite.into()],
@@ -430,7 +438,7 @@ mod tests {
         let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
         let lite = wire::CreateLiteTopics { topic_id: 1, names: vec!["a".into(), "b".into()] };
         let messages = [0_u32, 1].map(|number| NewMessage {
-            queue_id: state::LITE_QUEUES_FROM + number,
+            queue_id: state::FIRST_LITE_QUEUE_ID + number,
             message_id: number.to_string().into(),
             ..NewMessage::default()
         });
@@ -440,9 +448,9 @@ mod tests {
             Command::CreateLiteTopics(lite),
             Command::Send(Send { topic_id: 1, messages: messages.to_vec() }),
         ] {
-            change(&node, &command).await.unwrap();
+            propose(&node, &command).await.unwrap();
         }
-        assert_eq!(left(&node).unconsumed_count, 2);
+        assert_eq!(drain_status(&node).unconsumed_count, 2);
         let subscribe = wire::SubscribeLite {
             group_id: 1,
             topic_id: 1,
@@ -450,8 +458,8 @@ mod tests {
             added: vec!["a".to_owned()],
             ..Default::default()
         };
-        change(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
-        assert_eq!(left(&node).unconsumed_count, 2, "lite topic b has no subscriber");
+        propose(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
+        assert_eq!(drain_status(&node).unconsumed_count, 2, "lite topic b has no subscriber");
         assert_eq!(node.state.read().unconsumed_count(1), 2);
         raft.shutdown().await;
     }

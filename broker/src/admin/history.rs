@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use super::find;
-use super::no_topic;
-use super::reading;
+use super::run_blocking;
+use super::topic_not_found;
 use crate::log::history::History;
 use crate::log::history::Names;
 use crate::log::history::QueuePosition;
@@ -24,20 +24,20 @@ use crate::state;
 use crate::state::IndexEntry;
 use crate::state::command;
 use crate::state::command::Command;
-use crate::state::command::Release;
 use crate::state::command::SEND;
+use crate::state::command::Visibility;
 
 /// The maximum number of log entries to scan for one history.
 const ENTRIES_MAX: u64 = 2_000_000;
 /// The maximum number of log bytes to scan for one history.
 const BYTES_MAX: u64 = 2 << 30;
 /// The maximum duration of a scan. The admin request times out two seconds later.
-const READ_FOR: Duration = Duration::from_secs(8);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The number of bytes to read from the log at a time.
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// Limits concurrent scans, because each keeps a CPU core and the disk busy.
-static READERS: Semaphore = Semaphore::const_new(2);
+static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) async fn history(
     node: &Node,
@@ -45,11 +45,11 @@ pub(crate) async fn history(
 ) -> Result<wire::MessageHistoryResponse, Status> {
     let topic_id = {
         let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| no_topic(&request.topic))?;
+        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
         topic.record.id
     };
-    let names = Names::of(&node.state);
-    let Ok(permit) = READERS.try_acquire() else {
+    let names = Names::from_state(&node.state);
+    let Ok(permit) = SCAN_PERMITS.try_acquire() else {
         let text = "too many concurrent message history queries on this node; retry later";
         return Err(Status::resource_exhausted(text));
     };
@@ -58,7 +58,7 @@ pub(crate) async fn history(
         let _permit = permit;
         read(node, topic_id, names, &request)
     };
-    reading(node, read).await
+    run_blocking(node, read).await
 }
 
 fn read(
@@ -71,52 +71,59 @@ fn read(
     let entry =
         state::index_entry(node.raft.store(), topic_id, queue_id, offset).ok_or_else(|| {
             let topic = &request.topic;
-            Status::not_found(format!("no message at offset {offset} in queue {queue_id} of {topic}"))
+            Status::not_found(format!(
+                "no message at offset {offset} in queue {queue_id} of {topic}"
+            ))
         })?;
     let position = QueuePosition { topic_id, queue_id, offset, entry };
-    let message_id = node.read(&entry).map_err(|error| failed(&error))?.into_message().message_id;
-    let sent = sent(node, &names, &position)?;
+    let message_id =
+        node.read(&entry).map_err(|error| data_loss(&error))?.into_message().message_id;
+    let send_info = find_send(node, &names, &position)?;
     let mut positions = find::copies(node, (topic_id, queue_id, offset), &entry);
     positions.push(position);
-    if let Some(position) = &sent.position
-        && !positions.iter().any(|known| known.is(position))
+    if let Some(position) = &send_info.position
+        && !positions.iter().any(|known| known.is_same_position(position))
     {
         positions.push(*position);
     }
     let from =
         positions.iter().map(|position| position.entry.enqueued_index()).min().unwrap_or_default();
     let mut history = History::new(names, message_id.as_bytes(), positions);
-    history.begin(sent.event);
+    history.push_initial_event(send_info.event);
     scan(node, from, history)
 }
 
 /// The original send of a message.
-struct Sent {
+struct SendInfo {
     event: wire::HistoryEvent,
     /// The queue position that the send created, if it created one and it still exists.
     position: Option<QueuePosition>,
 }
 
 /// Finds the send command that stored a message, following relocations of its record backwards.
-fn sent(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sent, Status> {
-    let mut at = (position.entry.log_index, position.entry.offset);
+fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
+    let mut location = (position.entry.log_index, position.entry.offset);
     let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
     loop {
-        let Some((time_ms, commands)) = commands_at(node, at.0)? else {
-            let event = wire::HistoryEvent { log_index: at.0, ..event(Kind::Stored) };
-            return Ok(Sent { event, position: None });
+        let Some((time_ms, commands)) = commands_at(node, location.0)? else {
+            let event = wire::HistoryEvent { log_index: location.0, ..event(Kind::Stored) };
+            return Ok(SendInfo { event, position: None });
         };
-        let mut carried_from = None;
+        let mut relocated_from = None;
         for command in commands {
             match command {
                 Command::Send(send) => {
-                    let Some(message) = send.messages.iter().find(|it| it.record_offset == at.1)
+                    let Some(message) =
+                        send.messages.iter().find(|message| message.record_offset == location.1)
                     else {
                         continue;
                     };
-                    let position = first_position(node, send.topic_id, at, position);
-                    let mut stored =
-                        wire::HistoryEvent { log_index: at.0, time_ms, ..event(Kind::Stored) };
+                    let position = original_position(node, send.topic_id, location, position);
+                    let mut stored = wire::HistoryEvent {
+                        log_index: location.0,
+                        time_ms,
+                        ..event(Kind::Stored)
+                    };
                     stored.place = Some(match &position {
                         Some(position) => names.position(position),
                         None => wire::MessagePlace {
@@ -125,30 +132,31 @@ fn sent(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sent, St
                             offset: state::NO_OFFSET,
                         },
                     });
-                    match message.release {
-                        Release::AtOnce | Release::Newest { .. } => (),
-                        Release::At(due_ms) => stored.until_ms = due_ms,
-                        Release::OnCommit(_) => stored.half = true,
+                    match message.visibility {
+                        Visibility::Immediate | Visibility::Compacted { .. } => (),
+                        Visibility::Delayed(due_ms) => stored.until_ms = due_ms,
+                        Visibility::OnCommit(_) => stored.half = true,
                     }
-                    return Ok(Sent { event: stored, position });
+                    return Ok(SendInfo { event: stored, position });
                 }
-                Command::Carry(carry) => {
-                    let carried = carry.records.iter().find(|it| it.record_offset == at.1);
-                    carried_from = carried_from.or(carried.map(|it| it.timer));
+                Command::Relocate(relocate) => {
+                    let relocated =
+                        relocate.records.iter().find(|record| record.record_offset == location.1);
+                    relocated_from = relocated_from.or(relocated.map(|record| record.timer));
                 }
                 _ => (),
             }
         }
-        let Some(timer) = carried_from.filter(|timer| timer.log_index < at.0) else {
-            return Err(Status::internal(format!("message not found in log entry {}", at.0)));
+        let Some(timer) = relocated_from.filter(|timer| timer.log_index < location.0) else {
+            return Err(Status::internal(format!("message not found in log entry {}", location.0)));
         };
-        at = (timer.log_index, timer.offset);
+        location = (timer.log_index, timer.offset);
     }
 }
 
 /// Returns the queue position that the send created: `known` itself, or the original position if
 /// `known` was requeued.
-fn first_position(
+fn original_position(
     node: &Node,
     topic_id: u32,
     (log_index, record_offset): (u64, u32),
@@ -159,10 +167,10 @@ fn first_position(
     }
     let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
     let store = node.raft.store();
-    let here = |entry: &IndexEntry| entry.enqueued_index() >= log_index;
+    let is_reached = |entry: &IndexEntry| entry.enqueued_index() >= log_index;
     (0..).zip(queues).find_map(|(queue_id, queue)| {
         let first = |from, to| state::first_index_entry(store, topic_id, queue_id, from, to);
-        let from = state::first_where(queue, first, here);
+        let from = state::search_queue(queue, first, is_reached);
         let mut found = None;
         state::index_entries(store, topic_id, queue_id, from, queue.max, |offset, entry| {
             if entry.enqueued_index() > log_index {
@@ -183,10 +191,10 @@ fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)
     let frames = match node.raft.read_entries(log_index..log_index + 1, 1) {
         Ok(frames) => frames,
         Err(ReadError::Absent { .. }) => return Ok(None),
-        Err(error) => return Err(failed(&error)),
+        Err(error) => return Err(data_loss(&error)),
     };
     let decoded = frames.first().map(|(frame, _)| command::decode_entry(&frame.body));
-    decoded.transpose().map_err(|error| failed(&error))
+    decoded.transpose().map_err(|error| data_loss(&error))
 }
 
 /// Feeds the log entries from `from` to the last applied entry into `history`. Marks the response
@@ -196,43 +204,44 @@ fn scan(
     from: u64,
     mut history: History,
 ) -> Result<wire::MessageHistoryResponse, Status> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let end = node.raft.applied().position.map_or(0, |position| position.index + 1);
-    let mut answer = wire::MessageHistoryResponse::default();
+    let mut response = wire::MessageHistoryResponse::default();
     let mut next = from;
     while next < end {
-        answer.cut = answer.read_entries >= ENTRIES_MAX
-            || answer.read_bytes >= BYTES_MAX
-            || begun.elapsed() >= READ_FOR
+        response.cut = response.read_entries >= ENTRIES_MAX
+            || response.read_bytes >= BYTES_MAX
+            || started.elapsed() >= SCAN_TIMEOUT
             || history.is_full();
-        if answer.cut {
+        if response.cut {
             break;
         }
         let frames =
-            node.raft.read_entries(next..end, CHUNK_BYTES).map_err(|error| failed(&error))?;
+            node.raft.read_entries(next..end, CHUNK_BYTES).map_err(|error| data_loss(&error))?;
         if frames.is_empty() {
             // A snapshot installation or retention has removed the entries during the scan.
-            answer.cut = true;
+            response.cut = true;
             break;
         }
         for (frame, raw) in frames {
             next = frame.index + 1;
-            answer.read_entries += 1;
-            answer.read_bytes += raw.len() as u64;
+            response.read_entries += 1;
+            response.read_bytes += raw.len() as u64;
             if frame.kind != FrameKind::Normal {
                 continue;
             }
-            let (time_ms, commands) = command::decode_entry_of(&frame.body, |kind| kind != SEND)
-                .map_err(|error| failed(&error))?;
-            answer.read_until_ms = answer.read_until_ms.max(time_ms);
-            history.entry(frame.index, time_ms, &commands);
+            let (time_ms, commands) =
+                command::decode_entry_filtered(&frame.body, |kind| kind != SEND)
+                    .map_err(|error| data_loss(&error))?;
+            response.read_until_ms = response.read_until_ms.max(time_ms);
+            history.replay_entry(frame.index, time_ms, &commands);
         }
     }
-    answer.events = history.into_events();
-    Ok(answer)
+    response.events = history.into_events();
+    Ok(response)
 }
 
-fn failed(error: &dyn std::error::Error) -> Status {
+fn data_loss(error: &dyn std::error::Error) -> Status {
     Status::data_loss(error.to_string())
 }
 
@@ -241,24 +250,24 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::broker::assemble_alone;
-    use crate::broker::hold_up_blocking_thread;
+    use crate::broker::occupy_blocking_thread;
+    use crate::broker::single_node_fixture;
     use crate::broker::with_one_blocking_thread;
 
     /// Otherwise cancelling and retrying a request would start ever more concurrent scans.
     #[test]
-    fn a_history_counts_until_it_is_read_although_nobody_waits_for_it() {
+    fn cancelled_request_holds_its_permit_until_the_scan_ends() {
         with_one_blocking_thread(async {
-            let (node, raft, _directory) = assemble_alone().await;
-            node.until_leading().await;
+            let (node, raft, _directory) = single_node_fixture().await;
+            node.wait_for_leadership().await;
             let topic =
                 wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
             node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-            let busy = hold_up_blocking_thread();
+            let busy = occupy_blocking_thread();
             let request =
                 wire::MessageHistoryRequest { topic: "t".to_owned(), ..Default::default() };
             assert!(history(&node, request).now_or_never().is_none());
-            assert_eq!(READERS.available_permits(), 1);
+            assert_eq!(SCAN_PERMITS.available_permits(), 1);
             busy.release().await;
             raft.shutdown().await;
         });

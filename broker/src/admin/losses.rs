@@ -3,7 +3,7 @@
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::change;
+use super::propose;
 use crate::node::Node;
 use crate::state;
 use crate::state::CommandReply;
@@ -20,9 +20,9 @@ pub(crate) async fn list(
 ) -> Result<wire::ListLossesResponse, Status> {
     let unavailable = node.raft.unavailable_entries().await.into_iter();
     let unavailable = unavailable
-        .map(|it| wire::IndexRange { first_index: it.start, next_index: it.end })
+        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end })
         .collect();
-    let accepted = node.raft.look_up(|store| state::losses(store, 0, RECORDS_MAX)).await;
+    let accepted = node.raft.query_state(|store| state::losses(store, 0, RECORDS_MAX)).await;
     Ok(wire::ListLossesResponse {
         unavailable,
         accepted,
@@ -46,12 +46,12 @@ pub(crate) async fn accept(
     }
     let ranges = unavailable
         .into_iter()
-        .map(|it| wire::IndexRange { first_index: it.start, next_index: it.end });
+        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
     let ranges = Vec::from_iter(ranges.filter(|range| request.ranges.contains(range)));
     if !ranges.is_empty() {
         tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
-        while matches!(change(node, &command).await?, CommandReply::Moved { .. }) {}
+        while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
     }
     list(node, wire::ListLossesRequest {}).await
 }

@@ -5,15 +5,15 @@ use std::collections::VecDeque;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::Shown;
-use super::check_answer;
+use super::AdminMessage;
 use super::check_lost;
-use super::limit;
+use super::check_response_size;
 use super::lite;
-use super::no_topic;
-use super::read_if_there;
-use super::reading;
-use crate::consume::Placed;
+use super::read_if_present;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
+use crate::consume::QueuedMessage;
 use crate::node::Node;
 use crate::state;
 use crate::state::IndexEntry;
@@ -27,10 +27,10 @@ pub(crate) async fn peek(
 ) -> Result<wire::PeekMessagesResponse, Status> {
     let (topic_id, queues) = {
         let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| no_topic(&request.topic))?;
-        (topic.record.id, lite::queues(topic, &request.lite_topic, request.queue_id)?)
+        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        (topic.record.id, lite::select_queues(topic, &request.lite_topic, request.queue_id)?)
     };
-    reading(node, move |node| read(node, topic_id, &queues, &request)).await
+    run_blocking(node, move |node| read(node, topic_id, &queues, &request)).await
 }
 
 fn read(
@@ -39,31 +39,34 @@ fn read(
     queues: &[(u32, Queue)],
     request: &wire::PeekMessagesRequest,
 ) -> Result<wire::PeekMessagesResponse, Status> {
-    let count = limit("count", request.count, 1, PEEK_MAX)? as usize;
+    let count = validate_limit("count", request.count, 1, PEEK_MAX)? as usize;
     let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
     for (queue_id, queue) in queues.iter().copied() {
-        let from = |offset, keep| kept(node, topic_id, queue_id, (offset, queue.max), keep);
-        let (mut next, mut left) = (request.offset, count);
+        let entries_from =
+            |offset, keep| read_index_entries(node, topic_id, queue_id, (offset, queue.max), keep);
+        let (mut next, mut remaining) = (request.offset, count);
         loop {
             let entries = match next {
-                Some(offset) => from(offset.max(queue.min), Keep::First(left)),
-                None => last(left, (queue.min, queue.max), |offset| from(offset, Keep::Last(left))),
+                Some(offset) => entries_from(offset.max(queue.min), Keep::First(remaining)),
+                None => last_entries(remaining, (queue.min, queue.max), |offset| {
+                    entries_from(offset, Keep::Last(remaining))
+                }),
             };
             next = next.and(entries.back().map(|(offset, _)| offset + 1));
             for (offset, entry) in entries {
-                let Some(message) = read_if_there(node, &entry)? else {
+                let Some(message) = read_if_present(node, &entry)? else {
                     lost += 1;
                     check_lost(lost)?;
                     continue;
                 };
                 bytes += entry.length as usize;
-                check_answer(bytes)?;
-                left -= 1;
-                let placed = Placed::new(message, queue_id, offset, &entry);
-                messages.push(Shown::InQueue { placed, topic: &request.topic }.into());
+                check_response_size(bytes)?;
+                remaining -= 1;
+                let queued = QueuedMessage::new(message, queue_id, offset, &entry);
+                messages.push(AdminMessage::InQueue { queued, topic: &request.topic }.into());
             }
             // Keep scanning past lost messages until enough messages are found.
-            if next.is_none() || left == 0 {
+            if next.is_none() || remaining == 0 {
                 break;
             }
         }
@@ -78,7 +81,7 @@ enum Keep {
     Last(usize),
 }
 
-fn kept(
+fn read_index_entries(
     node: &Node,
     topic_id: u32,
     queue_id: u32,
@@ -103,19 +106,19 @@ fn kept(
 
 /// Returns the last `count` index entries of a queue. Offsets may have gaps, so the search window
 /// grows backwards until it has enough. `last_from` returns the last entries from an offset on.
-fn last<T>(
+fn last_entries<T>(
     count: usize,
     (min, max): (u64, u64),
     last_from: impl Fn(u64) -> VecDeque<T>,
 ) -> VecDeque<T> {
-    let mut reach = count as u64;
+    let mut window = count as u64;
     loop {
-        let from = max.saturating_sub(reach).max(min);
+        let from = max.saturating_sub(window).max(min);
         let found = last_from(from);
         if found.len() >= count || from == min {
             return found;
         }
-        reach = reach.saturating_mul(4);
+        window = window.saturating_mul(4);
     }
 }
 
@@ -124,19 +127,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_ones_are_found_behind_holes() {
+    fn last_entries_are_found_across_offset_gaps() {
         let stored = [1_u64, 2, 50, 99];
         let last = |count: usize, min| {
-            last(count, (min, 100), |from| {
-                let behind: VecDeque<u64> =
+            last_entries(count, (min, 100), |from| {
+                let tail: VecDeque<u64> =
                     stored.iter().copied().filter(|offset| *offset >= from).collect();
-                behind.iter().copied().skip(behind.len().saturating_sub(count)).collect()
+                tail.iter().copied().skip(tail.len().saturating_sub(count)).collect()
             })
         };
         assert_eq!(last(1, 0), [99]);
         assert_eq!(last(3, 0), [2, 50, 99]);
         assert_eq!(last(9, 0), stored);
         assert_eq!(last(9, 2), [2, 50, 99]);
-        assert!(super::last(3, (0, 0), |_| VecDeque::<u64>::new()).is_empty());
+        assert!(super::last_entries(3, (0, 0), |_| VecDeque::<u64>::new()).is_empty());
     }
 }

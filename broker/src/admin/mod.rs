@@ -28,15 +28,15 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
-use crate::background::definitions::new_id;
-use crate::call::Refusal;
-use crate::consume::Placed;
+use crate::background::metadata_sync::new_id;
+use crate::consume::QueuedMessage;
 use crate::log::Record;
 use crate::log::clock;
 use crate::node::Node;
+use crate::request::RequestError;
+use crate::state::ApplyError;
 use crate::state::CommandReply;
 use crate::state::IndexEntry;
-use crate::state::Rejection;
 use crate::state::command::Command;
 
 /// The maximum total size of the messages in one response.
@@ -45,71 +45,71 @@ const MESSAGE_BYTES_MAX: usize = 60 << 20;
 const LOST_MAX: usize = 100_000;
 
 /// A message in an admin response. `grpc::admin` encodes it in the format that clients receive.
-pub(crate) enum Shown<'a> {
-    InQueue { placed: Placed, topic: &'a str },
-    Waiting { message: Record, topic: &'a str, stored_ms: u64 },
+pub(crate) enum AdminMessage<'a> {
+    InQueue { queued: QueuedMessage, topic: &'a str },
+    Pending { message: Record, topic: &'a str, stored_ms: u64 },
 }
 
 /// Proposes `command` on this node, which must be the leader, and waits for it to be applied.
-async fn change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    match node.proposer.propose(command).await.map_err(no_outcome)? {
-        CommandReply::Rejected(rejection) => Err(rejected(rejection)),
+async fn propose(node: &Node, command: &Command) -> Result<CommandReply, Status> {
+    match node.proposer.propose(command).await.map_err(propose_error_status)? {
+        CommandReply::Rejected(rejection) => Err(apply_error_status(rejection)),
         reply => Ok(reply),
     }
 }
 
 /// Proposes a command that creates, updates or deletes a topic, consumer group or user. The change
 /// is versioned with the current time, and with a new ID for the resource that it may create.
-async fn define(node: &Node, command: &Command) -> Result<CommandReply, Status> {
-    let times = wire::Times { id: new_id(), ..Default::default() };
-    change(node, &Command::At(Box::new(command.clone()), times)).await
+async fn propose_metadata_change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
+    let version = wire::MetadataVersion { id: new_id(), ..Default::default() };
+    propose(node, &Command::Versioned(Box::new(command.clone()), version)).await
 }
 
-fn no_outcome(error: ProposeError) -> Status {
+fn propose_error_status(error: ProposeError) -> Status {
     let text = error.to_string();
     match error {
         ProposeError::NotLeader | ProposeError::Stopped(_) => Status::unavailable(text),
-        ProposeError::Unknown => {
+        ProposeError::OutcomeUnknown => {
             Status::unknown("leadership was lost during the request; check whether it took effect")
         }
         ProposeError::TooLarge { .. } => Status::invalid_argument(text),
-        ProposeError::NotYet { .. } => Status::failed_precondition(text),
+        ProposeError::UnsupportedFeatureLevel { .. } => Status::failed_precondition(text),
     }
 }
 
-fn rejected(rejection: Rejection) -> Status {
-    let text = rejection.to_string();
-    match rejection {
-        Rejection::TopicNotFound | Rejection::GroupNotFound | Rejection::UserNotFound(_) => {
+fn apply_error_status(error: ApplyError) -> Status {
+    let text = error.to_string();
+    match error {
+        ApplyError::TopicNotFound | ApplyError::GroupNotFound | ApplyError::UserNotFound(_) => {
             Status::not_found(text)
         }
-        Rejection::UserChanged(_) => Status::aborted(text),
-        Rejection::Exists(_) => Status::already_exists(text),
-        Rejection::TooManyLiteTopics { .. }
-        | Rejection::TooManyLiteSubscriptions { .. }
-        | Rejection::TooManyUsers(_) => Status::resource_exhausted(text),
-        Rejection::ReceiptExpired
-        | Rejection::NotPending(_)
-        | Rejection::TransactionNotFound(_)
-        | Rejection::NotLite(_)
-        | Rejection::LiteTopicGone
-        | Rejection::TopicMoved
-        | Rejection::TooManyFilters(_) => Status::failed_precondition(text),
+        ApplyError::UserChanged(_) => Status::aborted(text),
+        ApplyError::Exists(_) => Status::already_exists(text),
+        ApplyError::TooManyLiteTopics { .. }
+        | ApplyError::TooManyLiteSubscriptions { .. }
+        | ApplyError::TooManyUsers(_) => Status::resource_exhausted(text),
+        ApplyError::ReceiptExpired
+        | ApplyError::NotPending(_)
+        | ApplyError::TransactionNotFound(_)
+        | ApplyError::NotLite(_)
+        | ApplyError::LiteTopicGone
+        | ApplyError::TopicMoved
+        | ApplyError::TooManyFilters(_) => Status::failed_precondition(text),
     }
 }
 
 /// Runs `work`, which may read the state store or the log, on the blocking thread pool.
-pub(crate) async fn reading<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     node: &Node,
     work: impl FnOnce(&Node) -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let read = node.reading(work).await;
-    read.unwrap_or_else(|| Err(Status::internal("this node is shutting down")))
+    let result = node.spawn_blocking(work).await;
+    result.unwrap_or_else(|| Err(Status::internal("this node is shutting down")))
 }
 
 /// Reads a message. Returns `None` if retention has just deleted it or if its log entry is
 /// permanently lost, so that one missing message does not fail the whole request.
-fn read_if_there(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Status> {
+fn read_if_present(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Status> {
     match node.read(entry) {
         Ok(message) => Ok(Some(message)),
         Err(ReadError::Absent { .. }) => Ok(None),
@@ -118,7 +118,7 @@ fn read_if_there(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Stat
 }
 
 /// Returns an error if `bytes`, which includes the next message, exceeds the response size limit.
-fn check_answer(bytes: usize) -> Result<(), Status> {
+fn check_response_size(bytes: usize) -> Result<(), Status> {
     if bytes <= MESSAGE_BYTES_MAX {
         return Ok(());
     }
@@ -136,13 +136,18 @@ fn check_lost(lost: usize) -> Result<(), Status> {
 }
 
 /// Returns the timestamp that a log entry would get if it were proposed now.
-fn leaders_time(node: &Node) -> u64 {
-    let written = node.state.read().time_ms;
-    clock::not_before(written)
+fn log_time_ms(node: &Node) -> u64 {
+    let applied_ms = node.state.read().time_ms;
+    clock::not_before(applied_ms)
 }
 
 /// Validates the numeric request field `name` against `max`. A value of 0 selects `default`.
-pub(crate) fn limit(name: &str, value: u32, default: u32, max: u32) -> Result<u32, Status> {
+pub(crate) fn validate_limit(
+    name: &str,
+    value: u32,
+    default: u32,
+    max: u32,
+) -> Result<u32, Status> {
     match value {
         0 => Ok(default),
         value if value <= max => Ok(value),
@@ -150,10 +155,10 @@ pub(crate) fn limit(name: &str, value: u32, default: u32, max: u32) -> Result<u3
     }
 }
 
-pub(crate) fn no_topic(name: &str) -> Status {
-    Status::not_found(Refusal::TopicNotFound(name.to_owned()).to_string())
+pub(crate) fn topic_not_found(name: &str) -> Status {
+    Status::not_found(RequestError::TopicNotFound(name.to_owned()).to_string())
 }
 
-pub(crate) fn no_group(name: &str) -> Status {
-    Status::not_found(Refusal::GroupNotFound(name.to_owned()).to_string())
+pub(crate) fn group_not_found(name: &str) -> Status {
+    Status::not_found(RequestError::GroupNotFound(name.to_owned()).to_string())
 }

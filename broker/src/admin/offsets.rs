@@ -5,17 +5,17 @@ use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use tonic::Status;
 
-use super::change;
+use super::group_not_found;
 use super::lite;
-use super::no_group;
-use super::no_topic;
-use super::reading;
+use super::propose;
+use super::run_blocking;
+use super::topic_not_found;
 use crate::node::Node;
-use crate::node::notices::Notice;
-use crate::node::notices::Recipient;
+use crate::node::notifications::Notification;
+use crate::node::notifications::Recipient;
 use crate::state;
-use crate::state::Progress;
 use crate::state::Queue;
+use crate::state::QueueCursor;
 use crate::state::command::Command;
 
 /// A consumer group's position in one queue before the reset.
@@ -35,9 +35,9 @@ pub(crate) async fn reset(
             "no reset target; specify an offset, a time, or the beginning or end of the queue",
         ));
     };
-    let (group_id, topic_id, cursors) = cursors(node, &request)?;
-    let queues = reading(node, move |node| {
-        cursors.into_iter().map(|cursor| target(node, topic_id, &cursor, &to)).collect()
+    let (group_id, topic_id, cursors) = current_cursors(node, &request)?;
+    let queues = run_blocking(node, move |node| {
+        cursors.into_iter().map(|cursor| resolve_target(node, topic_id, &cursor, &to)).collect()
     });
     let queues: Vec<wire::ResetQueue> = queues.await?;
     if !request.dry_run {
@@ -48,9 +48,9 @@ pub(crate) async fn reset(
         let targets = queues.iter().map(target).collect();
         let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
         // Discard offset commits buffered from pulls, which would be applied after the reset.
-        node.commits.take((group_id, topic_id));
-        change(node, &Command::SetOffsets(reset)).await?;
-        tell_members(node, &request, &queues).await;
+        node.pull_commits.take((group_id, topic_id));
+        propose(node, &Command::SetOffsets(reset)).await?;
+        notify_members(node, &request, &queues).await;
     }
     Ok(wire::ResetOffsetResponse { queues })
 }
@@ -58,57 +58,57 @@ pub(crate) async fn reset(
 /// Notifies remoting consumers of the reset. They track offsets locally and would otherwise commit
 /// the old ones again. They are notified even if no cursor moved, because they may have read ahead
 /// without committing.
-async fn tell_members(
+async fn notify_members(
     node: &Node,
     request: &wire::ResetOffsetRequest,
     queues: &[wire::ResetQueue],
 ) {
     // An error means that leadership has changed. Still notify the members known to this node.
-    let _ = node.until_introduced().await;
+    let _ = node.wait_for_client_lists().await;
     // Pop consumers need no notification, because the broker tracks their position.
-    if !node.clients.is_divided(&request.group) {
+    if !node.clients.uses_client_rebalance(&request.group) {
         return;
     }
-    let notice = &Notice::OffsetsReset {
+    let notification = &Notification::OffsetsReset {
         group: request.group.clone(),
         topic: request.topic.clone(),
-        offsets: queues.iter().map(|it| (it.queue_id, it.to_offset)).collect(),
+        offsets: queues.iter().map(|queue| (queue.queue_id, queue.to_offset)).collect(),
     };
-    let members = node.clients.members(&request.group).into_iter();
-    let told = members.map(|client_id| async move {
-        node.notify(&Recipient::Client(client_id), notice).await;
+    let members = node.clients.rebalancing_members(&request.group).into_iter();
+    let notifications = members.map(|client_id| async move {
+        node.notify(&Recipient::Client(client_id), notification).await;
     });
-    futures::future::join_all(told).await;
+    futures::future::join_all(notifications).await;
 }
 
 /// Returns the consumer group ID, the topic ID and the cursors of the selected queues.
-fn cursors(
+fn current_cursors(
     node: &Node,
     request: &wire::ResetOffsetRequest,
 ) -> Result<(u32, u32, Vec<Cursor>), Status> {
     let state = node.state.read();
-    let group = state.group(&request.group).ok_or_else(|| no_group(&request.group))?;
+    let group = state.group(&request.group).ok_or_else(|| group_not_found(&request.group))?;
     // Reject a topic that has moved to another broker group: the messages left here would never be
     // redelivered.
-    let topic = state.topic(&request.topic).filter(|topic| topic.is_here());
-    let topic = topic.ok_or_else(|| no_topic(&request.topic))?;
+    let topic = state.topic(&request.topic).filter(|topic| topic.is_local());
+    let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
     let ids = (group.id, topic.record.id);
-    let consumption = state.consumptions.get(&ids);
+    let consumer_state = state.consumer_states.get(&ids);
     let cursor = |(queue_id, queue): (u32, Queue)| {
-        let own = consumption.and_then(|own| own.progress(queue_id));
+        let existing = consumer_state.and_then(|existing| existing.cursor(queue_id));
         Cursor {
             queue_id,
             queue,
             // A group that never received from the topic has no cursor there yet.
-            from_offset: own.map_or(queue.min, |own| own.next_offset),
-            inflight_count: own.map_or(0, Progress::unconsumed_count),
+            from_offset: existing.map_or(queue.min, |existing| existing.next_offset),
+            inflight_count: existing.map_or(0, QueueCursor::unconsumed_count),
         }
     };
-    let queues = lite::queues(topic, &request.lite_topic, request.queue_id)?;
+    let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id)?;
     Ok((ids.0, ids.1, queues.into_iter().map(cursor).collect()))
 }
 
-fn target(
+fn resolve_target(
     node: &Node,
     topic_id: u32,
     cursor: &Cursor,
@@ -116,7 +116,7 @@ fn target(
 ) -> Result<wire::ResetQueue, Status> {
     let Cursor { queue_id, queue, from_offset, inflight_count } = *cursor;
     let to_offset = match to {
-        To::Offset(offset) => within(*offset, queue_id, queue)?,
+        To::Offset(offset) => validate_offset(*offset, queue_id, queue)?,
         To::Position(start) => match Kind::try_from(start.kind) {
             Ok(Kind::First) => queue.min,
             Ok(Kind::Last) => queue.max,
@@ -132,7 +132,7 @@ fn target(
     Ok(wire::ResetQueue { queue_id, from_offset, to_offset, inflight_count })
 }
 
-fn within(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
+fn validate_offset(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
     match (queue.min..=queue.max).contains(&offset) {
         true => Ok(offset),
         false => Err(Status::out_of_range(format!(
@@ -146,12 +146,12 @@ fn within(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn consumers_do_not_go_back_to_where_a_topic_has_moved_from() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn reset_is_rejected_after_the_topic_has_moved() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
@@ -160,7 +160,7 @@ mod tests {
             ..Default::default()
         };
         for command in [Command::CreateGroup(group), Command::CreateTopic(topic)] {
-            change(&node, &command).await.unwrap();
+            propose(&node, &command).await.unwrap();
         }
         let request = wire::ResetOffsetRequest {
             group: "g".to_owned(),
@@ -171,19 +171,19 @@ mod tests {
         };
         reset(&node, request.clone()).await.unwrap();
         let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
-        change(&node, &Command::Drain(moved)).await.unwrap();
-        let refused = reset(&node, request).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::NotFound);
+        propose(&node, &Command::Drain(moved)).await.unwrap();
+        let error = reset(&node, request).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::NotFound);
         raft.shutdown().await;
     }
 
     #[test]
-    fn an_offset_lies_in_the_queue_or_at_its_end() {
+    fn offset_must_be_within_the_queue_or_at_its_end() {
         let queue = Queue { min: 3, max: 7, ..Queue::default() };
-        assert_eq!(within(3, 0, queue).unwrap(), 3);
-        assert_eq!(within(7, 0, queue).unwrap(), 7);
+        assert_eq!(validate_offset(3, 0, queue).unwrap(), 3);
+        assert_eq!(validate_offset(7, 0, queue).unwrap(), 7);
         for offset in [2, 8] {
-            let status = within(offset, 5, queue).unwrap_err();
+            let status = validate_offset(offset, 5, queue).unwrap_err();
             assert_eq!(status.code(), tonic::Code::OutOfRange);
             assert!(status.message().contains("queue 5 has offsets 3 to 7"), "{status}");
         }

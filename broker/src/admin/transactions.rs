@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::leaders_time;
-use super::limit;
-use super::no_topic;
-use super::reading;
+use super::log_time_ms;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
 use crate::node::Node;
 use crate::state;
 
@@ -16,24 +16,24 @@ const COUNT_DEFAULT: u32 = 100;
 const COUNT_MAX: u32 = 1000;
 
 /// Half messages, ordered by (store time, topic ID, transaction ID).
-type Oldest = BTreeMap<(u64, u32, Vec<u8>), wire::HalfRecord>;
+type HalfMessages = BTreeMap<(u64, u32, Vec<u8>), wire::HalfMessageRecord>;
 
 pub(crate) async fn list(
     node: &Node,
     request: wire::ListTransactionsRequest,
 ) -> Result<wire::ListTransactionsResponse, Status> {
-    let count = limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+    let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
     let topic_id = match request.topic.as_str() {
         "" => None,
         name => {
             let state = node.state.read();
-            Some(state.topic(name).ok_or_else(|| no_topic(name))?.record.id)
+            Some(state.topic(name).ok_or_else(|| topic_not_found(name))?.record.id)
         }
     };
-    let now_ms = leaders_time(node);
-    reading(node, move |node| {
-        let (oldest, total_count) = oldest(node, topic_id, count);
-        let to_wire = |(key, half): (&(u64, u32, Vec<u8>), &wire::HalfRecord)| {
+    let now_ms = log_time_ms(node);
+    run_blocking(node, move |node| {
+        let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
+        let to_wire = |(key, half): (&(u64, u32, Vec<u8>), &wire::HalfMessageRecord)| {
             transaction(node, now_ms, key, half)
         };
         let transactions = oldest.iter().map(to_wire).collect();
@@ -43,10 +43,10 @@ pub(crate) async fn list(
 }
 
 /// Returns the `count` oldest half messages and the total number of half messages.
-fn oldest(node: &Node, topic_id: Option<u32>, count: usize) -> (Oldest, u64) {
+fn oldest_half_messages(node: &Node, topic_id: Option<u32>, count: usize) -> (HalfMessages, u64) {
     let mut total_count = 0;
-    let mut oldest = Oldest::new();
-    state::halves(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
+    let mut oldest = HalfMessages::new();
+    state::half_messages(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
         // A deleted topic keeps its half messages, in case it is restored.
         if !node.state.read().topics.contains_key(&topic_id) {
             return true;
@@ -65,7 +65,7 @@ fn transaction(
     node: &Node,
     now_ms: u64,
     (stored_ms, topic_id, transaction_id): &(u64, u32, Vec<u8>),
-    half: &wire::HalfRecord,
+    half: &wire::HalfMessageRecord,
 ) -> wire::Transaction {
     let topic = node.state.read().topics.get(topic_id).map(|topic| topic.record.name.clone());
     wire::Transaction {
@@ -81,7 +81,7 @@ fn transaction(
 
 /// Returns the address of the half message's producer. Returns `None` if the transaction has just
 /// ended or the message is unreadable, so that the other transactions are still listed.
-fn born_host(node: &Node, half: &wire::HalfRecord) -> Option<String> {
+fn born_host(node: &Node, half: &wire::HalfMessageRecord) -> Option<String> {
     let (_, entry) = state::timer(node.raft.store(), half.timer.as_ref()?)?;
     match node.read(&entry) {
         Ok(message) => Some(message.into_message().born_host),

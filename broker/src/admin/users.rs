@@ -9,21 +9,22 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::define;
+use super::propose_metadata_change;
 use crate::node::Node;
-use crate::state::Rejection;
+use crate::state::ApplyError;
+use crate::state::acl::AccessControl;
+use crate::state::acl::validate_policy;
+use crate::state::acl::validate_resource;
 use crate::state::command::Command;
-use crate::state::rules::Rules;
-use crate::state::rules::checked;
-use crate::state::rules::checked_resource;
 
 pub(crate) async fn create(
     node: &Node,
     request: wire::CreateUserRequest,
 ) -> Result<wire::User, Status> {
-    names::user(&request.name).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    names::validate_user(&request.name)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     check_secret(request.secret.as_ref())?;
-    if !request.is_super && !rules(node).has_super_user() {
+    if !request.is_super && !current_acl(node).has_super_user() {
         let text = "the first user must be a super user, so that it can create other users; add \
                     --super (mqadmin: -t Super)";
         return Err(Status::failed_precondition(text));
@@ -42,7 +43,7 @@ pub(crate) async fn update(
     node: &Node,
     request: wire::UpdateUserRequest,
 ) -> Result<wire::User, Status> {
-    let mut user = known(node, &request.name)?;
+    let mut user = find_user(node, &request.name)?;
     if request.secret.is_some() {
         check_secret(request.secret.as_ref())?;
         user.secret = request.secret;
@@ -50,7 +51,7 @@ pub(crate) async fn update(
     user.is_super = request.is_super.unwrap_or(user.is_super);
     user.disabled = request.disabled.unwrap_or(user.disabled);
     if user.disabled || !user.is_super {
-        check_not_last(node, &user.name)?;
+        check_not_last_super_user(node, &user.name)?;
     }
     put(node, user).await
 }
@@ -62,9 +63,10 @@ pub(crate) async fn delete(
     // The configured initial user may be deleted, because the leader recreates it immediately if no
     // super user is left.
     if node.config.first_user.as_ref().is_none_or(|first| first.access_key != request.name) {
-        check_not_last(node, &request.name)?;
+        check_not_last_super_user(node, &request.name)?;
     }
-    define(node, &Command::DeleteUser(wire::DeleteUser { name: request.name })).await?;
+    propose_metadata_change(node, &Command::DeleteUser(wire::DeleteUser { name: request.name }))
+        .await?;
     Ok(wire::DeleteUserResponse {})
 }
 
@@ -72,16 +74,18 @@ pub(crate) async fn list(
     node: &Node,
     _: wire::ListUsersRequest,
 ) -> Result<wire::ListUsersResponse, Status> {
-    Ok(wire::ListUsersResponse { users: rules(node).users().map(|user| shown(user)).collect() })
+    Ok(wire::ListUsersResponse {
+        users: current_acl(node).users().map(|user| to_wire(user)).collect(),
+    })
 }
 
 pub(crate) async fn update_policies(
     node: &Node,
     request: wire::UpdatePoliciesRequest,
 ) -> Result<wire::User, Status> {
-    let mut user = known(node, &request.user)?;
+    let mut user = find_user(node, &request.user)?;
     for resource in &request.removed {
-        let resource = checked_resource(resource).map_err(Status::invalid_argument)?;
+        let resource = validate_resource(resource).map_err(Status::invalid_argument)?;
         let count = user.policies.len();
         user.policies.retain(|policy| policy.resource != resource);
         // A request that also adds policies may remove policies that do not exist.
@@ -91,8 +95,9 @@ pub(crate) async fn update_policies(
         }
     }
     for policy in request.added {
-        let new = checked(policy).map_err(Status::invalid_argument)?;
-        user.policies.retain(|it| (&it.resource, it.deny) != (&new.resource, new.deny));
+        let new = validate_policy(policy).map_err(Status::invalid_argument)?;
+        user.policies
+            .retain(|existing| (&existing.resource, existing.deny) != (&new.resource, new.deny));
         user.policies.push(new);
     }
     if user.policies.len() > POLICIES_MAX {
@@ -105,14 +110,14 @@ pub(crate) async fn update_policies(
 
 /// Returns the access control list from the state, which includes all applied changes. `node.rules`
 /// may lag behind briefly.
-fn rules(node: &Node) -> Arc<Rules> {
-    node.state.read().rules.clone()
+fn current_acl(node: &Node) -> Arc<AccessControl> {
+    node.state.read().acl.clone()
 }
 
 /// Rejects the removal of the last super user. Without one, any process on a broker's host could
 /// create a super user.
-fn check_not_last(node: &Node, name: &str) -> Result<(), Status> {
-    let rules = rules(node);
+fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
+    let rules = current_acl(node);
     let mut super_users = rules.users().filter(|user| user.is_super && !user.disabled);
     let is_first = super_users.next().is_some_and(|user| user.name == name);
     if node.config.require_auth && is_first && super_users.next().is_none() {
@@ -123,21 +128,22 @@ fn check_not_last(node: &Node, name: &str) -> Result<(), Status> {
     Ok(())
 }
 
-fn known(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
-    let user = rules(node).user(name).map(|user| (**user).clone());
-    user.ok_or_else(|| super::rejected(Rejection::UserNotFound(name.to_owned())))
+fn find_user(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
+    let user = current_acl(node).user(name).map(|user| (**user).clone());
+    user.ok_or_else(|| super::apply_error_status(ApplyError::UserNotFound(name.to_owned())))
 }
 
 /// Writes a user record. Fails if the user has been modified since `user.revision`.
 async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
-    let shown = shown(&user);
+    let response = to_wire(&user);
     let replaces = user.revision;
-    define(node, &Command::PutUser(wire::PutUser { user: Some(user), replaces })).await?;
-    Ok(shown)
+    propose_metadata_change(node, &Command::PutUser(wire::PutUser { user: Some(user), replaces }))
+        .await?;
+    Ok(response)
 }
 
 /// Converts a user record for a response, omitting the secret key.
-fn shown(user: &wire::UserRecord) -> wire::User {
+fn to_wire(user: &wire::UserRecord) -> wire::User {
     wire::User {
         name: user.name.clone(),
         is_super: user.is_super,

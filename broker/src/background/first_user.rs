@@ -9,8 +9,8 @@ use tokio_util::sync::CancellationToken;
 use crate::node::Node;
 use crate::state::CommandReply;
 use crate::state::command::Command;
-use crate::state::definitions::DEFAULTS;
-use crate::state::definitions::Kind;
+use crate::state::metadata::AUTO_CREATED_VERSION;
+use crate::state::metadata::Kind;
 
 /// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -18,23 +18,23 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// resurrect the user after its deletion.
 const USER_ID: u64 = 1;
 /// The remedy that is logged when there is no super user.
-const NEXT: &str = "on this machine, run: raftmq user create NAME --super";
+const REMEDY: &str = "on this machine, run: raftmq user create NAME --super";
 
 /// Checks for a super user after each election win and each change to users, until `stop` is
 /// cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
-        () = look(&node) => (),
+        () = ensure_super_user(&node) => (),
     }
 }
 
-async fn look(node: &Node) {
-    let mut rules = node.rules.clone();
+async fn ensure_super_user(node: &Node) {
+    let mut acl = node.acl.clone();
     loop {
-        let term = node.until_leading().await;
-        rules.mark_unchanged();
-        let has_super_user = node.state.read().rules.has_super_user();
+        let term = node.wait_for_leadership().await;
+        acl.mark_unchanged();
+        let has_super_user = node.state.read().acl.has_super_user();
         if !has_super_user {
             let created = create(node).await;
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -43,8 +43,8 @@ async fn look(node: &Node) {
             }
         }
         tokio::select! {
-            () = node.until_not_leading(term) => (),
-            Ok(()) = rules.changed() => (),
+            () = node.wait_for_leadership_loss(term) => (),
+            Ok(()) = acl.changed() => (),
         }
     }
 }
@@ -56,7 +56,7 @@ async fn look(node: &Node) {
 async fn create(node: &Node) -> Result<(), ProposeError> {
     let Some(first) = node.config.first_user.clone() else {
         if node.config.require_auth {
-            tracing::warn!(next = NEXT, "access control is enabled, but there is no super user");
+            tracing::warn!(next = REMEDY, "access control is enabled, but there is no super user");
         }
         return Ok(());
     };
@@ -68,16 +68,20 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
     };
     let put = Command::PutUser(wire::PutUser { user: Some(user), replaces: 0 });
     // Changes that another broker group made to this user take precedence.
-    let deleted_ms = node.state.read().definitions.times(Kind::User, &first.access_key).deleted_ms;
-    let times = wire::Times { created_ms: deleted_ms.saturating_add(1), id: USER_ID, ..DEFAULTS };
-    match node.proposer.propose(&Command::At(Box::new(put), times)).await {
+    let deleted_ms = node.state.read().catalog.get(Kind::User, &first.access_key).deleted_ms;
+    let version = wire::MetadataVersion {
+        created_ms: deleted_ms.saturating_add(1),
+        id: USER_ID,
+        ..AUTO_CREATED_VERSION
+    };
+    match node.proposer.propose(&Command::Versioned(Box::new(put), version)).await {
         Ok(CommandReply::Done) => {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
             Ok(())
         }
         // For example, a user with this name exists but is disabled or not a super user.
         Ok(outcome) => {
-            tracing::error!(?outcome, next = NEXT, "failed to create the first user");
+            tracing::error!(?outcome, next = REMEDY, "failed to create the first user");
             Ok(())
         }
         Err(error) => {

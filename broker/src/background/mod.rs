@@ -1,22 +1,22 @@
 //! The background tasks of a node. Each runs on the Tokio runtime until it is cancelled.
 //!
-//! - `definitions` synchronizes topics, consumer groups and users between broker groups.
+//! - `metadata_sync` synchronizes topics, consumer groups and users between broker groups.
 //! - `disk` monitors free disk space.
 //! - `first_user` creates the initial super user.
 //! - `registrar` registers routes with the name servers.
 //! - `retention` deletes old messages.
 //! - `tiering` moves old segments to the object store.
 //! - `timers` fires delayed messages and transaction checks.
-//! - `upkeep` renews, releases and dead-letters in-flight messages.
+//! - `redelivery` renews, releases and dead-letters in-flight messages.
 //!
 //! The tasks run on every node, but only the leader makes decisions. They change the replicated
 //! state only by proposing commands.
 
-pub(crate) mod definitions;
 pub(crate) mod disk;
 pub(crate) mod first_user;
+pub(crate) mod metadata_sync;
+pub(crate) mod redelivery;
 pub(crate) mod registrar;
 pub(crate) mod retention;
 pub(crate) mod tiering;
 pub(crate) mod timers;
-pub(crate) mod upkeep;

@@ -10,7 +10,7 @@
 //!
 //! A new broker group adopts the cluster ID and the metadata of the other groups before it
 //! registers, so that clients routed to it find their topics and consumer groups. Any other leader
-//! waits a bounded time for its metadata sync (see `definitions`).
+//! waits a bounded time for its metadata sync (see `metadata_sync`).
 
 use std::time::Duration;
 
@@ -24,18 +24,18 @@ use tonic::Code;
 use tonic::Response;
 use tonic::Status;
 
-use super::definitions;
+use super::metadata_sync;
 use crate::node::Node;
-use crate::node::neighbours;
-use crate::node::peers::in_time;
+use crate::node::cluster_view;
+use crate::node::peers::request_with_timeout;
 
-const HEARTBEAT: Duration = Duration::from_secs(2);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time after which a name server drops the route without a heartbeat. Tolerates three lost
 /// heartbeats.
 const TTL: Duration = Duration::from_secs(8);
 /// The minimum pause, per existing topic, before a topic change triggers another registration. The
 /// pause scales because the whole topic list is sent.
-const PAUSE_FOR_EACH: Duration = Duration::from_micros(50);
+const PAUSE_PER_TOPIC: Duration = Duration::from_micros(50);
 
 /// Sends heartbeats to `name_server` until `stop` is cancelled.
 pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken) {
@@ -49,16 +49,16 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
             Some(_) => register(&node, &name_server, &mut was_accepted).await,
             None => {
                 was_accepted = None;
-                keep_name(&node, &name_server).await;
+                reserve_name(&node, &name_server).await;
                 Ok(())
             }
         };
-        let trouble = registered
+        let warning = registered
             .err()
             .map(|error| format!("failed to register with name server {name_server}: {error}"));
-        node.raft.note_trouble(&name_server, trouble.unwrap_or_default());
+        node.raft.set_problem(&name_server, warning.unwrap_or_default());
         let topic_count = node.state.read().topics.len() as u32;
-        let pause = HEARTBEAT.min(PAUSE_FOR_EACH * topic_count);
+        let pause = HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
         let changed = async {
             tokio::time::sleep(pause).await;
             metadata.changed().await
@@ -67,20 +67,20 @@ pub(crate) async fn run(node: Node, name_server: String, stop: CancellationToken
             () = stop.cancelled() => return,
             Ok(()) = leadership.changed() => (),
             Ok(()) = changed => (),
-            () = tokio::time::sleep(HEARTBEAT) => (),
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => (),
         }
     }
 }
 
 /// Reports a leaderless broker group to a name server, so that no other group can claim its name.
-async fn keep_name(node: &Node, name_server: &str) {
+async fn reserve_name(node: &Node, name_server: &str) {
     let route = node.route_without_topics();
     if route.is_leaderless
         && node.raft.is_member()
-        && let Some(mut client) = node.registry(name_server)
+        && let Some(mut client) = node.name_server_client(name_server)
     {
         // The next heartbeat retries.
-        let _failed = tell(&mut client, route).await;
+        let _failed = send_route(&mut client, route).await;
     }
 }
 
@@ -92,41 +92,43 @@ async fn register(
     name_server: &str,
     was_accepted: &mut Option<bool>,
 ) -> Result<(), String> {
-    if !node.until_synced().await {
+    if !node.wait_for_sync().await {
         return Ok(());
     }
     if node.state.read().cluster_id == 0 {
-        Box::pin(definitions::sync(node)).await?;
+        Box::pin(metadata_sync::sync(node)).await?;
     }
-    let client = node.registry(name_server);
+    let client = node.name_server_client(name_server);
     let mut client = client.ok_or_else(|| "invalid address".to_owned())?;
-    let before = *was_accepted;
-    let with = |route| GroupRoute {
-        was_refused: before == Some(false),
-        was_accepted: before == Some(true),
+    let previous = *was_accepted;
+    let with_previous_result = |route| GroupRoute {
+        was_refused: previous == Some(false),
+        was_accepted: previous == Some(true),
         ..route
     };
-    let mut answer = tell(&mut client, with(node.route_without_topics())).await?;
-    if answer.needs_topics {
+    let mut response =
+        send_route(&mut client, with_previous_result(node.route_without_topics())).await?;
+    if response.needs_topics {
         let route = node.route().await.ok_or_else(|| "this node is shutting down".to_owned())?;
-        answer = tell(&mut client, with(route)).await?;
+        response = send_route(&mut client, with_previous_result(route)).await?;
     }
-    *was_accepted = Some(answer.refusal.is_empty());
-    if answer.refusal.is_empty() { Ok(()) } else { Err(answer.refusal) }
+    *was_accepted = Some(response.refusal.is_empty());
+    if response.refusal.is_empty() { Ok(()) } else { Err(response.refusal) }
 }
 
-async fn tell(
+async fn send_route(
     client: &mut NameServerClient<Channel>,
     route: GroupRoute,
 ) -> Result<RegisterResponse, String> {
     let request = RegisterRequest { route: Some(route), ttl_ms: TTL.as_millis() as u64 };
-    let answer = client.register(in_time(neighbours::TIMEOUT, request)).await;
-    answer.map(Response::into_inner).map_err(|status| cause(&status))
+    let response =
+        client.register(request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, request)).await;
+    response.map(Response::into_inner).map_err(|status| describe_error(&status))
 }
 
 /// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the
 /// name server's remoting port.
-fn cause(status: &Status) -> String {
+fn describe_error(status: &Status) -> String {
     let text = match status.message() {
         "" => status.code().to_string(),
         text => text.to_owned(),
@@ -144,12 +146,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_port_than_that_for_brokers_is_named_as_a_cause() {
+    fn protocol_errors_hint_at_a_wrong_port() {
         for status in [Status::unknown("transport error"), Status::unimplemented("")] {
-            let text = cause(&status);
+            let text = describe_error(&status);
             assert!(text.contains(" (check that this is a name server's `listen` port"), "{text}");
             assert!(!text.starts_with(' '), "{text}");
         }
-        assert_eq!(cause(&Status::unavailable("connection refused")), "connection refused");
+        assert_eq!(
+            describe_error(&Status::unavailable("connection refused")),
+            "connection refused"
+        );
     }
 }

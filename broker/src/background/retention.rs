@@ -29,7 +29,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::RecordPlace;
+use raftmq_raft_store::RecordLocation;
 use raftmq_raft_store::manifest;
 use raftmq_raft_store::manifest::SegmentRecord;
 use raftmq_raft_store::state::StateStore;
@@ -42,71 +42,71 @@ use crate::log::clock::now_ms;
 use crate::node::Node;
 use crate::state;
 use crate::state::CommandReply;
-use crate::state::Look;
-use crate::state::Progress;
-use crate::state::TrimWork;
+use crate::state::QueueCursor;
+use crate::state::TrimBudget;
+use crate::state::TrimCandidate;
 use crate::state::command::CHANGES_MAX;
-use crate::state::command::Carried;
-use crate::state::command::Carry;
 use crate::state::command::Command;
+use crate::state::command::Relocate;
+use crate::state::command::RelocatedRecord;
 
 /// The maximum number of records that one command relocates. Together with the byte limit, it
 /// bounds how long one entry blocks the applier.
-const CARRY_MAX: usize = CHANGES_MAX;
-const CARRY_BYTES_MAX: usize = 1 << 20;
+const RELOCATE_MAX: usize = CHANGES_MAX;
+const RELOCATE_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of bytes to relocate per round. They occupy the disk twice until the old
 /// segments are deleted.
-const CARRY_ROUND_BYTES_MAX: u64 = 256 << 20;
+const RELOCATE_ROUND_BYTES_MAX: u64 = 256 << 20;
 /// The size of pending messages is cached for this multiple of the time that it took to compute.
-const COUNTED_AGAIN_AFTER: u32 = 20;
+const CACHE_TTL_FACTOR: u32 = 20;
 
 /// The interval between rounds while a disk is nearly full.
 const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time within which a consumer group with live members receives a failed consumer's message
 /// again. After that, the message counts as abandoned.
-const TAKEN_AGAIN_WITHIN: Duration = Duration::from_secs(30);
+const REDELIVERY_WINDOW: Duration = Duration::from_secs(30);
 
 /// The cost of trimming one queue, in changes and excluding its cursors: one search and up to 64
 /// key deletions.
-const QUEUE_CHANGES: usize = 10;
+const QUEUE_TRIM_COST: usize = 10;
 /// The number of queues that one thread prefetches before a trim.
-const READ_TOGETHER: usize = 8;
+const PREFETCH_BATCH_SIZE: usize = 8;
 /// The maximum number of trims per round for topics with a shorter retention time.
 const EXPIRING_TRIMS_MAX: usize = 1000;
 /// The maximum number of queues to scan while holding the state lock.
-const LOOKED_AT_MAX: usize = 500;
+const QUEUE_SCAN_MAX: usize = 500;
 
 /// Runs retention rounds until `stop` is cancelled.
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
-    let (mut goes_on, mut waiting) = (false, Waiting::default());
+    let (mut has_more, mut pending) = (false, PendingBytes::default());
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = next_round(&node, goes_on) => (),
+            () = wait_for_next_round(&node, has_more) => (),
         }
-        let leads = node.leading_term().is_some();
-        goes_on = leads && decide(&node, &mut waiting).await;
-        if leads {
+        let is_leader = node.leading_term().is_some();
+        has_more = is_leader && run_round(&node, &mut pending).await;
+        if is_leader {
             expire_segments(&node).await;
         }
-        if let Err(error) = node.raft.reclaim(disk::is_short(&node)).await {
+        if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
             tracing::warn!(error, "failed to delete expired segments");
         }
-        node.raft.note_trouble("tier_to", node.raft.tier_failure().unwrap_or_default());
+        node.raft.set_problem("tier_to", node.raft.tier_failure().unwrap_or_default());
     }
 }
 
-/// Waits for the next round. The wait is short while a disk is nearly full, or if `goes_on` reports
+/// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more` reports
 /// remaining work.
-pub(super) async fn next_round(node: &Node, goes_on: bool) {
-    if goes_on && node.room.missing_bytes() == 0 {
+pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
+    if has_more && node.disk_budget.shortfall_bytes() == 0 {
         return;
     }
     let next = Instant::now() + node.config.retention_interval;
     while Instant::now() < next {
         tokio::time::sleep_until(next.min(Instant::now() + URGENT_INTERVAL)).await;
-        if goes_on || node.room.missing_bytes() > 0 {
+        if has_more || node.disk_budget.shortfall_bytes() > 0 {
             return;
         }
     }
@@ -114,78 +114,90 @@ pub(super) async fn next_round(node: &Node, goes_on: bool) {
 
 /// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
 /// round's segments are gone.
-async fn decide(node: &Node, waiting: &mut Waiting) -> bool {
+async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     let now_ms = now_ms();
-    let is_bounded = !node.config.retention.is_zero();
-    let expired_ms = match is_bounded {
+    let has_time_limit = !node.config.retention.is_zero();
+    let expired_ms = match has_time_limit {
         true => now_ms.saturating_sub(node.config.retention.as_millis() as u64),
         false => 0,
     };
-    let known = *waiting;
-    let Some((old, counted)) =
-        node.reading(move |node| old(node, is_bounded.then_some(expired_ms), known)).await
+    let cached = *pending;
+    let Some((cutoffs, recounted)) = node
+        .spawn_blocking(move |node| {
+            compute_cutoffs(node, has_time_limit.then_some(expired_ms), cached)
+        })
+        .await
     else {
         return false;
     };
-    *waiting = counted;
-    let Old { expired, before } = old;
+    *pending = recounted;
+    let Cutoffs { by_age: expired, overall: before } = cutoffs;
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
     // that has disappeared would fill the disk.
-    let abandoned_ms = now_ms.saturating_sub(TAKEN_AGAIN_WITHIN.as_millis() as u64);
-    let held_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
+    let abandoned_ms = now_ms.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64);
+    let pinned_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
     let trim = |before_log_index, stored_before_ms| wire::Trim {
         before_log_index,
         stored_before_ms,
-        held_since_ms,
+        held_since_ms: pinned_since_ms,
     };
-    let (mut before_log_index, mut goes_on) = (0, false);
+    let (mut before_log_index, mut has_more) = (0, false);
     if before > 0 {
-        goes_on = carry(node, 0..before, CARRY_ROUND_BYTES_MAX, true).await;
-        let in_use = node.reading(move |node| oldest_in_use(node, before, held_since_ms)).await;
+        has_more = relocate(node, 0..before, RELOCATE_ROUND_BYTES_MAX, true).await;
+        let in_use =
+            node.spawn_blocking(move |node| oldest_in_use(node, before, pinned_since_ms)).await;
         before_log_index = in_use.unwrap_or(0);
     }
     if before_log_index > node.state.read().trimmed_before {
         tracing::info!(before_log_index, "retention is deleting old messages");
-        trim_queues(node, before_log_index, held_since_ms).await;
+        trim_queues(node, before_log_index, pinned_since_ms).await;
         // Without a time limit, records about messages, such as their IDs, expire with the
         // messages.
-        let stored_before_ms = match is_bounded {
+        let stored_before_ms = match has_time_limit {
             true => expired_ms,
-            false => node.raft.look_up(move |store| stored_by_ms(store, before_log_index)).await,
+            false => {
+                node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
+            }
         };
         let trim = |step| {
-            trim(step, if is_bounded || step == before_log_index { stored_before_ms } else { 0 })
+            trim(
+                step,
+                if has_time_limit || step == before_log_index { stored_before_ms } else { 0 },
+            )
         };
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
         // Use the round's start time. Under steady load, using the current time would never finish.
-        let expired = node.reading(move |node| has_expired_queues(node, now_ms)).await;
+        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
         let expired = expired == Some(true);
         if !expired || node.proposer.propose(&Command::Trim(trim(0, expired_ms))).await.is_err() {
             break;
         }
     }
-    goes_on
+    has_more
 }
 
 /// Trims the messages enqueued before `before_log_index`, a few queues at a time. This leaves
 /// little for [`trim_before`], which cannot split up a log entry that wrote to many queues.
-async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
+async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
     let mut last = (0, 0, 0);
     loop {
         let queues = next_queues(node, before_log_index, &mut last);
         if queues.is_empty() {
             return;
         }
-        let looks = state::looks_at(&node.state.read(), &queues);
-        read_ahead(node, before_log_index, &looks).await;
-        let command =
-            Command::TrimQueues(wire::TrimQueues { before_log_index, held_since_ms, queues });
+        let candidates = state::trim_candidates(&node.state.read(), &queues);
+        read_ahead(node, before_log_index, &candidates).await;
+        let command = Command::TrimQueues(wire::TrimQueues {
+            before_log_index,
+            held_since_ms: pinned_since_ms,
+            queues,
+        });
         loop {
             match node.proposer.propose(&command).await {
                 // One command removes a limited number of deliveries, so repeat it.
-                Ok(CommandReply::Moved { .. }) => (),
+                Ok(CommandReply::Processed { .. }) => (),
                 Ok(_) => break,
                 Err(_) => return,
             }
@@ -198,8 +210,9 @@ async fn trim_queues(node: &Node, before_log_index: u64, held_since_ms: u64) {
 fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire::QueueId> {
     let state = node.state.read();
     let (mut queues, mut changes) = (Vec::new(), 0);
-    for (index, topic_id, queue_id) in state.older_than(before, *last) {
-        changes += QUEUE_CHANGES + state.consumptions.of_topic(topic_id).take(CHANGES_MAX).count();
+    for (index, topic_id, queue_id) in state.queues_older_than(before, *last) {
+        changes +=
+            QUEUE_TRIM_COST + state.consumer_states.for_topic(topic_id).take(CHANGES_MAX).count();
         if changes > CHANGES_MAX && !queues.is_empty() {
             break;
         }
@@ -213,12 +226,12 @@ fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire
 async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> wire::Trim) {
     loop {
         let step = next_cut(node, before_log_index);
-        let looks = state::looks_by_index(&node.state.read(), step);
-        read_ahead(node, step, &looks).await;
+        let candidates = state::trim_candidates_by_index(&node.state.read(), step);
+        read_ahead(node, step, &candidates).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
             // One command removes a limited number of deliveries and requeued entries, so repeat
             // it.
-            Ok(CommandReply::Moved { .. }) => continue,
+            Ok(CommandReply::Processed { .. }) => continue,
             Ok(_) => (),
             Err(error) => {
                 tracing::debug!(%error, "failed to propose a trim; retrying in the next round");
@@ -234,12 +247,12 @@ async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> w
 }
 
 /// Prefetches the keys that a trim will read, so that a slow disk does not stall the applier.
-async fn read_ahead(node: &Node, before: u64, looks: &[Look]) {
-    let parts = looks.chunks(READ_TOGETHER).map(|part| {
-        let part = part.to_vec();
-        node.raft.look_up(move |store| state::read_ahead(store, before, &part))
+async fn read_ahead(node: &Node, before: u64, candidates: &[TrimCandidate]) {
+    let reads = candidates.chunks(PREFETCH_BATCH_SIZE).map(|batch| {
+        let batch = batch.to_vec();
+        node.raft.query_state(move |store| state::prefetch_candidates(store, before, &batch))
     });
-    join_all(parts).await;
+    join_all(reads).await;
 }
 
 /// Returns how far one trim may advance towards `before`. Each trimmed queue adds to the time for
@@ -248,9 +261,9 @@ fn next_cut(node: &Node, before: u64) -> u64 {
     let state = node.state.read();
     // Skip queues listed before the last trim: their first messages were removed in another way,
     // and they are empty.
-    let mut queues = state.older_than(before, (state.trimmed_before, 0, 0));
-    let mut work = TrimWork::default();
-    let next = queues.find(|(_, topic_id, _)| !work.add(&state, *topic_id));
+    let mut queues = state.queues_older_than(before, (state.trimmed_before, 0, 0));
+    let mut budget = TrimBudget::default();
+    let next = queues.find(|(_, topic_id, _)| !budget.charge(&state, *topic_id));
     let step = next.map_or(before, |(index, ..)| index);
     // Always advance, even if a single entry wrote to more queues than the budget allows.
     step.max(state.trimmed_before + 1).min(before)
@@ -260,26 +273,27 @@ fn next_cut(node: &Node, before: u64) -> u64 {
 /// Scans as many queues as one trim does, which also warms the cache for that trim.
 fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     let store = node.raft.store();
-    let expired = Vec::from_iter(node.state.read().expired(time_ms));
-    let mut holder = state::LastHolder::default();
-    let is_expired =
-        |ids: &(u32, u32)| state::is_expired(&node.state, store, *ids, time_ms, &mut holder);
+    let expired = Vec::from_iter(node.state.read().expired_queues(time_ms));
+    let mut pin_hint = state::PinHint::default();
+    let is_expired = |ids: &(u32, u32)| {
+        state::has_expired_messages(&node.state, store, *ids, time_ms, &mut pin_hint)
+    };
     let expired = expired.into_iter().filter(is_expired);
-    let mut work = TrimWork::default();
-    expired.take_while(|(topic_id, _)| work.add(&node.state.read(), *topic_id)).count() > 0
+    let mut budget = TrimBudget::default();
+    expired.take_while(|(topic_id, _)| budget.charge(&node.state.read(), *topic_id)).count() > 0
 }
 
 /// The log indexes before which entries may be deleted.
-struct Old {
+struct Cutoffs {
     /// The cutoff by age alone.
-    expired: u64,
+    by_age: u64,
     /// The cutoff by age, size limit or low disk space, whichever is highest.
-    before: u64,
+    overall: u64,
 }
 
 /// The cached total size of pending delayed and half messages.
 #[derive(Clone, Copy, Default)]
-struct Waiting {
+struct PendingBytes {
     bytes: u64,
     /// The size of pending and compacted messages in deleted topics that can still be restored.
     deleted_bytes: u64,
@@ -287,15 +301,16 @@ struct Waiting {
     valid_until: Option<time::Instant>,
 }
 
-impl Waiting {
+impl PendingBytes {
     fn count(node: &Node) -> Self {
         let started = time::Instant::now();
-        let topic_ids = BTreeSet::from_iter(node.state.in_topics(|topic| Some(topic.record.id)));
+        let topic_ids =
+            BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.record.id)));
         let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
         for (topic_id, topic) in &node.state.read().deleted_topics {
             deleted_ids.insert(*topic_id);
             deleted_bytes +=
-                topic.queues.iter().filter_map(|it| Some(it.newest?.bytes)).sum::<u64>();
+                topic.queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>();
         }
         let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
         state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
@@ -307,7 +322,7 @@ impl Waiting {
             }
             true
         });
-        let valid_until = time::Instant::now() + started.elapsed() * COUNTED_AGAIN_AFTER;
+        let valid_until = time::Instant::now() + started.elapsed() * CACHE_TTL_FACTOR;
         Self { bytes, deleted_bytes, valid_until: Some(valid_until) }
     }
 }
@@ -318,32 +333,40 @@ pub(super) struct Usage {
     /// The total size of the local segments in bytes, including the open segment.
     pub(super) total: u64,
     /// The number of bytes that a disk still lacks after all non-local segment files are deleted.
-    pub(super) missing: u64,
+    pub(super) shortfall: u64,
 }
 
 impl Usage {
     /// Reads the manifest, starting at the segment that contains log index `index`.
-    pub(super) fn of(node: &Node, index: u64) -> Self {
+    pub(super) fn from_manifest(node: &Node, index: u64) -> Self {
         let mut local = Vec::new();
         node.raft.store().manifest().scan(index, |segment| {
-            local.extend(Some(segment).filter(|it| it.state() == manifest::State::Local));
+            local.extend(Some(segment).filter(|segment| segment.state() == manifest::State::Local));
             true
         });
-        let total =
-            local.iter().map(|it| it.bytes).sum::<u64>() + node.raft.applied().open_segment.bytes;
+        let total = local.iter().map(|segment| segment.bytes).sum::<u64>()
+            + node.raft.applied().open_segment.bytes;
         let reclaimable = node.raft.log().disk_bytes().saturating_sub(total);
-        Self { local, total, missing: node.room.missing_bytes().saturating_sub(reclaimable) }
+        Self {
+            local,
+            total,
+            shortfall: node.disk_budget.shortfall_bytes().saturating_sub(reclaimable),
+        }
     }
 
     /// Accounts for the removal of a segment from the local disks.
     pub(super) fn remove(&mut self, segment: &SegmentRecord) {
         self.total = self.total.saturating_sub(segment.bytes);
-        self.missing = self.missing.saturating_sub(segment.bytes);
+        self.shortfall = self.shortfall.saturating_sub(segment.bytes);
     }
 }
 
 /// Computes the cutoffs for this round. Segments sealed at or before `expired_ms` are too old.
-fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Waiting) {
+fn compute_cutoffs(
+    node: &Node,
+    expired_ms: Option<u64>,
+    mut pending: PendingBytes,
+) -> (Cutoffs, PendingBytes) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
     let mut expired = 0;
     manifest.scan(0, |segment| {
@@ -351,48 +374,50 @@ fn old(node: &Node, expired_ms: Option<u64>, mut waiting: Waiting) -> (Old, Wait
         expired = if is_too_old { segment.next_index } else { expired };
         is_too_old || segment.state() == manifest::State::Expired
     });
-    let mut old = Old { expired, before: expired };
+    let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
     // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
     // early only if uploads fail and sends are being rejected.
-    if tiering::is_on(node)
-        && (node.raft.tier_write_failure().is_none() || node.room.takes_none().is_none())
+    if tiering::is_enabled(node)
+        && (node.raft.tier_write_failure().is_none()
+            || node.disk_budget.send_block_reason().is_none())
     {
-        return (old, waiting);
+        return (cutoffs, pending);
     }
     // Deleting a local segment also deletes all remote segments, which are older, even if they are
     // unconsumed. So the size limit does not apply.
-    let is_tiered = tiering::is_on(node) || manifest.has_remote();
-    let is_too_much =
+    let is_tiered = tiering::is_enabled(node) || manifest.has_remote();
+    let exceeds_size_limit =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
-    let mut usage = Usage::of(node, node.raft.log().message_first());
-    if usage.missing == 0 && !is_too_much(usage.total) {
-        return (old, waiting);
+    let mut usage = Usage::from_manifest(node, node.raft.log().log_start_index());
+    if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
+        return (cutoffs, pending);
     }
-    if waiting.valid_until.is_none_or(|until| time::Instant::now() >= until) {
-        waiting = Waiting::count(node);
+    if pending.valid_until.is_none_or(|until| time::Instant::now() >= until) {
+        pending = PendingBytes::count(node);
     }
-    let deleted_bytes = if usage.missing > 0 { 0 } else { waiting.deleted_bytes };
-    let kept = compacted_bytes(node) + waiting.bytes + deleted_bytes;
-    let kept_from = first_kept(node.raft.store(), u64::MAX);
-    let consumed = if usage.missing > 0 { consumed_before(node) } else { 0 };
+    let deleted_bytes = if usage.shortfall > 0 { 0 } else { pending.deleted_bytes };
+    let relocatable_bytes = compacted_bytes(node) + pending.bytes + deleted_bytes;
+    let first_relocatable = first_timer_index(node.raft.store(), u64::MAX);
+    let consumed = if usage.shortfall > 0 { consumed_before(node) } else { 0 };
     for segment in std::mem::take(&mut usage.local) {
-        let makes_room = usage.missing > 0 && segment.next_index <= consumed;
+        let frees_space = usage.shortfall > 0 && segment.next_index <= consumed;
         // Relocation frees almost nothing if the relocated records make up most of the log.
-        let is_worth_it = segment.next_index <= kept_from || usage.total / 4 * 3 >= kept;
+        let is_worth_it =
+            segment.next_index <= first_relocatable || usage.total / 4 * 3 >= relocatable_bytes;
         if segment.next_index > expired
-            && !(is_worth_it && (is_too_much(usage.total) || makes_room))
+            && !(is_worth_it && (exceeds_size_limit(usage.total) || frees_space))
         {
             break;
         }
-        old.before = segment.next_index.max(expired);
+        cutoffs.overall = segment.next_index.max(expired);
         usage.remove(&segment);
     }
-    (old, waiting)
+    (cutoffs, pending)
 }
 
 /// Returns the first log index before `before` with a record that must be relocated before its
 /// segment is deleted, or `before` if there is none.
-fn first_kept(store: &StateStore, before: u64) -> u64 {
+fn first_timer_index(store: &StateStore, before: u64) -> u64 {
     let mut first = before;
     state::timers_in_log(store, 0..before, |timer| {
         let entry = state::timer(store, &timer).map(|(_, entry)| entry);
@@ -405,9 +430,9 @@ fn first_kept(store: &StateStore, before: u64) -> u64 {
 /// Returns the total size of the messages in compacted topics.
 fn compacted_bytes(node: &Node) -> u64 {
     let topic_ids = Vec::from_iter(node.state.read().compacted.iter().copied());
-    let bytes = node.state.find_all(&topic_ids, |state, topic_id| {
+    let bytes = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
         let queues = state.topics.get(topic_id).map_or(&[][..], |topic| &topic.queues);
-        Some(queues.iter().filter_map(|queue| Some(queue.newest?.bytes)).sum::<u64>())
+        Some(queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>())
     });
     bytes.into_iter().sum()
 }
@@ -428,7 +453,7 @@ fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
 fn consumed_before(node: &Node) -> u64 {
     // Read the applied index before the state, which may already include later messages.
     let before = node.raft.applied().position.map_or(0, |applied| applied.index + 1);
-    first_enqueued(node, before, |topic_id, queue_id| unread(node, topic_id, queue_id))
+    first_enqueued(node, before, |topic_id, queue_id| unconsumed_offsets(node, topic_id, queue_id))
 }
 
 /// Returns the lowest log index that enqueued one of the selected messages, capped at `before`.
@@ -440,7 +465,8 @@ fn first_enqueued(
 ) -> u64 {
     let (store, mut last) = (node.raft.store(), (0, 0, 0));
     loop {
-        let queues = Vec::from_iter(node.state.read().older_than(before, last).take(LOOKED_AT_MAX));
+        let queues =
+            Vec::from_iter(node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX));
         let Some(&end) = queues.last() else { return before };
         last = end;
         for (_, topic_id, queue_id) in queues {
@@ -453,11 +479,12 @@ fn first_enqueued(
 
 /// Returns the offsets of a queue, starting at the first one that some consumer group has not
 /// consumed.
-fn unread(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
+fn unconsumed_offsets(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
     let state = node.state.read();
     let queue = state.topics.get(&topic_id)?.queue(queue_id)?;
-    let groups = state.consumptions.of_topic(topic_id).filter(|_| !state::is_lite(queue_id));
-    let consumed = groups.map(|(_, it)| it.progress(queue_id).map_or(0, Progress::commit_offset));
+    let groups = state.consumer_states.for_topic(topic_id).filter(|_| !state::is_lite(queue_id));
+    let consumed =
+        groups.map(|(_, consumer)| consumer.cursor(queue_id).map_or(0, QueueCursor::commit_offset));
     let next = consumed.min().unwrap_or(0).max(queue.min);
     (next < queue.max).then_some(next..queue.max)
 }
@@ -465,24 +492,25 @@ fn unread(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
 /// Relocates up to `bytes_max` bytes of timer records from `entries` to the tail of the log.
 /// Includes compacted topics only if `with_compacted` is set. Returns whether more records may
 /// remain.
-pub(super) async fn carry(
+pub(super) async fn relocate(
     node: &Node,
     mut entries: Range<u64>,
     bytes_max: u64,
     with_compacted: bool,
 ) -> bool {
-    let bytes_max = node.room.copied_bytes_max().min(bytes_max);
+    let bytes_max = node.disk_budget.relocation_bytes_max().min(bytes_max);
     let mut bytes = 0;
     loop {
-        let (has_room, rest) = (bytes < bytes_max, entries.clone());
-        let find = move |node: &Node| to_carry(node, rest, has_room, with_compacted);
-        let Some(timers) = node.reading(find).await else { return false };
+        let (has_budget, remaining) = (bytes < bytes_max, entries.clone());
+        let find =
+            move |node: &Node| next_relocation_batch(node, remaining, has_budget, with_compacted);
+        let Some(timers) = node.spawn_blocking(find).await else { return false };
         if let Some((_, last)) = timers.last() {
             // Do not rescan the records before this index that were not relocated.
             entries.start = last.index;
         }
-        let places = timers.iter().map(|(_, place)| *place).collect();
-        let records = timers.into_iter().zip(node.raft.read_records(places).await);
+        let locations = timers.iter().map(|(_, location)| *location).collect();
+        let records = timers.into_iter().zip(node.raft.read_records(locations).await);
         let records = records.filter_map(|((timer, _), record)| {
             let is_deleted = || {
                 let record = state::timer(node.raft.store(), &timer);
@@ -493,16 +521,16 @@ pub(super) async fn carry(
             // An unreadable record keeps its segment until it is repaired or an admin intervenes,
             // unless its topic is deleted.
             let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
-            Some(Carried { timer, record, record_offset: 0 })
+            Some(RelocatedRecord { timer, record, record_offset: 0 })
         });
         let records = Vec::from_iter(records);
         if records.is_empty() {
-            return bytes > 0 && !has_room;
+            return bytes > 0 && !has_budget;
         }
-        bytes += records.iter().map(|it| it.record.len() as u64).sum::<u64>();
+        bytes += records.iter().map(|relocated| relocated.record.len() as u64).sum::<u64>();
         metrics::counter!("raftmq_carried_records_total", node.labels())
             .increment(records.len() as u64);
-        let command = Command::Carry(Carry { records });
+        let command = Command::Relocate(Relocate { records });
         if let Err(error) = node.proposer.propose(&command).await {
             tracing::debug!(%error, "failed to relocate records; retrying in the next round");
             return false;
@@ -511,73 +539,81 @@ pub(super) async fn carry(
 }
 
 /// Returns the first timers in `entries` with their record locations, as many as one command can
-/// relocate. Without `has_room`, stops at the first record that would have to be copied.
-fn to_carry(
+/// relocate. Without `has_budget`, stops at the first record that would have to be copied.
+fn next_relocation_batch(
     node: &Node,
     entries: Range<u64>,
-    has_room: bool,
+    has_budget: bool,
     with_compacted: bool,
-) -> Vec<(wire::Timer, RecordPlace)> {
+) -> Vec<(wire::Timer, RecordLocation)> {
     let store = node.raft.store();
     let (mut timers, mut bytes) = (Vec::new(), 0);
     state::timers_in_log(store, entries, |timer| {
-        if timers.len() >= CARRY_MAX || bytes >= CARRY_BYTES_MAX {
+        if timers.len() >= RELOCATE_MAX || bytes >= RELOCATE_BYTES_MAX {
             return false;
         }
         if let Some((record, entry)) = state::timer(store, &timer)
             && (with_compacted || record.newest.is_none())
         {
-            let place = entry.record();
-            bytes += place.length as usize;
-            timers.push((timer, record.topic_id, place));
+            let location = entry.record();
+            bytes += location.length as usize;
+            timers.push((timer, record.topic_id, location));
         }
         true
     });
     // When retention needs disk space, the records of deleted topics are dropped.
-    let keeps_deleted = !with_compacted || node.room.missing_bytes() == 0;
+    let keeps_deleted = !with_compacted || node.disk_budget.shortfall_bytes() == 0;
     let state = node.state.read();
-    let without_gone = |(timer, topic_id, place): (wire::Timer, u32, RecordPlace)| {
+    let skip_if_deleted = |(timer, topic_id, location): (wire::Timer, u32, RecordLocation)| {
         // If the topic is gone, the applier removes the timer, so the record need not be copied.
-        let topic =
-            if keeps_deleted { state.kept_topic(topic_id) } else { state.topics.get(&topic_id) };
-        let length = if topic.is_some() { place.length } else { 0 };
-        (timer, RecordPlace { length, ..place })
+        let topic = if keeps_deleted {
+            state.topic_including_deleted(topic_id)
+        } else {
+            state.topics.get(&topic_id)
+        };
+        let length = if topic.is_some() { location.length } else { 0 };
+        (timer, RecordLocation { length, ..location })
     };
-    let timers = timers.into_iter().map(without_gone);
-    timers.take_while(|(_, place)| has_room || place.length == 0).collect()
+    let timers = timers.into_iter().map(skip_if_deleted);
+    timers.take_while(|(_, location)| has_budget || location.length == 0).collect()
 }
 
 /// Returns the first log index that must be retained, capped at `old`. It protects timer records,
 /// and messages that were in flight at `since_ms` or later.
-fn oldest_in_use(node: &Node, old: u64, since_ms: u64) -> u64 {
-    let cut = first_kept(node.raft.store(), old);
+fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
+    let cut = first_timer_index(node.raft.store(), cutoff);
     let cut = first_enqueued(node, cut, |topic_id, queue_id| {
-        let offset = first_held(node, topic_id, queue_id, since_ms)?;
+        let offset = first_pinned(node, topic_id, queue_id, since_ms)?;
         Some(offset..offset + 1)
     });
-    let held_index = if cut < old { cut as f64 } else { 0.0 };
-    metrics::gauge!("raftmq_retention_held_index", node.labels()).set(held_index);
+    let pinned_index = if cut < cutoff { cut as f64 } else { 0.0 };
+    metrics::gauge!("raftmq_retention_held_index", node.labels()).set(pinned_index);
     cut
 }
 
 /// Returns the first offset in a queue that is pinned, meaning in flight at `since_ms` or later.
 /// Releases the state lock between steps; if an earlier message is delivered concurrently, the
 /// applier detects that and skips the trim.
-fn first_held(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
-    let groups = Vec::from_iter(node.state.read().consumptions.ids_of_topic(topic_id));
-    groups.into_iter().filter_map(|ids| first_held_by(node, ids, queue_id, since_ms)).min()
+fn first_pinned(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
+    let groups = Vec::from_iter(node.state.read().consumer_states.ids_for_topic(topic_id));
+    groups.into_iter().filter_map(|ids| first_pinned_by_group(node, ids, queue_id, since_ms)).min()
 }
 
-fn first_held_by(node: &Node, ids: (u32, u32), queue_id: u32, since_ms: u64) -> Option<u64> {
+fn first_pinned_by_group(
+    node: &Node,
+    ids: (u32, u32),
+    queue_id: u32,
+    since_ms: u64,
+) -> Option<u64> {
     let mut from = 0;
     'steps: loop {
         let state = node.state.read();
-        let progress = state.consumptions.get(&ids)?.progress(queue_id)?;
-        for (offset, delivery) in progress.inflight.range(from..) {
-            if delivery.is_held(since_ms) {
+        let cursor = state.consumer_states.get(&ids)?.cursor(queue_id)?;
+        for (offset, delivery) in cursor.inflight.range(from..) {
+            if delivery.is_pinned(since_ms) {
                 return Some(*offset);
             }
-            if state.is_enough() {
+            if state.should_yield() {
                 from = offset + 1;
                 continue 'steps;
             }
@@ -594,11 +630,11 @@ fn first_held_by(node: &Node, ids: (u32, u32), queue_id: u32, since_ms: u64) -> 
 async fn expire_segments(node: &Node) {
     let find = |node: &Node| {
         let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
-        let expire_before = node.state.read().needed_from(store);
+        let expire_before = node.state.read().first_needed_index(store);
         let oldest = manifest.find(0, |segment| segment.state() != manifest::State::Expired)?;
         (oldest.next_index <= expire_before).then_some(expire_before)
     };
-    let Some(expire_before) = node.reading(find).await.flatten() else { return };
+    let Some(expire_before) = node.spawn_blocking(find).await.flatten() else { return };
     let update = wire::UpdateManifest { expire_before, ..Default::default() };
     if let Err(error) = node.proposer.propose(&Command::UpdateManifest(update)).await {
         tracing::debug!(%error, "failed to expire segments; retrying in the next round");
@@ -608,19 +644,19 @@ async fn expire_segments(node: &Node) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::background::upkeep::tests::hand_out;
-    use crate::broker::assemble_alone_with;
+    use crate::background::redelivery::tests::deliver;
+    use crate::broker::single_node_fixture_with;
     use crate::state::command::NewMessage;
     use crate::state::command::Send;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_group_that_vanished_holds_a_log_that_is_too_large_for_half_a_minute() {
-        let (node, raft, _directory) = assemble_alone_with(|config| {
+    async fn abandoned_messages_pin_an_oversized_log_for_30_seconds() {
+        let (node, raft, _directory) = single_node_fixture_with(|config| {
             config.segment_bytes = 64 << 10;
             config.retention_bytes = 1;
         })
         .await;
-        node.until_leading().await;
+        node.wait_for_leadership().await;
         let topic =
             wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
         let group = |name: &str| {
@@ -639,25 +675,29 @@ mod tests {
         for command in commands.into_iter().chain((0..10).map(send)) {
             node.proposer.propose(&command).await.unwrap();
         }
-        hand_out(&node, 0..4, "", now_ms() - 31_000).await;
-        hand_out(&node, 4..5, "", now_ms()).await;
-        decide(&node, &mut Waiting::default()).await;
+        deliver(&node, 0..4, "", now_ms() - 31_000).await;
+        deliver(&node, 4..5, "", now_ms()).await;
+        run_round(&node, &mut PendingBytes::default()).await;
         let first = node.state.read().topics[&1].queues[0].min;
         assert_eq!(first, 4, "a live consumer could still receive offset 4 again");
         let term = node.leading_term().unwrap();
         for group_id in [1, 2] {
             let state = node.state.read();
-            let consumption = state.consumptions.get(&(group_id, 1)).unwrap();
-            assert_eq!(consumption.expired_count(term), 4, "group {group_id} never consumed them");
-            assert_eq!(consumption.expired_count(term + 1), 0, "a restart reapplies entries");
+            let consumer_state = state.consumer_states.get(&(group_id, 1)).unwrap();
+            assert_eq!(
+                consumer_state.expired_count(term),
+                4,
+                "group {group_id} never consumed them"
+            );
+            assert_eq!(consumer_state.expired_count(term + 1), 0, "a restart reapplies entries");
         }
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn messages_that_expire_one_after_the_other_take_one_trim_in_a_round() {
-        let (node, raft, _directory) = assemble_alone_with(|_| ()).await;
-        node.until_leading().await;
+    async fn continuously_expiring_messages_need_one_trim_per_round() {
+        let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
+        node.wait_for_leadership().await;
         let (name, retention_ms) = ("t".to_owned(), 300);
         let topic = wire::CreateTopic { name, queue_count: 1, retention_ms, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
@@ -673,15 +713,15 @@ mod tests {
         }
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        decide(&node, &mut Waiting::default()).await;
+        run_round(&node, &mut PendingBytes::default()).await;
         assert_eq!(applied() - before, 1);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_one_entry_stored_to_many_queues_goes_in_parts() {
-        let (node, raft, _directory) = assemble_alone_with(|_| ()).await;
-        node.until_leading().await;
+    async fn entry_that_wrote_to_many_queues_is_trimmed_in_batches() {
+        let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
+        node.wait_for_leadership().await;
         let (name, queue_count) = ("t".to_owned(), 120);
         let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();

@@ -30,12 +30,12 @@ use crate::state::command::Command;
 const DELETED_MAX: usize = 1000;
 /// Limits relocation before an upload to this fraction (1/n) of the segment; the rest stays in the
 /// object store. Otherwise pending messages could fill the log and be rewritten continuously.
-const CARRIED_PART: u64 = 4;
+const RELOCATE_DIVISOR: u64 = 4;
 /// The interval between scans for orphaned objects. It is long because listing objects costs money.
-const ORPHANS_INTERVAL: Duration = Duration::from_secs(86_400);
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Returns whether tiered storage is configured.
-pub(super) fn is_on(node: &Node) -> bool {
+pub(super) fn is_enabled(node: &Node) -> bool {
     node.config.tier_to.is_some()
 }
 
@@ -43,29 +43,32 @@ pub(super) fn is_on(node: &Node) -> bool {
 pub(crate) async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => (),
-        () = rounds(&node) => (),
+        () = run_rounds(&node) => (),
     }
 }
 
-async fn rounds(node: &Node) {
-    let mut searched: Option<Instant> = None;
+async fn run_rounds(node: &Node) {
+    let mut last_orphan_scan: Option<Instant> = None;
     let mut cursor = 0;
     loop {
-        retention::next_round(node, false).await;
-        if node.leading_term().is_none() || !is_on(node) {
-            searched = None;
+        retention::wait_for_next_round(node, false).await;
+        if node.leading_term().is_none() || !is_enabled(node) {
+            last_orphan_scan = None;
             report_inherited(node, 0);
             continue;
         }
-        for done in [move_old(node, &mut cursor).await, delete_expired(node).await] {
-            if let Err(error) = done {
-                tracing::warn!(error, "failed to update tiered storage; retrying in the next round");
+        for result in [upload_due_segments(node, &mut cursor).await, delete_expired(node).await] {
+            if let Err(error) = result {
+                tracing::warn!(
+                    error,
+                    "failed to update tiered storage; retrying in the next round"
+                );
             }
         }
-        // Scan only after `move_old`, which redoes the uploads that the previous leader did not
+        // Scan only after `upload_due_segments`, which redoes the uploads that the previous leader did not
         // finish.
-        if searched.is_none_or(|searched| searched.elapsed() >= ORPHANS_INTERVAL) {
-            searched = Some(Instant::now());
+        if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
+            last_orphan_scan = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {
                 tracing::warn!(%error, "failed to delete orphaned objects; retrying in 24 hours");
             }
@@ -74,18 +77,20 @@ async fn rounds(node: &Node) {
 }
 
 /// Uploads the segments that are due. No segment before `cursor` needs an upload.
-async fn move_old(node: &Node, cursor: &mut u64) -> Result<(), String> {
+async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String> {
     let from = *cursor;
-    let Some((first, due)) = node.reading(move |node| due(node, from)).await else { return Ok(()) };
+    let Some((first, due)) = node.spawn_blocking(move |node| due_segments(node, from)).await else {
+        return Ok(());
+    };
     *cursor = first;
     let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
     report_inherited(node, inherited);
     for segment in due {
         if segment.state() == State::Local {
-            retention::carry(
+            retention::relocate(
                 node,
                 segment.first_index..segment.next_index,
-                segment.bytes / CARRIED_PART,
+                segment.bytes / RELOCATE_DIVISOR,
                 false,
             )
             .await;
@@ -107,19 +112,19 @@ fn report_inherited(node: &Node, count: usize) {
         "{count} segments are still being copied from an older group's folder in tier_to; keep \
          that folder"
     );
-    node.raft.note_trouble("inherited", if count > 0 { text } else { String::new() });
+    node.raft.set_problem("inherited", if count > 0 { text } else { String::new() });
 }
 
 /// Returns the first log index at or after `from` that this broker group has not uploaded, and the
 /// segments to upload now. A segment is due if it is old enough, if the disks are over their limit,
 /// or if its objects belong to another group.
-fn due(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
+fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
     let mut first = node.raft.applied().open_segment.first_index;
     let mut due = Vec::new();
     manifest.scan(from, |segment| {
         let is_foreign =
-            segment.objects.iter().any(|it| it.group_id != node.raft.broker_group_id());
+            segment.objects.iter().any(|object| object.group_id != node.raft.broker_group_id());
         let is_inherited = segment.state() == State::Remote && is_foreign;
         if is_inherited || segment.state() == State::Local {
             first = first.min(segment.first_index);
@@ -127,12 +132,12 @@ fn due(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
         due.extend(is_inherited.then_some(segment));
         true
     });
-    let (mut usage, now_ms) = (Usage::of(node, first), now_ms());
+    let (mut usage, now_ms) = (Usage::from_manifest(node, first), now_ms());
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.tier_after;
-        let is_too_much = config.retention_bytes > 0 && usage.total > config.retention_bytes;
-        if !is_old && !is_too_much && usage.missing == 0 {
+        let exceeds_size_limit = config.retention_bytes > 0 && usage.total > config.retention_bytes;
+        if !is_old && !exceeds_size_limit && usage.shortfall == 0 {
             break;
         }
         usage.remove(&segment);
@@ -144,7 +149,7 @@ fn due(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
 
 /// Deletes the objects of expired segments, and then their rows in the manifest.
 async fn delete_expired(node: &Node) -> Result<(), String> {
-    let expired = node.raft.look_up(|store| {
+    let expired = node.raft.query_state(|store| {
         let mut expired = Vec::new();
         store.manifest().scan(0, |segment| {
             let is_expired = segment.state() == State::Expired && expired.len() < DELETED_MAX;

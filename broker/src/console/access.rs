@@ -28,11 +28,11 @@ use md5::Digest;
 use md5::Md5;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use raftmq_listener::ARRIVAL_MAX;
-use raftmq_listener::Caller as Connection;
+use raftmq_listener::ConnectionInfo as Connection;
+use raftmq_listener::TRANSFER_TIMEOUT;
 use raftmq_listener::is_loopback;
 use raftmq_proto::signature::Credentials;
-use raftmq_proto::signature::Signed;
+use raftmq_proto::signature::SignedRequest;
 use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
@@ -40,22 +40,22 @@ use tonic::metadata::MetadataMap;
 
 use super::Console;
 use super::api;
-use crate::call::Access;
-use crate::call::RequestName;
 use crate::node::Node;
-use crate::service::operator;
+use crate::request::AuthContext;
+use crate::request::RequestName;
+use crate::service::admin_api;
 
 /// The lifetime of a browser session.
-const SIGNED_IN_FOR: Duration = Duration::from_secs(12 * 3600);
+const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions on this node. At the limit, the oldest session is evicted.
 const SESSIONS_MAX: usize = 1000;
 /// The maximum size of a sign-in request. It is small because the request is unauthenticated.
-const KEYS_BYTES_MAX: usize = 4 << 10;
+const SIGN_IN_BYTES_MAX: usize = 4 << 10;
 
 /// The method in the permission table against which session requests are checked.
-const LOOK: &str = "cluster_status";
+const SESSION_PERMISSION: &str = "cluster_status";
 
-const ONLY_FIGURES: &str = "access control is disabled, so this port serves only statistics; use \
+const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
                             the command line, or set require_auth = true and sign in. If only this \
                             machine can reach the port, open it as localhost";
 
@@ -71,19 +71,19 @@ fn digest(id: &str) -> [u8; 16] {
 
 struct Session {
     /// The authentication context of the sign-in request.
-    access: Access,
-    begun: Instant,
+    access: AuthContext,
+    created_at: Instant,
 }
 
 impl Sessions {
     /// Creates a session and returns its secret ID for the cookie.
-    fn begin(&self, access: Access) -> String {
+    fn create(&self, access: AuthContext) -> String {
         let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
-        let session = Session { access, begun: Instant::now() };
+        let session = Session { access, created_at: Instant::now() };
         let mut sessions = self.0.lock();
-        sessions.retain(|_, session| session.begun.elapsed() < SIGNED_IN_FOR);
+        sessions.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
         if sessions.len() >= SESSIONS_MAX {
-            let oldest = sessions.iter().min_by_key(|(_, session)| session.begun);
+            let oldest = sessions.iter().min_by_key(|(_, session)| session.created_at);
             if let Some(key) = oldest.map(|(key, _)| *key) {
                 sessions.remove(&key);
             }
@@ -92,10 +92,12 @@ impl Sessions {
         id
     }
 
-    fn access(&self, node: &Node, id: &str) -> Option<Access> {
+    fn lookup(&self, node: &Node, id: &str) -> Option<AuthContext> {
         let sessions = self.0.lock();
-        let session = sessions.get(&digest(id)).filter(|it| it.begun.elapsed() < SIGNED_IN_FOR)?;
-        (!node.has_old_key(&session.access)).then(|| session.access.clone())
+        let session = sessions
+            .get(&digest(id))
+            .filter(|session| session.created_at.elapsed() < SESSION_TTL)?;
+        (!node.has_stale_key(&session.access)).then(|| session.access.clone())
     }
 }
 
@@ -105,39 +107,43 @@ impl Sessions {
 /// Returns an error if the credentials are missing or invalid, if the request modifies something
 /// from another site, or if access control is disabled and a non-local request needs more than
 /// statistics.
-pub(super) fn check(
+pub(super) fn authenticate(
     console: &Console,
     parts: &Parts,
     permission: &'static str,
-) -> Result<Access, Status> {
+) -> Result<AuthContext, Status> {
     let (node, headers) = (&console.service.node, &parts.headers);
-    if parts.method != Method::GET && is_of_other_site(headers) {
+    if parts.method != Method::GET && is_cross_site(headers) {
         return Err(Status::permission_denied("cross-site requests are not allowed"));
     }
     let request = RequestName::Method(permission);
-    let from = parts.extensions.get::<Connection>().map(|it| it.address.ip().to_canonical());
-    let from = from.unwrap_or(Access::default().from);
+    let from = parts
+        .extensions
+        .get::<Connection>()
+        .map(|connection| connection.address.ip().to_canonical());
+    let from = from.unwrap_or(AuthContext::default().from);
     if !node.config.require_auth {
         // Check the `Host` header to prevent DNS rebinding, where a foreign name resolves to this
         // machine.
-        let is_here = is_loopback(&node.config.http_listen)
-            && text(headers, header::HOST).is_none_or(is_loopback)
+        let is_local = is_loopback(&node.config.http_listen)
+            && header_str(headers, header::HOST).is_none_or(is_loopback)
             && !is_forwarded(headers);
-        return match is_here || request.tells_figures_only() {
-            true => Ok(Access { from, request, ..Access::default() }),
-            false => Err(Status::permission_denied(ONLY_FIGURES)),
+        return match is_local || request.reads_metadata_only() {
+            true => Ok(AuthContext { from, request, ..AuthContext::default() }),
+            false => Err(Status::permission_denied(STATISTICS_ONLY)),
         };
     }
-    let session = cookie(node, headers).and_then(|id| console.sessions.access(node, id));
+    let session = cookie(node, headers).and_then(|id| console.sessions.lookup(node, id));
     if let Some(access) = session {
-        return Ok(Access { from, request, ..access });
+        return Ok(AuthContext { from, request, ..access });
     }
-    let signed = basic(headers).map(sign);
-    let signed = || Signed::of_headers(signed.as_ref().map_or(headers, |signed| signed.as_ref()));
-    node.authenticate(request, from, signed).map_err(|refusal| operator::refused(&refusal))
+    let signed = basic_credentials(headers).map(sign);
+    let signed =
+        || SignedRequest::from_headers(signed.as_ref().map_or(headers, |signed| signed.as_ref()));
+    node.authenticate(request, from, signed).map_err(|error| admin_api::auth_status(&error))
 }
 
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name)?.to_str().ok()
 }
 
@@ -150,19 +156,20 @@ fn is_forwarded(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether a browser sent the request on behalf of a page from another origin.
-fn is_of_other_site(headers: &HeaderMap) -> bool {
-    if let Some(site) = text(headers, HeaderName::from_static("sec-fetch-site")) {
+fn is_cross_site(headers: &HeaderMap) -> bool {
+    if let Some(site) = header_str(headers, HeaderName::from_static("sec-fetch-site")) {
         return !["same-origin", "none"].contains(&site);
     }
     // Browsers omit `Sec-Fetch-Site` without TLS, so compare `Origin` with `Host`.
-    let origin = text(headers, header::ORIGIN).and_then(|origin| origin.split_once("://"));
-    let is_own = origin.is_some_and(|(_, host)| Some(host) == text(headers, header::HOST));
-    headers.contains_key(header::ORIGIN) && !is_own
+    let origin = header_str(headers, header::ORIGIN).and_then(|origin| origin.split_once("://"));
+    let is_same_origin =
+        origin.is_some_and(|(_, host)| Some(host) == header_str(headers, header::HOST));
+    headers.contains_key(header::ORIGIN) && !is_same_origin
 }
 
 /// Parses HTTP basic authentication credentials, as sent by `curl --user`.
-fn basic(headers: &HeaderMap) -> Option<Credentials> {
-    let (scheme, keys) = text(headers, header::AUTHORIZATION)?.split_once(' ')?;
+fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
+    let (scheme, keys) = header_str(headers, header::AUTHORIZATION)?.split_once(' ')?;
     let keys = STANDARD.decode(keys).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     String::from_utf8(keys).ok()?.parse().ok()
 }
@@ -183,19 +190,20 @@ fn cookie_name(node: &Node) -> String {
 
 fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
     let name = cookie_name(node);
-    let mut cookies = text(headers, header::COOKIE)?.split("; ");
+    let mut cookies = header_str(headers, header::COOKIE)?.split("; ");
     cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
 }
 
 /// Returns the signed-in user and the node information that the pages need.
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
-    let access = match check(&console, &parts, LOOK) {
+    let access = match authenticate(&console, &parts, SESSION_PERMISSION) {
         Ok(access) => access,
-        Err(status) => return api::refusal(&status),
+        Err(status) => return api::error_response(&status),
     };
     let node = &console.service.node;
     // Without access control, a super user permission passes only for local requests.
-    let may_change = node.config.require_auth || check(&console, &parts, "create_user").is_ok();
+    let may_change =
+        node.config.require_auth || authenticate(&console, &parts, "create_user").is_ok();
     let session = json!({
         "user": access.user.as_deref(),
         "may_change": may_change,
@@ -220,7 +228,7 @@ fn admin_address(listen: &str, client_advertise: &str) -> String {
 }
 
 #[derive(Deserialize)]
-struct Keys {
+struct SignInRequest {
     access_key: String,
     secret_key: String,
 }
@@ -228,10 +236,12 @@ struct Keys {
 /// Verifies the credentials in the request body and sets a session cookie.
 pub(super) async fn sign_in(State(console): State<Console>, request: Request) -> Response {
     let (mut parts, body) = request.into_parts();
-    let body = tokio::time::timeout(ARRIVAL_MAX, to_bytes(body, KEYS_BYTES_MAX)).await;
+    let body = tokio::time::timeout(TRANSFER_TIMEOUT, to_bytes(body, SIGN_IN_BYTES_MAX)).await;
     let keys = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body).ok());
-    let Some(Keys { access_key, secret_key }) = keys else {
-        return api::refusal(&Status::invalid_argument("access_key and secret_key are required"));
+    let Some(SignInRequest { access_key, secret_key }) = keys else {
+        return api::error_response(&Status::invalid_argument(
+            "access_key and secret_key are required",
+        ));
     };
     let keys = STANDARD.encode(format!("{access_key}:{secret_key}"));
     parts.headers.remove(header::COOKIE);
@@ -239,29 +249,30 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
         parts.headers.insert(header::AUTHORIZATION, keys);
     }
     let node = &console.service.node;
-    match check(&console, &parts, LOOK) {
+    match authenticate(&console, &parts, SESSION_PERMISSION) {
         Ok(access) if access.user.is_some() => {
             let (user, from) = (access.user.as_deref(), access.from);
             tracing::info!(target: "audit", user, %from, "signed in to the console");
-            let id = console.sessions.begin(access);
-            cookie_response(&parts, node, &id, SIGNED_IN_FOR)
+            let id = console.sessions.create(access);
+            cookie_response(&parts, node, &id, SESSION_TTL)
         }
         // No sign-in is required, so there is no session to create.
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
-        Err(status) => api::refusal(&status),
+        Err(status) => api::error_response(&status),
     }
 }
 
 pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
     let node = &console.service.node;
-    if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_of_other_site(&parts.headers)) {
+    if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
         console.sessions.0.lock().remove(&digest(id));
     }
     cookie_response(&parts, node, "", Duration::ZERO)
 }
 
 fn cookie_response(parts: &Parts, node: &Node, id: &str, age: Duration) -> Response {
-    let is_secure = text(&parts.headers, header::ORIGIN).is_some_and(|it| it.starts_with("https:"));
+    let is_secure = header_str(&parts.headers, header::ORIGIN)
+        .is_some_and(|origin| origin.starts_with("https:"));
     let cookie = format!(
         "{}={id}; Path=/; HttpOnly; SameSite=Strict; Max-Age={}{}",
         cookie_name(node),
@@ -276,18 +287,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_name_an_admin_port_that_can_be_reached() {
+    fn admin_address_replaces_a_wildcard_host() {
         assert_eq!(admin_address("0.0.0.0:8083", "broker-1:8081"), "broker-1:8083");
         assert_eq!(admin_address("127.0.0.1:8083", "broker-1:8081"), "127.0.0.1:8083");
     }
 
     #[test]
-    fn pages_of_other_sites_are_known() {
+    fn cross_site_requests_are_detected() {
         let request = |pairs: &[(&'static str, &'static str)]| {
             let headers = pairs.iter().map(|&(name, value)| {
                 (HeaderName::from_static(name), axum::http::HeaderValue::from_str(value).unwrap())
             });
-            is_of_other_site(&headers.collect())
+            is_cross_site(&headers.collect())
         };
         assert!(!request(&[("host", "broker:8084")]), "curl");
         assert!(!request(&[("host", "broker:8084"), ("origin", "http://broker:8084")]));

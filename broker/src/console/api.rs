@@ -34,8 +34,8 @@ use prost_reflect::Kind;
 use prost_reflect::MessageDescriptor;
 use prost_reflect::MethodDescriptor;
 use prost_reflect::SerializeOptions;
-use raftmq_listener::ARRIVAL_MAX;
-use raftmq_listener::Caller as Connection;
+use raftmq_listener::ConnectionInfo as Connection;
+use raftmq_listener::TRANSFER_TIMEOUT;
 use raftmq_listener::hold_until_sent;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::admin_server::AdminServer;
@@ -57,17 +57,17 @@ use tonic::codegen::http;
 
 use super::Console;
 use super::access;
-use super::calls::Calls;
-use super::calls::refused;
+use super::handlers::ConsoleHandler;
+use super::handlers::to_status;
 use super::openapi;
-use crate::admin::reading;
-use crate::node::memory::HeldAnswer;
-use crate::node::memory::HeldRequest;
-use crate::node::memory::MESSAGE_BYTES;
-use crate::node::memory::too_many_answers;
-use crate::node::memory::too_many_bytes;
-use crate::service::operator::OperatorService;
-use crate::service::operator::Source;
+use crate::admin::run_blocking;
+use crate::node::memory::MESSAGE_OVERHEAD_BYTES;
+use crate::node::memory::RequestPermit;
+use crate::node::memory::ResponsePermit;
+use crate::node::memory::request_budget_exceeded;
+use crate::node::memory::response_budget_exceeded;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminService;
 
 /// The maximum size of a JSON request body. Message bodies have a separate limit.
 const JSON_BYTES_MAX: usize = 1 << 20;
@@ -136,12 +136,12 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 pub(super) fn method(name: &str) -> MethodDescriptor {
     let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
     let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
-    let found = service.and_then(|service| service.methods().find(|it| it.name() == method));
+    let found = service.and_then(|service| service.methods().find(|found| found.name() == method));
     found.expect("every route refers to an existing method")
 }
 
 /// Returns whether the HTTP body is passed through unparsed, as the body of a message.
-pub(super) fn takes_bytes(input: &MessageDescriptor) -> bool {
+pub(super) fn has_raw_body(input: &MessageDescriptor) -> bool {
     input.get_field_by_name("body").is_some()
 }
 
@@ -156,22 +156,25 @@ pub(super) fn router(console: Console) -> Router {
             grpc_path: format!("/raftmq.v1.{name}").parse().expect("the gRPC path is valid"),
             permission,
         });
-        let answer = move |State(console): State<Console>, params: Params, request: Request| {
-            answer(route, console, params, request)
+        let handler = move |State(console): State<Console>, params: Params, request: Request| {
+            handle_request(route, console, params, request)
         };
         let verb = verb.parse::<http::Method>().ok().and_then(|verb| verb.try_into().ok());
-        router = router.route(path, on(verb.expect("the HTTP method is valid"), answer));
+        router = router.route(path, on(verb.expect("the HTTP method is valid"), handler));
     }
-    router.fallback(unknown_path).method_not_allowed_fallback(unknown_verb).with_state(console)
+    router
+        .fallback(unknown_path)
+        .method_not_allowed_fallback(method_not_allowed)
+        .with_state(console)
 }
 
 async fn unknown_path() -> Response {
-    refusal(&Status::not_found("unknown path; see /v1/openapi.json for all routes"))
+    error_response(&Status::not_found("unknown path; see /v1/openapi.json for all routes"))
 }
 
-async fn unknown_verb() -> Response {
+async fn method_not_allowed() -> Response {
     let text = "method not allowed for this path; see /v1/openapi.json for all routes";
-    refusal(&Status::unimplemented(text))
+    error_response(&Status::unimplemented(text))
 }
 
 /// The parameters in a path, or an error if they are not UTF-8.
@@ -183,111 +186,121 @@ struct Route {
     permission: &'static str,
 }
 
-async fn answer(route: Arc<Route>, console: Console, params: Params, request: Request) -> Response {
+async fn handle_request(
+    route: Arc<Route>,
+    console: Console,
+    params: Params,
+    request: Request,
+) -> Response {
     let params = match params {
         Ok(params) => params,
-        Err(error) => return refusal(&Status::invalid_argument(error.body_text())),
+        Err(error) => return error_response(&Status::invalid_argument(error.body_text())),
     };
-    let connection = request.extensions().get::<Connection>().map(|it| it.address);
-    let [host, address] =
-        connection.map_or_else(Default::default, |it| [it.ip().to_string(), it.to_string()]);
-    let held = console.service.node.memory.answer(&format!("http@{host}"), &address);
-    match route.carry_out(&console, &params, request, &held).await {
-        Ok(answer) => {
-            held.hold(answer.len());
-            let mut response = http::Response::new(tonic::body::Body::new(Body::from(answer)));
+    let connection = request.extensions().get::<Connection>().map(|connection| connection.address);
+    let [host, address] = connection
+        .map_or_else(Default::default, |socket| [socket.ip().to_string(), socket.to_string()]);
+    let response_permit =
+        console.service.node.memory.response_permit(&format!("http@{host}"), &address);
+    match route.execute(&console, &params, request, &response_permit).await {
+        Ok(body) => {
+            response_permit.resize(body.len());
+            let mut response = http::Response::new(tonic::body::Body::new(Body::from(body)));
             let json = HeaderValue::from_static("application/json");
             response.headers_mut().insert(header::CONTENT_TYPE, json);
-            response.extensions_mut().insert(held);
-            hold_until_sent::<HeldAnswer>(response).map(Body::new)
+            response.extensions_mut().insert(response_permit);
+            hold_until_sent::<ResponsePermit>(response).map(Body::new)
         }
-        Err(status) => refusal(&status),
+        Err(status) => error_response(&status),
     }
 }
 
 impl Route {
     /// Executes the request and returns the JSON response body.
-    async fn carry_out(
+    async fn execute(
         &self,
         console: &Console,
         params: &RawPathParams,
         request: Request,
-        held: &HeldAnswer,
+        response_permit: &ResponsePermit,
     ) -> Result<Vec<u8>, Status> {
         let node = &console.service.node;
         let (parts, body) = request.into_parts();
-        let access = access::check(console, &parts, self.permission)?;
-        if !held.has_room() {
-            return Err(refused(&too_many_answers()));
+        let access = access::authenticate(console, &parts, self.permission)?;
+        if !response_permit.has_capacity() {
+            return Err(to_status(&response_budget_exceeded()));
         }
-        let address = parts.extensions.get::<Connection>().map(|it| it.address);
-        let held = node.memory.request(address);
-        let body = tokio::time::timeout(ARRIVAL_MAX, self.read(body, &held)).await;
-        let body = body.map_err(|_| Status::deadline_exceeded("timed out reading the request"))??;
+        let address = parts.extensions.get::<Connection>().map(|connection| connection.address);
+        let request_permit = node.memory.request_permit(address);
+        let body =
+            tokio::time::timeout(TRANSFER_TIMEOUT, self.read_body(body, &request_permit)).await;
+        let body =
+            body.map_err(|_| Status::deadline_exceeded("timed out reading the request"))??;
         let query = parts.uri.query().unwrap_or_default();
         // Keep only this copy of the request, because the call may wait a long time for a leader.
-        let message = Bytes::from(self.message(params.iter(), query, body)?.encode_to_vec());
+        let message = Bytes::from(self.build_message(params.iter(), query, body)?.encode_to_vec());
 
         let path = self.grpc_path.clone();
-        let answer = match self.method.parent_service().name() {
+        let response = match self.method.parent_service().name() {
             "Admin" => {
-                let service = OperatorService::new(node.clone(), Source::Client(access));
+                let service = AdminService::new(node.clone(), AdminOrigin::Client(access));
                 call(AdminServer::new(service), path, message).await?
             }
             _ => {
-                let is_by_hand = parts.headers.contains_key(header::ORIGIN);
-                let calls = Calls::new(console.clone(), access, address, is_by_hand);
-                let server = ConsoleServer::new(calls).max_decoding_message_size(ENCODED_BYTES_MAX);
+                let is_from_browser = parts.headers.contains_key(header::ORIGIN);
+                let handler =
+                    ConsoleHandler::new(console.clone(), access, address, is_from_browser);
+                let server =
+                    ConsoleServer::new(handler).max_decoding_message_size(ENCODED_BYTES_MAX);
                 call(server, path, message).await?
             }
         };
-        let missing = raftmq_proto::header(answer.metadata(), MISSING_HEADER).to_owned();
-        let (output, answer) = (self.method.output(), answer.into_inner());
-        reading(node, move |_| to_json(output, answer, &missing)).await
+        let missing = raftmq_proto::header(response.metadata(), MISSING_HEADER).to_owned();
+        let (output, response) = (self.method.output(), response.into_inner());
+        run_blocking(node, move |_| to_json(output, response, &missing)).await
     }
 
-    async fn read(&self, body: Body, held: &HeldRequest) -> Result<Bytes, Status> {
-        let is_message = takes_bytes(&self.method.input());
+    async fn read_body(&self, body: Body, permit: &RequestPermit) -> Result<Bytes, Status> {
+        let is_message = has_raw_body(&self.method.input());
         let bytes_max = if is_message { BODY_BYTES_MAX } else { JSON_BYTES_MAX };
-        if is_message && !held.add(MESSAGE_BYTES) {
-            return Err(refused(&too_many_bytes()));
+        if is_message && !permit.add(MESSAGE_OVERHEAD_BYTES) {
+            return Err(to_status(&request_budget_exceeded()));
         }
-        let (mut parts, mut read) = (body.into_data_stream(), BytesMut::new());
-        while let Some(part) = parts.next().await {
-            let part = part.map_err(|error| Status::invalid_argument(error.to_string()))?;
-            if read.len() + part.len() > bytes_max {
+        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            if buffer.len() + chunk.len() > bytes_max {
                 let text = format!("request body exceeds {bytes_max} bytes");
                 return Err(Status::invalid_argument(text));
             }
-            if !held.add(part.len()) {
-                return Err(refused(&too_many_bytes()));
+            if !permit.add(chunk.len()) {
+                return Err(to_status(&request_budget_exceeded()));
             }
-            read.extend_from_slice(&part);
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(read.freeze())
+        Ok(buffer.freeze())
     }
 
-    fn message<'a>(
+    fn build_message<'a>(
         &self,
         params: impl IntoIterator<Item = (&'a str, &'a str)>,
         query: &str,
         body: Bytes,
     ) -> Result<DynamicMessage, Status> {
         let input = self.method.input();
-        let is_message = takes_bytes(&input);
+        let is_message = has_raw_body(&input);
         let mut fields = match is_message || body.is_empty() {
             true => Map::new(),
-            false => serde_json::from_slice(&body).map_err(|error| not_understood(&error))?,
+            false => serde_json::from_slice(&body).map_err(|error| invalid_request(&error))?,
         };
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
-            put(&input, &mut fields, &name, text.into_owned());
+            set_field(&input, &mut fields, &name, text.into_owned());
         }
         for (name, text) in params {
-            put(&input, &mut fields, name, text.to_owned());
+            set_field(&input, &mut fields, name, text.to_owned());
         }
         let message = DynamicMessage::deserialize(input.clone(), &fields);
         let mut message = message.map_err(|error| {
-            wrong_field(&input, fields).unwrap_or_else(|| not_understood(&error))
+            find_invalid_field(&input, fields).unwrap_or_else(|| invalid_request(&error))
         })?;
         if is_message {
             message.set_field_by_name("body", prost_reflect::Value::Bytes(body));
@@ -296,26 +309,31 @@ impl Route {
     }
 }
 
-fn not_understood(error: &dyn std::fmt::Display) -> Status {
+fn invalid_request(error: &dyn std::fmt::Display) -> Status {
     Status::invalid_argument(format!("invalid request: {error}"))
 }
 
 /// Returns an error that names the invalid field, which the error for the whole message does not.
 /// Returns `None` if each field is valid on its own.
-fn wrong_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<Status> {
+fn find_invalid_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<Status> {
     input.fields().find_map(|field| {
         let name = field.name();
         let value = fields.remove(name).or_else(|| fields.remove(field.json_name()))?;
-        let alone = Map::from_iter([(name.to_owned(), value)]);
-        let error = DynamicMessage::deserialize(input.clone(), alone).err()?;
-        Some(not_understood(&format_args!("{name}: {error}")))
+        let single_field = Map::from_iter([(name.to_owned(), value)]);
+        let error = DynamicMessage::deserialize(input.clone(), single_field).err()?;
+        Some(invalid_request(&format_args!("{name}: {error}")))
     })
 }
 
 /// Sets the field `name` from a path or query parameter. `stored.from_ms` sets a nested field.
 /// `properties.color` sets a map entry, as does `properties[color]`, which clients generated from
 /// the OpenAPI document use. For a repeated field, each value is appended.
-fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str, text: String) {
+fn set_field(
+    message: &MessageDescriptor,
+    fields: &mut Map<String, Value>,
+    name: &str,
+    text: String,
+) {
     let (name, rest) = match name.split_once(['.', '[']) {
         Some((field, rest)) if name[field.len()..].starts_with('[') => {
             (field, Some(rest.strip_suffix(']').unwrap_or(rest)))
@@ -337,7 +355,7 @@ fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str,
             let Value::Object(entries) = value else { return };
             match field.is_map() {
                 true => drop(entries.insert(rest.to_owned(), Value::String(text))),
-                false => put(&inner, entries, rest, text),
+                false => set_field(&inner, entries, rest, text),
             }
         }
         (kind, _) => {
@@ -358,20 +376,20 @@ fn put(message: &MessageDescriptor, fields: &mut Map<String, Value>, name: &str,
 
 /// Converts an encoded response to JSON. `missing` is a comma-separated list of the broker groups
 /// that will apply the change later.
-fn to_json(output: MessageDescriptor, answer: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
-    let unusable = |error: &dyn std::error::Error| Status::internal(error.to_string());
-    let message = DynamicMessage::decode(output, answer).map_err(|error| unusable(&error))?;
+fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
+    let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
+    let message = DynamicMessage::decode(output, response).map_err(|error| internal(&error))?;
     let options = SerializeOptions::new()
         .stringify_64_bit_integers(false)
         .use_proto_field_name(true)
         .skip_default_fields(false);
     let mut json = serde_json::Serializer::new(Vec::new());
-    message.serialize_with_options(&mut json, &options).map_err(|error| unusable(&error))?;
+    message.serialize_with_options(&mut json, &options).map_err(|error| internal(&error))?;
     let json = json.into_inner();
     if missing.is_empty() {
         return Ok(json);
     }
-    let mut json: Value = serde_json::from_slice(&json).map_err(|error| unusable(&error))?;
+    let mut json: Value = serde_json::from_slice(&json).map_err(|error| internal(&error))?;
     json["missing_broker_groups"] = missing.split(',').collect();
     Ok(json.to_string().into_bytes())
 }
@@ -391,18 +409,18 @@ where
 {
     let mut service = Grpc::new(service).max_decoding_message_size(usize::MAX);
     let Ok(()) = service.ready().await;
-    let answer = service.unary(tonic::Request::new(message), path, Encoded).await?;
-    if answer.get_ref().len() > ENCODED_BYTES_MAX {
+    let response = service.unary(tonic::Request::new(message), path, PassthroughCodec).await?;
+    if response.get_ref().len() > ENCODED_BYTES_MAX {
         let text = format!("response exceeds {ENCODED_BYTES_MAX} bytes; request less data");
         return Err(Status::resource_exhausted(text));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// A codec that passes encoded messages through unchanged.
-struct Encoded;
+struct PassthroughCodec;
 
-impl Codec for Encoded {
+impl Codec for PassthroughCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -417,7 +435,7 @@ impl Codec for Encoded {
     }
 }
 
-impl Encoder for Encoded {
+impl Encoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -427,7 +445,7 @@ impl Encoder for Encoded {
     }
 }
 
-impl Decoder for Encoded {
+impl Decoder for PassthroughCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -437,7 +455,7 @@ impl Decoder for Encoded {
 }
 
 /// Converts a gRPC status into a JSON error response.
-pub(super) fn refusal(status: &Status) -> Response {
+pub(super) fn error_response(status: &Status) -> Response {
     let (code, name) = match status.code() {
         Code::InvalidArgument => (StatusCode::BAD_REQUEST, "INVALID_ARGUMENT"),
         Code::OutOfRange => (StatusCode::BAD_REQUEST, "OUT_OF_RANGE"),
@@ -465,7 +483,7 @@ pub(crate) fn fuzz(query: &str, body: &Bytes) {
     for (_, _, name, permission) in ROUTES {
         let grpc_path = PathAndQuery::from_static("/");
         let route = Route { method: method(name), grpc_path, permission };
-        let _ = route.message([], query, body.clone()).map(|message| message.encode_to_vec());
+        let _ = route.build_message([], query, body.clone()).map(|message| message.encode_to_vec());
     }
 }
 
@@ -474,19 +492,26 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::call::RequestName;
+    use crate::request::RequestName;
 
     #[test]
-    fn operators_can_do_everything_over_http_but_backups() {
+    fn every_admin_method_except_backups_has_a_route() {
         // Paginated routes replace the full lists of topics and consumer groups.
-        let others = ["ListTopics", "ListGroups", "NoteBackup"];
-        for of_admin in method("Admin/ListUsers").parent_service().methods() {
-            let name = format!("Admin/{}", of_admin.name());
-            let is_left_out = of_admin.is_server_streaming() || others.contains(&of_admin.name());
-            assert!(is_left_out || ROUTES.iter().any(|it| it.2 == name), "{name} has no route");
+        let excluded = ["ListTopics", "ListGroups", "NoteBackup"];
+        for admin_method in method("Admin/ListUsers").parent_service().methods() {
+            let name = format!("Admin/{}", admin_method.name());
+            let is_excluded =
+                admin_method.is_server_streaming() || excluded.contains(&admin_method.name());
+            assert!(
+                is_excluded || ROUTES.iter().any(|route| route.2 == name),
+                "{name} has no route"
+            );
         }
         for (_, path, name, permission) in ROUTES {
-            assert!(RequestName::Method(permission).row().is_some(), "{path} needs {permission}");
+            assert!(
+                RequestName::Method(permission).lookup_permission().is_some(),
+                "{path} needs {permission}"
+            );
             let input = method(name).input();
             let mut params = path.split(['{', '}']).skip(1).step_by(2);
             assert!(params.all(|param| input.get_field_by_name(param).is_some()), "{path}");
@@ -498,7 +523,7 @@ mod tests {
         let fields = |name: &str, query: &str| {
             let (input, mut fields) = (method(name).input(), Map::new());
             for (name, text) in form_urlencoded::parse(query.as_bytes()) {
-                put(&input, &mut fields, &name, text.into_owned());
+                set_field(&input, &mut fields, &name, text.into_owned());
             }
             let message = DynamicMessage::deserialize(input.clone(), Value::Object(fields));
             let message = message.map_err(|error| error.to_string())?;
@@ -514,21 +539,21 @@ mod tests {
         let find = fields("Admin/FindMessages", "stored.from_ms=7&this_node=true").unwrap();
         assert_eq!((&find["stored"]["from_ms"], &find["this_node"]), (&json!(7), &json!(true)));
         assert_eq!(fields("Console/Send", "delayMs=5").unwrap()["delay_ms"], 5);
-        let refused = fields("Admin/ListUsers", "nonsense=1").unwrap_err();
-        assert!(refused.contains("nonsense"), "{refused}");
+        let error = fields("Admin/ListUsers", "nonsense=1").unwrap_err();
+        assert!(error.contains("nonsense"), "{error}");
     }
 
     #[test]
-    fn answers_name_the_broker_groups_that_apply_a_change_later() {
+    fn response_lists_broker_groups_that_missed_the_change() {
         let json = |missing| {
             let topic = wire::Topic { name: "orders".to_owned(), ..Default::default() };
             let output = method("Admin/CreateTopic").output();
             let json = to_json(output, topic.encode_to_vec().into(), missing).unwrap();
             serde_json::from_slice::<Value>(&json).unwrap()
         };
-        let told = json("b,c");
-        assert_eq!(told["name"], "orders");
-        assert_eq!(told["missing_broker_groups"], json!(["b", "c"]));
+        let response = json("b,c");
+        assert_eq!(response["name"], "orders");
+        assert_eq!(response["missing_broker_groups"], json!(["b", "c"]));
         assert_eq!(json("").get("missing_broker_groups"), None);
     }
 }

@@ -11,8 +11,8 @@
 //!
 //! - `access` authenticates requests and manages browser sessions.
 //! - `api` defines the routes and transcodes between JSON and protobuf.
-//! - `calls` implements the `Console` service, which exists only on the HTTP port.
-//! - `figures` caches statistics about topics and consumer groups, and `plot` draws them.
+//! - `handlers` implements the `Console` service, which exists only on the HTTP port.
+//! - `stats` caches statistics about topics and consumer groups, and `plot` draws them.
 //! - `openapi` generates the OpenAPI document from the routes.
 //!
 //! The pages are static files in `broker/console`, embedded in the binary without a build step (see
@@ -24,10 +24,10 @@
 
 mod access;
 mod api;
-mod calls;
-mod figures;
+mod handlers;
 mod openapi;
 mod plot;
+mod stats;
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ use axum::middleware::from_fn;
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
-use raftmq_listener::Caller;
+use raftmq_listener::ConnectionInfo;
 use raftmq_listener::Plaintext;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -48,7 +48,7 @@ use tonic::Status;
 use self::access::Sessions;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use self::api::fuzz;
-use self::figures::Figures;
+use self::stats::Stats;
 use crate::service::Service;
 
 const HTML: &str = "text/html; charset=utf-8";
@@ -73,25 +73,25 @@ const FILES: [(&str, &str, &str); 13] = [
 ];
 
 /// The content security policy. It forbids third-party resources, inline scripts and framing.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
 
 /// The state shared by all console requests. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Console {
     service: Service,
-    figures: Arc<Figures>,
+    stats: Arc<Stats>,
     sessions: Arc<Sessions>,
 }
 
 impl Console {
     pub(crate) fn new(service: Service) -> Self {
-        Self { service, figures: Arc::default(), sessions: Arc::default() }
+        Self { service, stats: Arc::default(), sessions: Arc::default() }
     }
 
     /// Samples statistics for rates and history plots until `stop` is cancelled.
-    pub(crate) async fn remember(self, stop: CancellationToken) {
-        stop.run_until_cancelled(self.figures.remember(&self.service.node)).await;
+    pub(crate) async fn run_sampler(self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
     }
 
     /// Returns the router for the pages and the API.
@@ -102,26 +102,27 @@ impl Console {
             router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
         }
         if needs_tls {
-            router = router.layer(from_fn(only_with_tls));
+            router = router.layer(from_fn(require_tls));
         }
-        router.layer(map_response(with_policy))
+        router.layer(map_response(add_security_headers))
     }
 }
 
 /// Rejects plaintext requests. This includes pages, so that a browser never prompts for a secret
 /// key that it would send unencrypted.
-async fn only_with_tls(request: Request, next: Next) -> Response {
-    let is_encrypted = request.extensions().get::<Caller>().is_some_and(|it| it.is_encrypted);
+async fn require_tls(request: Request, next: Next) -> Response {
+    let is_encrypted =
+        request.extensions().get::<ConnectionInfo>().is_some_and(|caller| caller.is_encrypted);
     if !is_encrypted {
         let text = "use HTTPS; without TLS, this port serves only metrics and probes";
-        return api::refusal(&Status::permission_denied(text));
+        return api::error_response(&Status::permission_denied(text));
     }
     next.run(request).await
 }
 
-async fn with_policy(mut response: Response) -> Response {
+async fn add_security_headers(mut response: Response) -> Response {
     let headers = [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         // Disable caching, because an upgrade changes the content at the same URL.
@@ -162,11 +163,11 @@ mod tests {
     }
 
     #[test]
-    fn browsers_load_all_scripts_at_once() {
-        let (_, _, first) = FILES[0];
+    fn index_page_preloads_all_scripts() {
+        let (_, _, index) = FILES[0];
         for (path, kind, _) in FILES {
-            let is_named = first.contains(&format!("href=\"{}\"", &path[1..]));
-            assert!(kind != SCRIPT || is_named || path == "/console/main.js", "{path}");
+            let is_preloaded = index.contains(&format!("href=\"{}\"", &path[1..]));
+            assert!(kind != SCRIPT || is_preloaded || path == "/console/main.js", "{path}");
         }
     }
 }

@@ -15,8 +15,8 @@ use serde_json::Value;
 use serde_json::json;
 
 use super::api::ROUTES;
+use super::api::has_raw_body;
 use super::api::method;
-use super::api::takes_bytes;
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
                      field (`stored.from_ms=0`), and repeat the parameter for a list. The response \
@@ -24,24 +24,26 @@ const ABOUT: &str = "Request fields may also be passed as query parameters: use 
                      unreachable and will apply it later. With access control, use HTTP basic \
                      authentication (`curl --user ACCESS_KEY:SECRET_KEY`).";
 
-static DESCRIPTION: LazyLock<String> = LazyLock::new(|| make().to_string());
+static DOCUMENT: LazyLock<String> = LazyLock::new(|| build_document().to_string());
 
 pub(super) async fn describe() -> ([(HeaderName, &'static str); 1], &'static str) {
-    ([(header::CONTENT_TYPE, "application/json")], DESCRIPTION.as_str())
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
 }
 
-fn make() -> Value {
+fn build_document() -> Value {
     let text = json!({ "type": "string" });
     let error = json!({ "type": "object", "properties": { "code": text, "message": text } });
-    let refusal = json!({ "type": "object", "properties": { "error": error } });
-    let (mut paths, mut schemas) = (Map::new(), BTreeMap::from([("Refusal".to_owned(), refusal)]));
+    let error_schema = json!({ "type": "object", "properties": { "error": error } });
+    let (mut paths, mut schemas) =
+        (Map::new(), BTreeMap::from([("Refusal".to_owned(), error_schema)]));
     for (verb, path, name, permission) in ROUTES {
         let method = method(name);
         let (input, output) = (method.input(), method.output());
         let in_path = Vec::from_iter(path.split(['{', '}']).skip(1).step_by(2));
         let is_in_body =
-            |name: &str| *verb != "GET" && !takes_bytes(&input) && !in_path.contains(&name);
-        let fields = input.fields().filter(|it| !is_in_body(it.name()) && it.name() != "body");
+            |name: &str| *verb != "GET" && !has_raw_body(&input) && !in_path.contains(&name);
+        let fields =
+            input.fields().filter(|field| !is_in_body(field.name()) && field.name() != "body");
         let parameters = fields.flat_map(|field| parameters(&field, &in_path, &mut schemas));
         let parameters = Vec::from_iter(parameters);
         let mut operation = json!({
@@ -57,7 +59,7 @@ fn make() -> Value {
                 },
             },
         });
-        if takes_bytes(&input) {
+        if has_raw_body(&input) {
             let bytes = json!({ "*/*": { "schema": {} } });
             operation["requestBody"] = json!({ "required": true, "content": bytes });
         } else if *verb != "GET" {
@@ -109,8 +111,8 @@ fn parameters(field: &FieldDescriptor, in_path: &[&str], schemas: &mut Schemas) 
     if inner.is_empty() {
         return vec![parameter(field.name().to_owned(), field, schemas)];
     }
-    let name = |it: &FieldDescriptor| format!("{}.{}", field.name(), it.name());
-    inner.iter().map(|it| parameter(name(it), it, schemas)).collect()
+    let name = |nested: &FieldDescriptor| format!("{}.{}", field.name(), nested.name());
+    inner.iter().map(|nested| parameter(name(nested), nested, schemas)).collect()
 }
 
 /// Returns a reference to the schema of a message, and adds the schema if it is missing.
@@ -124,12 +126,13 @@ fn reference(message: &MessageDescriptor, schemas: &mut Schemas) -> Value {
     if !schemas.contains_key(&name) {
         // Insert a placeholder first, because message types may be recursive.
         schemas.insert(name.clone(), Value::Null);
-        let fields = message.fields().map(|it| (it.name().to_owned(), schema(&it, schemas)));
+        let fields =
+            message.fields().map(|field| (field.name().to_owned(), schema(&field, schemas)));
         let properties = Map::from_iter(fields);
         let description = comment(&message.parent_file(), message.path());
-        let made =
+        let object =
             json!({ "type": "object", "description": description, "properties": properties });
-        schemas.insert(name.clone(), made);
+        schemas.insert(name.clone(), object);
     }
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
@@ -175,14 +178,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_described() {
-        let description = make();
+    fn every_route_and_schema_is_documented() {
+        let description = build_document();
         let send = &description["paths"]["/v1/topics/{topic}/messages"]["post"];
         assert!(send["description"].as_str().unwrap().starts_with("Sends a message."), "{send}");
         assert_eq!(send["parameters"][0]["in"], "path");
         assert!(send["responses"]["default"]["content"].is_object(), "{send}");
         let parameters = send["parameters"].as_array().unwrap();
-        let properties = parameters.iter().find(|it| it["name"] == "properties").unwrap();
+        let properties =
+            parameters.iter().find(|parameter| parameter["name"] == "properties").unwrap();
         assert_eq!(properties["style"], "deepObject");
         for (verb, path, ..) in ROUTES {
             let about = &description["paths"][*path][verb.to_lowercase()]["description"];

@@ -21,7 +21,7 @@ pub(super) const TIME: Units = [(1e3, " s"), (6e4, " min"), (3.6e6, " h"), (8.64
 const SIZE: (u32, u32) = (440, 170);
 const MINUTES: f64 = 60.0;
 /// The minimum range of the y axis, in units, so that its ticks are whole numbers.
-const TOP_MIN: f64 = 4.0;
+const Y_RANGE_MIN: f64 = 4.0;
 
 /// Plots `samples`, each (Unix time in milliseconds, value), over the hour before `now_ms`.
 pub(super) fn draw(
@@ -32,13 +32,14 @@ pub(super) fn draw(
     let minute = |time_ms: u64| -(now_ms.saturating_sub(time_ms) as f64) / 60_000.0;
     let mut points = Vec::from_iter(samples.map(|(time_ms, value)| (minute(time_ms), value)));
     points.retain(|(minute, _)| *minute >= -MINUTES);
-    let most = points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
-    let (size, symbol) = *units.iter().rfind(|unit| most >= TOP_MIN * unit.0).unwrap_or(&units[0]);
+    let max_value = points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
+    let (size, symbol) =
+        *units.iter().rfind(|unit| max_value >= Y_RANGE_MIN * unit.0).unwrap_or(&units[0]);
     for (_, value) in &mut points {
         *value /= size;
     }
     let mut svg = String::new();
-    let drawn = draw_into(&mut svg, points, (most / size).max(TOP_MIN), symbol);
+    let drawn = draw_into(&mut svg, points, (max_value / size).max(Y_RANGE_MIN), symbol);
     drawn.map_err(|error| Status::internal(error.to_string()))?;
     Ok(svg)
 }
@@ -46,7 +47,7 @@ pub(super) fn draw(
 fn draw_into(
     svg: &mut String,
     points: Vec<(f64, f64)>,
-    top: f64,
+    y_max: f64,
     symbol: &str,
 ) -> Result<(), DrawingAreaErrorKind<std::io::Error>> {
     let x_label = |minute: &f64| format!("{minute:.0} min");
@@ -57,7 +58,7 @@ fn draw_into(
         .margin_right(28)
         .x_label_area_size(30)
         .y_label_area_size(72)
-        .build_cartesian_2d(-MINUTES..0.0_f64, 0.0_f64..top * 1.05)?;
+        .build_cartesian_2d(-MINUTES..0.0_f64, 0.0_f64..y_max * 1.05)?;
     chart
         .configure_mesh()
         .max_light_lines(0)
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plot_has_the_last_hour_and_axes_in_a_fitting_unit() {
+    fn plot_covers_the_last_hour_and_scales_its_unit() {
         let samples = [(0, 1e12), (3_600_000, 0.0), (7_000_000, 1_200_000.0)];
         let svg = draw(samples.into_iter(), &TIME, 7_200_000).unwrap();
         for label in ["-60 min", "0 min", "20 min"] {

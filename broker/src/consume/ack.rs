@@ -9,17 +9,17 @@ use raftmq_proto::raftmq as wire;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Refusal;
-use crate::call::Subject;
-use crate::call::handle;
 use crate::log::clock;
-use crate::metrics::Counted;
+use crate::metrics::SeriesKey;
 use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
 use crate::state::CommandReply;
-use crate::state::RELEASED_MAX;
+use crate::state::RELEASE_BATCH_MAX;
 use crate::state::command;
 use crate::state::command::Command;
 
@@ -31,37 +31,37 @@ pub(crate) struct Ack {
     pub(crate) receipt_handles: Vec<String>,
 }
 
-impl Call for Ack {
+impl BrokerRequest for Ack {
     const NAME: &'static str = "ack";
     /// One result per receipt handle.
-    type Answer = Vec<Result<(), Refusal>>;
+    type Response = Vec<Result<(), RequestError>>;
 
-    fn shares_stream(&self) -> bool {
+    fn is_multiplexed(&self) -> bool {
         // Even a tiny handle can produce a full error message, so only small batches are sure to
         // have a small response.
         self.receipt_handles.len() <= 32
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::of(&self.topic, &self.group)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Self::Answer, Failure> {
-        let ids = ids(node, &self.group, &self.topic)?;
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
         let mut submitted = Vec::with_capacity(self.receipt_handles.len());
         for receipt_handle in &self.receipt_handles {
-            submitted.push(match receipt(node, ids, receipt_handle) {
+            submitted.push(match decode_receipt(node, ids, receipt_handle) {
                 Ok(receipt) => {
                     let command = Command::Ack(wire::Ack { receipt: Some(receipt) });
                     Ok(node.proposer.slot().await?.submit(&command))
                 }
-                Err(refusal) => Err(refusal),
+                Err(error) => Err(error),
             });
         }
         let mut outcomes = Vec::with_capacity(submitted.len());
         for submitted in submitted {
             outcomes.push(match submitted {
-                Err(refusal) => Err(refusal),
+                Err(error) => Err(error),
                 Ok(submitted) => match submitted.outcome().await? {
                     CommandReply::Rejected(rejection) => Err(rejection.into()),
                     _ => Ok(()),
@@ -84,22 +84,22 @@ pub(crate) struct ChangeInvisible {
     pub(crate) suspend: bool,
 }
 
-impl Call for ChangeInvisible {
+impl BrokerRequest for ChangeInvisible {
     const NAME: &'static str = "change-invisible";
     /// The new receipt handle.
-    type Answer = String;
+    type Response = String;
 
-    fn shares_stream(&self) -> bool {
+    fn is_multiplexed(&self) -> bool {
         true
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::of(&self.topic, &self.group)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<String, Failure> {
-        let ids = ids(node, &self.group, &self.topic)?;
-        let receipt = receipt(node, ids, &self.receipt_handle)?;
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let now_ms = clock::not_before(node.state.read().time_ms);
         let command = Command::ChangeInvisible(wire::ChangeInvisible {
             receipt: Some(receipt),
@@ -107,7 +107,7 @@ impl Call for ChangeInvisible {
             suspended: self.suspend,
         });
         match node.proposer.propose(&command).await? {
-            CommandReply::Changed { nonce } => {
+            CommandReply::InvisibleTimeChanged { nonce } => {
                 Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
             }
             CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -118,23 +118,23 @@ impl Call for ChangeInvisible {
 
 /// A request to move an in-flight message to its group's dead-letter topic.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct GiveUp {
+pub(crate) struct ForwardToDeadLetter {
     pub(crate) topic: String,
     pub(crate) group: String,
     pub(crate) receipt_handle: String,
 }
 
-impl Call for GiveUp {
+impl BrokerRequest for ForwardToDeadLetter {
     const NAME: &'static str = "give-up";
-    type Answer = ();
+    type Response = ();
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::of(&self.topic, &self.group)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<(), Failure> {
-        let ids = ids(node, &self.group, &self.topic)?;
-        let receipt = receipt(node, ids, &self.receipt_handle)?;
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let command =
             Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: false });
         match node.proposer.propose(&command).await? {
@@ -150,21 +150,21 @@ impl Call for GiveUp {
 /// A notification that the client is shutting down. The deliveries that it owns become visible, and
 /// its lite topic subscriptions are removed.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Leave;
+pub(crate) struct ClientTermination;
 
-impl Call for Leave {
+impl BrokerRequest for ClientTermination {
     const NAME: &'static str = "leave";
-    type Answer = ();
+    type Response = ();
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::default()
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
     }
 
     /// If a proposal fails, the remaining deliveries become visible when their invisible time
     /// expires.
-    async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<(), Failure> {
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
         let client_id = &caller.client_id;
-        node.clients.seen(client_id, caller.access.user.as_deref())?;
+        node.clients.touch(client_id, caller.access.user.as_deref())?;
         node.clients.remove(client_id);
         let command = Command::ReleaseClient(wire::ReleaseClient {
             client_id: client_id.clone(),
@@ -173,13 +173,18 @@ impl Call for Leave {
         loop {
             // Avoid a log entry if the client holds nothing. That is the usual case, and many
             // clients may shut down at once.
-            let count = node.state.read().consumptions.held_count(client_id).min(RELEASED_MAX);
+            let count = node
+                .state
+                .read()
+                .consumer_states
+                .releasable_count(client_id)
+                .min(RELEASE_BATCH_MAX);
             if count == 0 {
                 return Ok(());
             }
-            let command = command::encode(&command).changing(count);
+            let command = command::encode(&command).with_changes(count);
             match node.proposer.propose_encoded(command).await? {
-                CommandReply::Moved { count } if count >= RELEASED_MAX as u64 => (),
+                CommandReply::Processed { count } if count >= RELEASE_BATCH_MAX as u64 => (),
                 _ => return Ok(()),
             }
         }
@@ -187,37 +192,41 @@ impl Call for Leave {
 }
 
 pub(crate) fn count_dead_letter(node: &Node, ids: (u32, u32)) {
-    node.counters.add(Counted::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
+    node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
 }
 
-fn ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), Refusal> {
+fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), RequestError> {
     let topic_id = node.topic_id(topic)?;
     Ok((node.group_id(group)?, topic_id))
 }
 
 /// Decodes a receipt handle and checks that it belongs to this group, topic and broker group.
 /// Another broker group may use the same group and topic ids.
-fn receipt(node: &Node, ids: (u32, u32), receipt_handle: &str) -> Result<wire::Receipt, Refusal> {
-    let found = handle::decode_with_maker(receipt_handle).filter(|(receipt, maker)| {
-        (receipt.group_id, receipt.topic_id) == ids && *maker == node.raft.broker_group_id()
+fn decode_receipt(
+    node: &Node,
+    ids: (u32, u32),
+    receipt_handle: &str,
+) -> Result<wire::Receipt, RequestError> {
+    let found = handle::decode_with_issuer(receipt_handle).filter(|(receipt, issuer)| {
+        (receipt.group_id, receipt.topic_id) == ids && *issuer == node.raft.broker_group_id()
     });
-    found.map(|(receipt, _)| receipt).ok_or(Refusal::ForeignReceipt)
+    found.map(|(receipt, _)| receipt).ok_or(RequestError::ForeignReceipt)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_receipt_of_another_broker_group_is_refused() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
-        let made = wire::Receipt { group_id: 1, topic_id: 2, ..Default::default() };
-        let own = node.raft.broker_group_id();
-        let foreign = Err(Refusal::ForeignReceipt);
-        for (maker, outcome) in [(own, Ok(made)), (own + 1, foreign)] {
-            assert_eq!(receipt(&node, (1, 2), &handle::encode(&made, maker)), outcome);
+    async fn receipt_from_another_broker_group_is_rejected() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let issued = wire::Receipt { group_id: 1, topic_id: 2, ..Default::default() };
+        let broker_group_id = node.raft.broker_group_id();
+        let foreign = Err(RequestError::ForeignReceipt);
+        for (issuer, outcome) in [(broker_group_id, Ok(issued)), (broker_group_id + 1, foreign)] {
+            assert_eq!(decode_receipt(&node, (1, 2), &handle::encode(&issued, issuer)), outcome);
         }
         raft.shutdown().await;
     }

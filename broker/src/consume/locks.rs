@@ -7,19 +7,19 @@ use raftmq_proto::raftmq as wire;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Refusal;
-use crate::call::Subject;
 use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
 /// The lifetime of a queue lock. A client treats a lock as lost and stops consuming 30 s after the
 /// last renewal, so no other client may get the queue before then. The remaining time allows for
 /// the response latency.
-const LOCKED_FOR: Duration = Duration::from_secs(40);
+const LOCK_TTL: Duration = Duration::from_secs(40);
 /// The maximum number of queues per command. Each queue is a write that delays other commands.
 const QUEUES_MAX: usize = 256;
 
@@ -34,25 +34,25 @@ pub(crate) struct LockQueues {
     pub(crate) release: bool,
 }
 
-impl Call for LockQueues {
+impl BrokerRequest for LockQueues {
     const NAME: &'static str = "lock-queues";
     /// Whether the client holds the lock, for each queue.
-    type Answer = Vec<bool>;
+    type Response = Vec<bool>;
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::group(&self.group)
+    fn resources(&self) -> Resources<'_> {
+        Resources::group(&self.group)
     }
 
-    fn check(&self, _: &Node) -> Result<(), Refusal> {
+    fn validate(&self, _: &Node) -> Result<(), RequestError> {
         match self.client_id.len() {
-            0 => Err(Refusal::NoClientId),
+            0 => Err(RequestError::NoClientId),
             1..=LABEL_BYTES_MAX => Ok(()),
-            length => Err(Refusal::LongClientId(length)),
+            length => Err(RequestError::LongClientId(length)),
         }
     }
 
-    async fn carry_out(&self, node: &Node, caller: &Caller) -> Result<Vec<bool>, Failure> {
-        node.clients.seen(&self.client_id, caller.access.user.as_deref())?;
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Vec<bool>, HandleError> {
+        node.clients.touch(&self.client_id, caller.access.user.as_deref())?;
         let group_id = node.group_id(&self.group)?;
         let queues: Vec<wire::QueueId> = {
             let state = node.state.read();
@@ -69,10 +69,10 @@ impl Call for LockQueues {
                 group_id,
                 client_id: self.client_id.clone(),
                 queues: queues.to_vec(),
-                duration_ms: if self.release { 0 } else { LOCKED_FOR.as_millis() as u64 },
+                duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },
             });
             match node.proposer.propose(&command).await? {
-                CommandReply::Locked(some) => locked.extend(some),
+                CommandReply::Locked(results) => locked.extend(results),
                 CommandReply::Rejected(rejection) => return Err(rejection.into()),
                 other => panic!("unexpected reply to a lock command: {other:?}"),
             }

@@ -6,7 +6,7 @@
 //!   delivery until it is acknowledged ([`Ack`]) or dead-lettered.
 //! - With [`Pull`], the broker only reads. The consumer tracks its offset and commits it
 //!   ([`CommitOffset`]), locks queues for ordered consumption ([`LockQueues`]), and sends failed
-//!   messages back for a retry ([`GiveBack`]).
+//!   messages back for a retry ([`SendBack`]).
 //!
 //! Each request type implements `Call` and is handled asynchronously on the leader; only pulls of a
 //! backlog can be read on a follower. Changes to consumer state are replicated through the Raft
@@ -15,12 +15,12 @@
 //! The dispatchers (`Lane`) decide which messages a receive request gets.
 
 pub(crate) mod ack;
-mod give_back;
 pub(crate) mod lite_topics;
 mod locks;
 mod offsets;
 mod pull;
 mod receive;
+mod send_back;
 
 use std::time::Duration;
 
@@ -30,42 +30,42 @@ use serde::Serialize;
 
 pub(crate) use self::ack::Ack;
 pub(crate) use self::ack::ChangeInvisible;
-pub(crate) use self::ack::GiveUp;
-pub(crate) use self::ack::Leave;
-pub(crate) use self::give_back::DELAY_LEVELS;
-pub(crate) use self::give_back::GiveBack;
-pub(crate) use self::give_back::own_topic;
+pub(crate) use self::ack::ClientTermination;
+pub(crate) use self::ack::ForwardToDeadLetter;
 pub(crate) use self::lite_topics::SubscribeLite;
 pub(crate) use self::locks::LockQueues;
 pub(crate) use self::offsets::CommitOffset;
 pub(crate) use self::offsets::GetOffset;
 pub(crate) use self::offsets::Position;
 pub(crate) use self::offsets::QueryOffset;
-pub(crate) use self::offsets::commit_pulled;
-pub(crate) use self::pull::NotePull;
+pub(crate) use self::offsets::flush_buffered_commits;
 pub(crate) use self::pull::Pull;
 pub(crate) use self::pull::Pulled;
+pub(crate) use self::pull::ReportPull;
 pub(crate) use self::receive::Delivered;
 pub(crate) use self::receive::Receive;
-pub(crate) use self::receive::confirm;
+pub(crate) use self::receive::confirm_deliveries;
 #[cfg(test)]
 pub(crate) use self::receive::tests::fill;
 #[cfg(test)]
-pub(crate) use self::receive::tests::make_anew;
-use crate::call::Caller;
-use crate::call::Refusal;
+pub(crate) use self::receive::tests::recreate_topic;
+pub(crate) use self::send_back::DELAY_LEVELS;
+pub(crate) use self::send_back::SendBack;
+pub(crate) use self::send_back::ensure_internal_topic;
 use crate::log::Record;
-use crate::metrics::Counted;
+use crate::metrics::SeriesKey;
 use crate::node::Node;
+use crate::request::RequestContext;
+use crate::request::RequestError;
 use crate::state::IndexEntry;
 
 /// The time that a long-polling request reserves before its deadline for the response to reach the
 /// client.
-pub(crate) const ANSWER_RESERVE: Duration = Duration::from_millis(200);
+pub(crate) const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 
 /// A message together with its position in a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Placed {
+pub(crate) struct QueuedMessage {
     pub(crate) message: Record,
     pub(crate) queue_id: u32,
     pub(crate) offset: u64,
@@ -76,7 +76,7 @@ pub(crate) struct Placed {
     pub(crate) is_dead_letter: bool,
 }
 
-impl Placed {
+impl QueuedMessage {
     pub(crate) fn new(message: Record, queue_id: u32, offset: u64, entry: &IndexEntry) -> Self {
         let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
@@ -85,31 +85,37 @@ impl Placed {
 
 /// Returns the requested long-polling time, capped so that the response arrives before the
 /// deadline.
-fn waiting_time(caller: &Caller, asked: Duration) -> Duration {
-    asked.min(caller.remaining().saturating_sub(ANSWER_RESERVE))
+fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
+    requested.min(caller.remaining().saturating_sub(RESPONSE_MARGIN))
 }
 
 /// Records metrics for delivered messages. `ids` is (group id, topic id), and `messages` yields the
 /// size of each message in bytes.
-fn count_out(node: &Node, ids: (u32, u32), is_retry: bool, messages: impl Iterator<Item = u64>) {
+fn record_delivery_metrics(
+    node: &Node,
+    ids: (u32, u32),
+    is_retry: bool,
+    messages: impl Iterator<Item = u64>,
+) {
     let (count, bytes) = messages.fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes));
     if count == 0 {
         return;
     }
-    let counted = Counted::consumed(ids).with("is_retry", if is_retry { "true" } else { "false" });
+    let counted =
+        SeriesKey::consumed(ids).with_label("is_retry", if is_retry { "true" } else { "false" });
     let counts = [("rocketmq_messages_out_total", count), ("rocketmq_throughput_out_total", bytes)];
     node.counters.add(counted, &counts);
-    node.traffic.gave(ids, count, bytes);
+    node.throughput.record_delivery(ids, count, bytes);
 }
 
 /// Converts a failure to read the message at `offset` into the error for the consumer, and logs
 /// local failures.
-fn unreadable(error: &ReadError, offset: u64) -> Refusal {
+fn map_read_error(error: &ReadError, offset: u64) -> RequestError {
     if let ReadError::Remote(text) = error {
         // The node reports an object store failure once, rather than for every message.
-        return Refusal::Unavailable(text.clone());
+        return RequestError::Unavailable(text.clone());
     }
     tracing::error!(%error, offset, "failed to read a message");
     metrics::counter!("raftmq_unreadable_messages_total").increment(1);
-    Refusal::Unreadable(offset)
+    RequestError::Unreadable(offset)
 }

@@ -1,16 +1,16 @@
 //! Consumer lag gauges.
 
 use crate::log::clock::now_ms;
-use crate::metrics::Page;
+use crate::metrics::MetricsPage;
 use crate::metrics::SERIES_MAX;
 use crate::node::Node;
 use crate::state;
-use crate::state::Progress;
 use crate::state::Queue;
+use crate::state::QueueCursor;
 
 /// The maximum number of lagging queues per group and topic that are inspected for the time lag.
 /// With more queues, as with many lite topics, only the first ones count.
-const LAGGING_MAX: usize = 256;
+const LAGGING_QUEUES_MAX: usize = 256;
 
 /// The lag of a consumer group in one topic.
 #[derive(Default)]
@@ -31,38 +31,40 @@ pub(crate) struct Lag {
 impl Lag {
     /// Computes the lag for `(group_id, topic_id)`. Releases the state lock between batches,
     /// because there may be millions of lite topics.
-    pub(crate) fn of(node: &Node, ids: (u32, u32)) -> Option<Self> {
+    pub(crate) fn compute(node: &Node, ids: (u32, u32)) -> Option<Self> {
         let (mut lag, mut from) = (Self::default(), 0);
         let term = node.leading_term().unwrap_or_default();
         loop {
             let state = node.state.read();
-            let (consumption, topic) = (state.consumptions.get(&ids)?, state.topics.get(&ids.1)?);
-            let is_all = state.step(consumption.each_from(from), |(queue_id, progress)| {
-                from = queue_id.saturating_add(1);
-                if let Some(queue) = topic.queue(queue_id) {
-                    lag.add(queue_id, progress, queue);
-                }
-            });
-            if is_all {
+            let (consumer_state, topic) =
+                (state.consumer_states.get(&ids)?, state.topics.get(&ids.1)?);
+            let is_complete =
+                state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
+                    from = queue_id.saturating_add(1);
+                    if let Some(queue) = topic.queue(queue_id) {
+                        lag.add(queue_id, cursor, queue);
+                    }
+                });
+            if is_complete {
                 lag.group = state.groups.get(&ids.0)?.name.clone();
                 lag.topic = topic.record.name.clone();
-                lag.expired = consumption.expired_count(term);
+                lag.expired = consumer_state.expired_count(term);
                 return Some(lag);
             }
         }
     }
 
-    fn add(&mut self, queue_id: u32, progress: &Progress, queue: &Queue) {
-        self.ready += queue.count_from(progress.next_offset);
-        self.inflight += progress.unconsumed_count();
-        self.passed += progress.next_offset;
-        if progress.commit_offset() < queue.max && self.queues.len() < LAGGING_MAX {
-            self.queues.push((queue_id, progress.commit_offset(), progress.next_offset));
+    fn add(&mut self, queue_id: u32, cursor: &QueueCursor, queue: &Queue) {
+        self.ready += queue.count_from(cursor.next_offset);
+        self.inflight += cursor.unconsumed_count();
+        self.passed += cursor.next_offset;
+        if cursor.commit_offset() < queue.max && self.queues.len() < LAGGING_QUEUES_MAX {
+            self.queues.push((queue_id, cursor.commit_offset(), cursor.next_offset));
         }
     }
 
     /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
-    pub(crate) fn oldest_ms(&self, node: &Node, topic_id: u32, now_ms: u64) -> u64 {
+    pub(crate) fn oldest_age_ms(&self, node: &Node, topic_id: u32, now_ms: u64) -> u64 {
         let ages = self.queues.iter().filter_map(|(queue_id, commit, _)| {
             age_ms(node, topic_id, (*queue_id, *commit), now_ms)
         });
@@ -82,20 +84,20 @@ fn age_ms(node: &Node, topic_id: u32, (queue_id, offset): (u32, u64), now_ms: u6
 
 /// Writes the lag gauges. If there are more than [`SERIES_MAX`] group and topic pairs, the pairs
 /// without lag are omitted first.
-pub(super) fn write(node: &Node, page: &mut Page) {
+pub(super) fn write(node: &Node, page: &mut MetricsPage) {
     let now_ms = now_ms();
-    let all = node.state.consumed();
-    let has_room_for_all = all.len() <= SERIES_MAX;
-    let (mut told, mut is_cut) = (0, false);
+    let all = node.state.consumer_state_ids();
+    let is_within_limit = all.len() <= SERIES_MAX;
+    let (mut written, mut is_truncated) = (0, false);
     for ids in all {
-        let Some(lag) = Lag::of(node, ids) else { continue };
-        let is_told = has_room_for_all || lag.ready + lag.inflight > 0;
-        if !is_told || told >= SERIES_MAX {
-            is_cut = true;
+        let Some(lag) = Lag::compute(node, ids) else { continue };
+        let is_included = is_within_limit || lag.ready + lag.inflight > 0;
+        if !is_included || written >= SERIES_MAX {
+            is_truncated = true;
             continue;
         }
-        told += 1;
-        let lag_ms = lag.oldest_ms(node, ids.1, now_ms);
+        written += 1;
+        let lag_ms = lag.oldest_age_ms(node, ids.1, now_ms);
         let oldest_ready = lag
             .queues
             .iter()
@@ -107,13 +109,13 @@ pub(super) fn write(node: &Node, page: &mut Page) {
             ("is_retry", "false"),
             ("is_system", "false"),
         ];
-        page.add("rocketmq_consumer_lag_messages", &labels, lag.ready + lag.inflight);
-        page.add("rocketmq_consumer_inflight_messages", &labels, lag.inflight);
-        page.add("rocketmq_consumer_ready_messages", &labels, lag.ready);
-        page.add("rocketmq_consumer_lag_latency_milliseconds", &labels, lag_ms);
-        page.add("rocketmq_consumer_queueing_latency_milliseconds", &labels, queueing_ms);
+        page.add_gauge("rocketmq_consumer_lag_messages", &labels, lag.ready + lag.inflight);
+        page.add_gauge("rocketmq_consumer_inflight_messages", &labels, lag.inflight);
+        page.add_gauge("rocketmq_consumer_ready_messages", &labels, lag.ready);
+        page.add_gauge("rocketmq_consumer_lag_latency_milliseconds", &labels, lag_ms);
+        page.add_gauge("rocketmq_consumer_queueing_latency_milliseconds", &labels, queueing_ms);
         let expired = ("raftmq_expired_unconsumed_messages_total", "counter");
-        page.add_line(expired, "", &labels, lag.expired);
+        page.add_sample(expired, "", &labels, lag.expired);
     }
-    page.note_cut("rocketmq_consumer_lag_messages", is_cut);
+    page.set_truncated("rocketmq_consumer_lag_messages", is_truncated);
 }

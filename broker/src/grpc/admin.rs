@@ -1,9 +1,9 @@
 //! The `Admin` gRPC service, which serves admin tools on the admin port and other nodes on the peer
 //! port.
 
-use raftmq_listener::Caller;
-use raftmq_listener::Counted;
-use raftmq_listener::Hindrance;
+use raftmq_listener::AdmissionError;
+use raftmq_listener::BudgetedService;
+use raftmq_listener::ConnectionInfo;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::raftmq::admin_server::AdminServer;
@@ -14,16 +14,16 @@ use tonic::service::Routes;
 
 use super::message;
 use super::receive::parse_filter;
-use crate::admin::Shown;
-use crate::admin::backups::Parts;
-use crate::call::Refusal;
-use crate::lanes::Filter;
+use crate::admin::AdminMessage;
+use crate::admin::backups::ResponseStream;
+use crate::dispatch::Filter;
 use crate::node::Node;
-use crate::node::memory::too_many_bytes;
-use crate::service::operator::Answer;
-use crate::service::operator::OperatorService;
-use crate::service::operator::Source;
-use crate::service::operator::operator_calls;
+use crate::node::memory::request_budget_exceeded;
+use crate::request::RequestError;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminResult;
+use crate::service::admin_api::AdminService;
+use crate::service::admin_api::admin_methods;
 
 /// Implements the `Admin` trait by delegating each method to the inherent method of the same name.
 macro_rules! methods {
@@ -32,38 +32,40 @@ macro_rules! methods {
         [$($read:ident($of:ident) -> $stream:ident($part:ident) $reader:tt)*]
     ) => {
         #[tonic::async_trait]
-        impl Admin for OperatorService {
-            $(async fn $call(&self, request: Request<wire::$request>) -> Answer<wire::$answer> {
-                OperatorService::$call(self, request).await
+        impl Admin for AdminService {
+            $(async fn $call(&self, request: Request<wire::$request>) -> AdminResult<wire::$answer> {
+                AdminService::$call(self, request).await
             })*
 
-            $(type $stream = Parts<wire::$part>;
+            $(type $stream = ResponseStream<wire::$part>;
 
-            async fn $read(&self, request: Request<wire::$of>) -> Answer<Self::$stream> {
-                OperatorService::$read(self, request).await
+            async fn $read(&self, request: Request<wire::$of>) -> AdminResult<Self::$stream> {
+                AdminService::$read(self, request).await
             })*
         }
     };
 }
 
-operator_calls!(methods);
+admin_methods!(methods);
 
 // `admin.proto` reuses the message and filter types of the client API.
-impl From<Shown<'_>> for v2::Message {
-    fn from(shown: Shown<'_>) -> Self {
-        match shown {
-            Shown::InQueue { placed, topic } => message::placed(placed, &message::resource(topic)),
-            Shown::Waiting { message, topic, stored_ms } => {
-                message::waiting(message, topic, stored_ms)
+impl From<AdminMessage<'_>> for v2::Message {
+    fn from(view: AdminMessage<'_>) -> Self {
+        match view {
+            AdminMessage::InQueue { queued: placed, topic } => {
+                message::queued(placed, &message::resource(topic))
+            }
+            AdminMessage::Pending { message, topic, stored_ms } => {
+                message::pending(message, topic, stored_ms)
             }
         }
     }
 }
 
 impl TryFrom<&v2::FilterExpression> for Filter {
-    type Error = Refusal;
+    type Error = RequestError;
 
-    fn try_from(expression: &v2::FilterExpression) -> Result<Self, Refusal> {
+    fn try_from(expression: &v2::FilterExpression) -> Result<Self, RequestError> {
         parse_filter(expression)
     }
 }
@@ -72,15 +74,19 @@ impl TryFrom<&v2::FilterExpression> for Filter {
 /// budget and must arrive within a timeout.
 pub(crate) fn routes(node: Node) -> Routes {
     let memory = node.memory.clone();
-    let begin = move |caller: Option<&Caller>| memory.request(caller.map(|it| it.address));
-    let server = AdminServer::new(OperatorService::new(node, Source::AdminPort));
-    Routes::new(Counted::new(server, begin, hindered))
+    let reserve = move |connection: Option<&ConnectionInfo>| {
+        memory.request_permit(connection.map(|connection| connection.address))
+    };
+    let server = AdminServer::new(AdminService::new(node, AdminOrigin::AdminPort));
+    Routes::new(BudgetedService::new(server, reserve, admission_error_status))
 }
 
-fn hindered(hindrance: Hindrance) -> Status {
-    match hindrance {
-        Hindrance::TooManyBytes => Status::resource_exhausted(too_many_bytes().to_string()),
-        Hindrance::TooSlow(text) => Status::deadline_exceeded(text),
+fn admission_error_status(error: AdmissionError) -> Status {
+    match error {
+        AdmissionError::TooManyBytes => {
+            Status::resource_exhausted(request_budget_exceeded().to_string())
+        }
+        AdmissionError::Timeout(text) => Status::deadline_exceeded(text),
     }
 }
 
@@ -96,21 +102,21 @@ mod tests {
     use tonic::server::NamedService;
 
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
 
     #[tokio::test]
-    async fn a_request_counts_from_its_first_byte_until_it_is_answered() {
-        let (node, _raft, _directory) = assemble_alone().await;
+    async fn request_counts_against_the_budget_from_its_first_byte() {
+        let (node, _raft, _directory) = single_node_fixture().await;
         // This is the gRPC frame header and first byte of a 256-byte message.
         let first = Ok::<_, Status>(Bytes::from_static(&[0, 0, 0, 1, 0, 10]));
-        let parts = tokio_stream::iter([first]).chain(tokio_stream::pending());
-        let body = Body::from_stream(parts);
-        let path = format!("/{}/CreateTopic", AdminServer::<OperatorService>::NAME);
+        let chunks = tokio_stream::iter([first]).chain(tokio_stream::pending());
+        let body = Body::from_stream(chunks);
+        let path = format!("/{}/CreateTopic", AdminServer::<AdminService>::NAME);
         let request = http::Request::post(path).body(body).unwrap();
-        let mut answer = routes(node.clone()).call(request);
-        assert!(tokio::time::timeout(Duration::from_millis(20), &mut answer).await.is_err());
+        let mut response = routes(node.clone()).call(request);
+        assert!(tokio::time::timeout(Duration::from_millis(20), &mut response).await.is_err());
         assert_eq!(node.memory.request_bytes(), 6);
-        drop(answer);
+        drop(response);
         assert_eq!(node.memory.request_bytes(), 0);
     }
 }

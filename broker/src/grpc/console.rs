@@ -10,18 +10,18 @@ use raftmq_proto::v2;
 use super::MessagingService;
 use super::message::delivered;
 use super::message::resource;
-use crate::call::Caller;
-use crate::call::Refusal;
 use crate::log::clock::now_ms;
+use crate::request::RequestContext;
+use crate::request::RequestError;
 use crate::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;
 
 pub(crate) async fn send(
     service: &Service,
-    caller: &Caller,
+    caller: &RequestContext,
     request: wire::SendRequest,
-) -> Result<wire::SendResponse, Refusal> {
+) -> Result<wire::SendResponse, RequestError> {
     let request = v2::SendMessageRequest { messages: vec![message(request)] };
     let messaging = MessagingService::new(service.clone());
     let mut sent = messaging.send(caller, request).await?;
@@ -34,9 +34,9 @@ pub(crate) async fn send(
 
 pub(crate) async fn receive(
     service: &Service,
-    caller: &Caller,
+    caller: &RequestContext,
     request: wire::ReceiveRequest,
-) -> Result<wire::ReceiveResponse, Refusal> {
+) -> Result<wire::ReceiveResponse, RequestError> {
     let duration = |ms| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
     let topic = resource(&request.topic);
     let request = v2::ReceiveMessageRequest {
@@ -51,9 +51,10 @@ pub(crate) async fn receive(
         long_polling_timeout: duration(request.wait_ms),
         ..Default::default()
     };
-    let receive = super::receive::receive(&request, caller).await?;
+    let receive = super::receive::parse_receive(&request, caller).await?;
     let received = service.call(caller, &receive).await?;
-    let messages = received.into_iter().map(|one| delivered(one, &topic, receive.invisible));
+    let messages =
+        received.into_iter().map(|message| delivered(message, &topic, receive.invisible));
     Ok(wire::ReceiveResponse { messages: messages.collect() })
 }
 
@@ -63,18 +64,18 @@ fn message(sent: wire::SendRequest) -> v2::Message {
         seconds: (time_ms / 1000) as i64,
         nanos: (time_ms % 1000 * 1_000_000) as i32,
     };
-    let said = |text: String| Some(text).filter(|text| !text.is_empty());
-    let message_id = said(sent.message_id);
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    let message_id = non_empty(sent.message_id);
     let due_ms = (sent.delay_ms > 0).then(|| now_ms().saturating_add(sent.delay_ms));
     let system_properties = v2::SystemProperties {
-        tag: said(sent.tag),
+        tag: non_empty(sent.tag),
         keys: sent.keys,
         message_id: message_id.unwrap_or_else(|| format!("{:032X}", rand::random::<u128>())),
         body_encoding: v2::Encoding::Identity.into(),
         born_timestamp: Some(timestamp(now_ms())),
         delivery_timestamp: due_ms.map(timestamp),
-        message_group: said(sent.message_group),
-        lite_topic: said(sent.lite_topic),
+        message_group: non_empty(sent.message_group),
+        lite_topic: non_empty(sent.lite_topic),
         priority: sent.priority.map(|priority| i32::try_from(priority).unwrap_or(i32::MAX)),
         ..Default::default()
     };

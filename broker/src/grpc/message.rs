@@ -10,17 +10,17 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 
 use super::receive;
-use crate::call::Fault;
-use crate::call::Refusal;
-use crate::call::compression;
 use crate::consume::Delivered;
-use crate::consume::Placed;
+use crate::consume::QueuedMessage;
 use crate::log::Record;
 use crate::produce::message::message_type;
+use crate::request::InvalidMessage;
+use crate::request::RequestError;
+use crate::request::compression;
 
 /// The property names that RocketMQ reserves for system use (`MessageConst.STRING_HASH_SET`).
 /// Producers must not set them.
-const RESERVED: &[&str] = &[
+const RESERVED_PROPERTIES: &[&str] = &[
     "TRACE_ON",
     "MSG_REGION",
     "KEYS",
@@ -85,19 +85,20 @@ pub(super) fn from_client(
     topic: String,
     client_address: &str,
     node_address: &str,
-) -> Result<Record, Refusal> {
+) -> Result<Record, RequestError> {
     let mut names = message.user_properties.keys();
-    if let Some(name) = names.find(|name| RESERVED.contains(&name.as_str())) {
-        return Err(Fault::ReservedProperty(name.clone()).into());
+    if let Some(name) = names.find(|name| RESERVED_PROPERTIES.contains(&name.as_str())) {
+        return Err(InvalidMessage::ReservedProperty(name.clone()).into());
     }
     let sent = message.system_properties.unwrap_or_default();
-    let sent_type = receive::known::<v2::MessageType>("message type", sent.message_type)?;
+    let sent_type = receive::parse_enum::<v2::MessageType>("message type", sent.message_type)?;
     let is_half = sent_type == v2::MessageType::Transaction;
-    let encoding = match receive::known::<v2::Encoding>("body encoding", sent.body_encoding)? {
+    let encoding = match receive::parse_enum::<v2::Encoding>("body encoding", sent.body_encoding)? {
         v2::Encoding::Gzip => wire::Encoding::Gzip,
         v2::Encoding::Identity | v2::Encoding::Unspecified => wire::Encoding::Identity,
     };
-    let priority = sent.priority.map(u32::try_from).transpose().map_err(|_| Fault::Priority)?;
+    let priority =
+        sent.priority.map(u32::try_from).transpose().map_err(|_| InvalidMessage::Priority)?;
     let check_after = sent.orphaned_transaction_recovery_duration;
     let check_after = check_after.and_then(receive::duration).unwrap_or_default();
     let mut stored = wire::Message {
@@ -112,10 +113,10 @@ pub(super) fn from_client(
         message_group: sent.message_group,
         lite_topic: sent.lite_topic,
         priority,
-        deliver_at_ms: sent.delivery_timestamp.map(due_ms),
+        deliver_at_ms: sent.delivery_timestamp.map(to_ms_ceil),
         deliver_after_ms: 0,
         check_after_ms: u64::try_from(check_after.as_millis()).unwrap_or(u64::MAX),
-        born_ms: sent.born_timestamp.map(past_ms),
+        born_ms: sent.born_timestamp.map(to_ms_floor),
         born_host: match sent.born_host.is_empty() {
             true => client_address.to_owned(),
             false => sent.born_host,
@@ -131,14 +132,14 @@ pub(super) fn from_client(
 
 /// Converts a delivery time to Unix time in milliseconds, rounding up so that delivery is never
 /// early. A time before 1970 is due immediately.
-fn due_ms(time: Timestamp) -> u64 {
+fn to_ms_ceil(time: Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let nanos = u64::try_from(time.nanos).unwrap_or(0);
     seconds.saturating_mul(1000).saturating_add(nanos.div_ceil(1_000_000))
 }
 
 /// Converts a timestamp to Unix time in milliseconds, rounding down.
-pub(super) fn past_ms(time: Timestamp) -> u64 {
+pub(super) fn to_ms_floor(time: Timestamp) -> u64 {
     let seconds = u64::try_from(time.seconds).unwrap_or(0);
     let nanos = u64::try_from(time.nanos).unwrap_or(0);
     seconds.saturating_mul(1000).saturating_add(nanos / 1_000_000)
@@ -162,19 +163,19 @@ pub(super) fn to_client(message: Record) -> v2::Message {
             // gRPC clients support only gzip. A body that fails to decompress is delivered
             // unchanged.
             message.body =
-                compression::plain_body(&message).unwrap_or_else(|_| message.body.clone());
+                compression::decompressed_body(&message).unwrap_or_else(|_| message.body.clone());
             v2::Encoding::Identity
         }
     };
     // Remove the reserved properties that remoting producers set.
-    message.properties.retain(|name, _| !RESERVED.contains(&name.as_str()));
+    message.properties.retain(|name, _| !RESERVED_PROPERTIES.contains(&name.as_str()));
     // Clients verify the body against this digest.
     let digest = v2::Digest {
         r#type: v2::DigestType::Md5.into(),
         checksum: format!("{:X}", Md5::digest(&message.body)),
     };
     let check_after =
-        Some(Duration::from_millis(message.check_after_ms)).filter(|it| !it.is_zero());
+        Some(Duration::from_millis(message.check_after_ms)).filter(|duration| !duration.is_zero());
     let system_properties = v2::SystemProperties {
         tag: message.tag,
         keys: message.keys,
@@ -191,9 +192,9 @@ pub(super) fn to_client(message: Record) -> v2::Message {
         message_group: message.message_group,
         trace_context: message.trace_context,
         orphaned_transaction_recovery_duration: check_after
-            .and_then(|it| prost_types::Duration::try_from(it).ok()),
+            .and_then(|duration| prost_types::Duration::try_from(duration).ok()),
         lite_topic: message.lite_topic,
-        priority: message.priority.and_then(|it| i32::try_from(it).ok()),
+        priority: message.priority.and_then(|priority| i32::try_from(priority).ok()),
         ..Default::default()
     };
     v2::Message {
@@ -210,7 +211,7 @@ pub(super) fn resource(name: &str) -> v2::Resource {
 }
 
 /// Converts a message of `topic` that was stored at `stored_ms` but is not in a queue yet.
-pub(super) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
+pub(super) fn pending(message: Record, topic: &str, stored_ms: u64) -> v2::Message {
     let mut message = to_client(message);
     message.system_properties.get_or_insert_default().store_timestamp = Some(timestamp(stored_ms));
     message.topic = Some(resource(topic));
@@ -218,8 +219,8 @@ pub(super) fn waiting(message: Record, topic: &str, stored_ms: u64) -> v2::Messa
 }
 
 /// Converts a queued message of `topic`, including its queue position.
-pub(super) fn placed(placed: Placed, topic: &v2::Resource) -> v2::Message {
-    let Placed { message, queue_id, offset, stored_ms, is_dead_letter } = placed;
+pub(super) fn queued(queued: QueuedMessage, topic: &v2::Resource) -> v2::Message {
+    let QueuedMessage { message, queue_id, offset, stored_ms, is_dead_letter } = queued;
     let born_ms = message.born_ms.unwrap_or(stored_ms);
     let mut message = to_client(message);
     let properties = message.system_properties.get_or_insert_default();
@@ -245,7 +246,7 @@ pub(super) fn delivered(
     invisible: Duration,
 ) -> v2::Message {
     let Delivered { placed, receipt_handle, attempt } = delivered;
-    let mut message = self::placed(placed, topic);
+    let mut message = self::queued(placed, topic);
     let properties = message.system_properties.get_or_insert_default();
     properties.receipt_handle = Some(receipt_handle);
     properties.delivery_attempt = Some(attempt as i32);
@@ -259,7 +260,7 @@ mod tests {
 
     fn stored(
         change: impl FnOnce(&mut v2::Message, &mut v2::SystemProperties),
-    ) -> Result<Record, Refusal> {
+    ) -> Result<Record, RequestError> {
         let (mut message, mut properties) =
             (v2::Message::default(), v2::SystemProperties::default());
         change(&mut message, &mut properties);
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_back_as_it_was_sent() {
+    fn message_round_trips() {
         let record = stored(|message, system| {
             message.user_properties = [("a".into(), "b".into())].into();
             message.body = b"body".as_slice().into();
@@ -278,16 +279,16 @@ mod tests {
         });
         let record = record.unwrap();
         assert_eq!(record.message_type(), wire::MessageType::Priority);
-        let placed = Placed {
+        let queued = QueuedMessage {
             message: record,
             queue_id: 1,
             offset: 2,
             stored_ms: 3_004,
             is_dead_letter: false,
         };
-        let got = super::placed(placed, &v2::Resource::default());
-        assert_eq!(got.user_properties["a"], "b");
-        let system = got.system_properties.unwrap();
+        let converted = super::queued(queued, &v2::Resource::default());
+        assert_eq!(converted.user_properties["a"], "b");
+        let system = converted.system_properties.unwrap();
         assert_eq!((system.tag.as_deref(), system.priority), (Some("t"), Some(3)));
         assert_eq!(system.born_timestamp, Some(Timestamp { seconds: 5, nanos: 7_000_000 }));
         assert_eq!(system.store_timestamp, Some(Timestamp { seconds: 3, nanos: 4_000_000 }));
@@ -296,28 +297,32 @@ mod tests {
     }
 
     #[test]
-    fn a_message_always_says_when_it_was_created() {
+    fn born_timestamp_is_always_set() {
         let message = stored(|_, _| ()).unwrap();
         assert!(to_client(message.clone()).system_properties.unwrap().born_timestamp.is_some());
         let (queue_id, offset, is_dead_letter) = (0, 0, false);
-        let placed = Placed { message, queue_id, offset, stored_ms: 3_000, is_dead_letter };
-        let system = super::placed(placed, &v2::Resource::default()).system_properties.unwrap();
+        let queued = QueuedMessage { message, queue_id, offset, stored_ms: 3_000, is_dead_letter };
+        let system = super::queued(queued, &v2::Resource::default()).system_properties.unwrap();
         assert_eq!(system.born_timestamp, Some(Timestamp { seconds: 3, nanos: 0 }));
     }
 
     #[test]
-    fn what_only_this_protocol_forbids_is_refused() {
-        let reserved = stored(|it, _| drop(it.user_properties.insert("KEYS".into(), "v".into())));
-        assert_eq!(reserved, Err(Fault::ReservedProperty("KEYS".to_owned()).into()));
-        assert_eq!(stored(|_, it| it.priority = Some(-1)), Err(Fault::Priority.into()));
-        let newer = Refusal::Invalid("unknown body encoding 9".to_owned());
-        assert_eq!(stored(|_, it| it.body_encoding = 9), Err(newer));
+    fn grpc_specific_violations_are_rejected() {
+        let reserved =
+            stored(|message, _| drop(message.user_properties.insert("KEYS".into(), "v".into())));
+        assert_eq!(reserved, Err(InvalidMessage::ReservedProperty("KEYS".to_owned()).into()));
+        assert_eq!(
+            stored(|_, system| system.priority = Some(-1)),
+            Err(InvalidMessage::Priority.into())
+        );
+        let unknown = RequestError::Invalid("unknown body encoding 9".to_owned());
+        assert_eq!(stored(|_, system| system.body_encoding = 9), Err(unknown));
     }
 
     #[test]
-    fn clients_can_read_every_time() {
+    fn timestamps_are_capped_to_the_range_of_clients() {
         // This producer puts milliseconds into the seconds field.
-        let born = past_ms(Timestamp { seconds: 1_700_000_000_000, nanos: 0 });
+        let born = to_ms_floor(Timestamp { seconds: 1_700_000_000_000, nanos: 0 });
         let last = Timestamp { seconds: 253_402_300_799, nanos: 999_000_000 };
         assert_eq!((timestamp(born), timestamp(u64::MAX)), (last, last));
         assert_eq!(timestamp(5_007), Timestamp { seconds: 5, nanos: 7_000_000 });
@@ -327,7 +332,7 @@ mod tests {
     fn a_due_time_is_rounded_up() {
         let times = [(1_001, 0, 1_001_000), (1_001, 1, 1_001_001), (-5, 7, 1)];
         for (seconds, nanos, ms) in times {
-            assert_eq!(due_ms(Timestamp { seconds, nanos }), ms);
+            assert_eq!(to_ms_ceil(Timestamp { seconds, nanos }), ms);
         }
     }
 }

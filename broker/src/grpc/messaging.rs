@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::Stream;
-use raftmq_listener::Caller as Connection;
+use raftmq_listener::ConnectionInfo as Connection;
 use raftmq_proto::header;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::names;
@@ -29,25 +29,17 @@ use tonic::metadata::MetadataMap;
 use super::codes;
 use super::message;
 use super::receive;
-use super::receive::known;
-use super::receive::name;
+use super::receive::parse_enum;
+use super::receive::qualified_name;
 use super::subscribe_lite;
 use super::telemetry;
-use crate::call::Access;
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Fault;
-use crate::call::Refusal;
-use crate::call::RequestName;
-use crate::call::Subject;
-use crate::call::compression;
 use crate::consume;
 use crate::consume::Ack;
 use crate::consume::ChangeInvisible;
+use crate::consume::ClientTermination;
 use crate::consume::CommitOffset;
+use crate::consume::ForwardToDeadLetter;
 use crate::consume::GetOffset;
-use crate::consume::GiveUp;
-use crate::consume::Leave;
 use crate::consume::Position;
 use crate::consume::Pulled;
 use crate::consume::QueryOffset;
@@ -56,25 +48,33 @@ use crate::node::Node;
 use crate::node::clients::ClientKind;
 use crate::node::clients::Member;
 use crate::node::clients::Profile;
-use crate::node::memory::HeldAnswer;
-use crate::node::memory::HeldRequest;
-use crate::node::memory::MESSAGE_BYTES;
-use crate::node::memory::too_many_bytes;
+use crate::node::memory::MESSAGE_OVERHEAD_BYTES;
+use crate::node::memory::RequestPermit;
+use crate::node::memory::ResponsePermit;
+use crate::node::memory::request_budget_exceeded;
 use crate::node::route_topic;
 use crate::produce::EndTransaction;
 use crate::produce::Recall;
 use crate::produce::SendMessages;
 use crate::produce::Stored;
+use crate::request::AuthContext;
+use crate::request::BrokerRequest;
+use crate::request::InvalidMessage;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::RequestName;
+use crate::request::Resources;
+use crate::request::compression;
 use crate::service::Service;
 
 /// The values of `x-mq-language` that clients send although they are not in the API's `Language`
 /// enum.
 const OTHER_LANGUAGES: &[&str] = &["DOTNET", "GO", "HTTP", "OTHER"];
 /// The timeout of a request that has no `grpc-timeout` header.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The maximum timeout. Some streams set a deadline of decades, which would overflow the clock on
 /// some systems.
-const DEADLINE_MAX: Duration = Duration::from_secs(86_400);
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
 /// The implementation of the gRPC client API.
 #[derive(Clone)]
@@ -83,13 +83,13 @@ pub(crate) struct MessagingService {
 }
 
 /// A response type with a status field, which can report an error instead of a result.
-trait Answer: prost::Message + Default {
+trait StatusResponse: prost::Message + Default {
     fn with_status(self, status: v2::Status) -> Self;
 }
 
-macro_rules! answers {
+macro_rules! impl_status_response {
     ($($answer:ident),* $(,)?) => {
-        $(impl Answer for v2::$answer {
+        $(impl StatusResponse for v2::$answer {
             fn with_status(mut self, status: v2::Status) -> Self {
                 self.status = Some(status);
                 self
@@ -98,7 +98,7 @@ macro_rules! answers {
     };
 }
 
-answers!(
+impl_status_response!(
     QueryRouteResponse,
     HeartbeatResponse,
     SendMessageResponse,
@@ -124,89 +124,94 @@ impl MessagingService {
     ///
     /// # Errors
     /// Returns an error if the client ID is missing, is too long, or belongs to another user.
-    pub(super) fn caller<T>(
+    pub(super) fn context<T>(
         &self,
-        call: &'static str,
+        method: &'static str,
         request: &Request<T>,
-    ) -> Result<Caller, Refusal> {
+    ) -> Result<RequestContext, RequestError> {
         let (node, metadata) = (&self.service.node, request.metadata());
         let client_id = header(metadata, "x-mq-client-id");
         if client_id.trim().is_empty() {
-            return Err(Refusal::NoClientId);
+            return Err(RequestError::NoClientId);
         }
         if client_id.len() > LABEL_BYTES_MAX {
-            return Err(Refusal::LongClientId(client_id.len()));
+            return Err(RequestError::LongClientId(client_id.len()));
         }
-        let access = request.extensions().get::<Access>().cloned().unwrap_or_default();
-        node.clients.seen(client_id, access.user.as_deref())?;
+        let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
+        node.clients.touch(client_id, access.user.as_deref())?;
         let connection = request.extensions().get::<Connection>();
-        let address = connection.map_or_else(String::new, |it| it.address.to_string());
-        Ok(Caller {
+        let address =
+            connection.map_or_else(String::new, |connection| connection.address.to_string());
+        Ok(RequestContext {
             client_id: client_id.to_owned(),
             language: language(metadata).to_owned(),
             namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
-            answer: node.memory.answer(client_id, &address),
+            response_permit: node.memory.response_permit(client_id, &address),
             address,
             deadline: Instant::now() + timeout(metadata),
-            access: Access { request: RequestName::Method(call), ..access },
+            access: AuthContext { request: RequestName::Method(method), ..access },
         })
     }
 
     /// Returns the memory permit for the response. A request without a valid context gets an
     /// anonymous permit, because its error response is tiny.
-    fn held(&self, caller: &Result<Caller, Refusal>) -> Arc<HeldAnswer> {
-        let none = |_: &Refusal| self.service.node.memory.answer("", "");
-        caller.as_ref().map_or_else(none, |caller| caller.answer.clone())
+    fn response_permit(
+        &self,
+        caller: &Result<RequestContext, RequestError>,
+    ) -> Arc<ResponsePermit> {
+        let anonymous = |_: &RequestError| self.service.node.memory.response_permit("", "");
+        caller.as_ref().map_or_else(anonymous, |caller| caller.response_permit.clone())
     }
 
     /// Runs the handler of a unary method and records its metrics under the name `call`. An error
     /// becomes a status in the response body.
-    async fn answer<Q, A, F>(
+    async fn handle_unary<Q, A, F>(
         &self,
-        call: &'static str,
+        method: &'static str,
         request: Request<Q>,
-        carry_out: impl FnOnce(Caller, Q) -> F,
+        handler: impl FnOnce(RequestContext, Q) -> F,
     ) -> Result<Response<A>, Status>
     where
-        A: Answer,
-        F: Future<Output = Result<A, Refusal>>,
+        A: StatusResponse,
+        F: Future<Output = Result<A, RequestError>>,
     {
         let started = std::time::Instant::now();
-        let caller = self.caller(call, &request);
-        let held = self.held(&caller);
-        let answer = match caller {
-            Ok(caller) => carry_out(caller, request.into_inner()).await,
-            Err(refusal) => Err(refusal),
+        let caller = self.context(method, &request);
+        let permit = self.response_permit(&caller);
+        let result = match caller {
+            Ok(caller) => handler(caller, request.into_inner()).await,
+            Err(error) => Err(error),
         };
-        record(&self.service.node, call, started, answer.as_ref().err());
-        let answer =
-            answer.unwrap_or_else(|refusal| A::default().with_status(codes::status(&refusal)));
-        Ok(match held.counting(answer.encoded_len()).await {
-            Some(held) => held.with(answer),
-            None => Response::new(answer),
+        record_outcome(&self.service.node, method, started, result.as_ref().err());
+        let response =
+            result.unwrap_or_else(|error| A::default().with_status(codes::status(&error)));
+        Ok(match permit.reserve_unless_small(response.encoded_len()).await {
+            Some(permit) => permit.into_response(response),
+            None => Response::new(response),
         })
     }
 
     pub(super) async fn send(
         &self,
-        caller: &Caller,
+        caller: &RequestContext,
         request: v2::SendMessageRequest,
-    ) -> Result<v2::SendMessageResponse, Refusal> {
+    ) -> Result<v2::SendMessageResponse, RequestError> {
         let node = &self.service.node;
-        let record = |it: v2::Message| {
-            let topic = name(caller, it.topic.as_ref());
-            message::from_client(it, topic, &caller.address, &node.config.client_advertise)
+        let record = |sent: v2::Message| {
+            let topic = qualified_name(caller, sent.topic.as_ref());
+            message::from_client(sent, topic, &caller.address, &node.config.client_advertise)
         };
         let messages: Vec<Record> =
             request.messages.into_iter().map(record).collect::<Result<_, _>>()?;
-        let is_half =
-            |it: &Record| it.message_type() == raftmq_proto::raftmq::MessageType::Transaction;
-        let topic = messages.first().ok_or(Fault::NoMessage)?.topic.clone();
+        let is_half = |message: &Record| {
+            message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
+        };
+        let topic = messages.first().ok_or(InvalidMessage::NoMessage)?.topic.clone();
         // Register the producer for the topic, so that it can receive transaction checks. These
         // include the message, so authorize it first.
         if messages.iter().any(is_half) {
-            node.allow(&caller.access, Subject::topic(&topic))?;
-            node.clients.publishes(&caller.client_id, [topic.clone()]);
+            node.authorize(&caller.access, Resources::topic(&topic))?;
+            node.clients.record_published_topics(&caller.client_id, [topic.clone()]);
         }
         compression::check(&messages, caller.deadline).await?;
         let send = SendMessages::new(topic, messages, None);
@@ -228,18 +233,18 @@ impl MessagingService {
 
     async fn ack(
         &self,
-        caller: &Caller,
+        caller: &RequestContext,
         request: v2::AckMessageRequest,
-    ) -> Result<v2::AckMessageResponse, Refusal> {
+    ) -> Result<v2::AckMessageResponse, RequestError> {
         let handle = |entry: &v2::AckMessageEntry| entry.receipt_handle.clone();
         let ack = Ack {
-            topic: name(caller, request.topic.as_ref()),
-            group: name(caller, request.group.as_ref()),
+            topic: qualified_name(caller, request.topic.as_ref()),
+            group: qualified_name(caller, request.group.as_ref()),
             receipt_handles: request.entries.iter().map(handle).collect(),
         };
-        let outcomes = self.service.call(caller, &ack).await.map_err(of_delivery)?;
-        let entry = |(entry, outcome): (v2::AckMessageEntry, Result<(), Refusal>)| {
-            let status = outcome.map_or_else(|refusal| codes::status(&refusal), |()| codes::ok());
+        let outcomes = self.service.call(caller, &ack).await.map_err(map_delivery_error)?;
+        let entry = |(entry, outcome): (v2::AckMessageEntry, Result<(), RequestError>)| {
+            let status = outcome.map_or_else(|error| codes::status(&error), |()| codes::ok());
             v2::AckMessageResultEntry {
                 message_id: entry.message_id,
                 receipt_handle: entry.receipt_handle,
@@ -247,51 +252,53 @@ impl MessagingService {
             }
         };
         let entries: Vec<_> = request.entries.into_iter().zip(outcomes).map(entry).collect();
-        Ok(v2::AckMessageResponse { status: Some(overall(&entries)), entries })
+        Ok(v2::AckMessageResponse { status: Some(overall_status(&entries)), entries })
     }
 
     /// Returns the routes of the broker group and the topic, creating the topic first if automatic
     /// creation applies.
     async fn route(
         &self,
-        caller: &Caller,
+        caller: &RequestContext,
         topic: &v2::Resource,
-    ) -> Result<(GroupRoute, RouteTopic), Refusal> {
-        let (node, topic) = (&self.service.node, name(caller, Some(topic)));
-        self.service.ensure(caller, Subject::topic(&topic)).await?;
+    ) -> Result<(GroupRoute, RouteTopic), RequestError> {
+        let (node, topic) = (&self.service.node, qualified_name(caller, Some(topic)));
+        self.service.ensure_exists(caller, Resources::topic(&topic)).await?;
         let group = node.route_without_topics();
         let state = node.state.read();
-        let found = state.topic(&topic).ok_or_else(|| Refusal::TopicNotFound(topic.clone()))?;
+        let found =
+            state.topic(&topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
         Ok((group, route_topic(&found.record)))
     }
 
     async fn heartbeat(
         &self,
-        caller: Caller,
+        caller: RequestContext,
         request: v2::HeartbeatRequest,
-    ) -> Result<v2::HeartbeatResponse, Refusal> {
-        let group = name(&caller, request.group.as_ref());
+    ) -> Result<v2::HeartbeatResponse, RequestError> {
+        let group = qualified_name(&caller, request.group.as_ref());
         if !group.is_empty() {
-            self.service.node.allow(&caller.access, Subject::group(&group))?;
+            self.service.node.authorize(&caller.access, Resources::group(&group))?;
         }
-        let kind = kind(request.client_type());
+        let kind = client_kind(request.client_type());
         // Some clients do not resend their settings after a node restart. The heartbeat contains
         // enough to register them as alive.
-        let known = self.service.node.clients.profile(&caller.client_id);
-        let said = || kind.map(|kind| profile(&caller, kind, &group));
-        let profile = known.or_else(said);
-        let profile = profile.ok_or_else(|| Refusal::UnknownClient(caller.client_id.clone()))?;
+        let registered = self.service.node.clients.profile(&caller.client_id);
+        let reported = || kind.map(|kind| profile(&caller, kind, &group));
+        let profile = registered.or_else(reported);
+        let profile =
+            profile.ok_or_else(|| RequestError::UnknownClient(caller.client_id.clone()))?;
         let is_producer = profile.kind == ClientKind::Producer;
-        self.service.introduce(&caller, profile)?;
+        self.service.register_client(&caller, profile)?;
         // Record this address too: a registered profile has the address that sent the settings, and
         // a name server may forward heartbeats from another host.
-        self.service.node.clients.heard_from(&caller.client_id, &caller.address);
+        self.service.node.clients.record_host(&caller.client_id, &caller.address);
         if !is_producer {
-            let subject = Subject::group(&group);
-            match self.service.ensure(&caller, subject).await {
+            let subject = Resources::group(&group);
+            match self.service.ensure_exists(&caller, subject).await {
                 // A missing group is reported when the client receives.
-                Ok(()) | Err(Refusal::GroupNotFound(_)) => (),
-                Err(refusal) => return Err(refusal),
+                Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+                Err(error) => return Err(error),
             }
         }
         Ok(v2::HeartbeatResponse { status: Some(codes::ok()) })
@@ -300,19 +307,21 @@ impl MessagingService {
 
 /// Maps the error of a request about a delivery. A deleted topic or consumer group is reported as
 /// an invalid receipt handle, because push consumers retry every other error forever.
-fn of_delivery(refusal: Refusal) -> Refusal {
-    match refusal {
-        Refusal::TopicNotFound(_) | Refusal::GroupNotFound(_) => Refusal::ForeignReceipt,
+fn map_delivery_error(error: RequestError) -> RequestError {
+    match error {
+        RequestError::TopicNotFound(_) | RequestError::GroupNotFound(_) => {
+            RequestError::ForeignReceipt
+        }
         other => other,
     }
 }
 
 /// Returns the status that all entries share, or `MULTIPLE_RESULTS` if their codes differ.
-fn overall(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
+fn overall_status(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
     let mut statuses = entries.iter().filter_map(|entry| entry.status.clone());
     let Some(first) = statuses.next() else {
         let text = "an acknowledgement request must have at least one entry".to_owned();
-        return codes::status(&Refusal::Invalid(text));
+        return codes::status(&RequestError::Invalid(text));
     };
     if statuses.all(|status| status.code == first.code) {
         first
@@ -324,7 +333,7 @@ fn overall(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
 
 /// Builds the profile of the requesting client. `group` is its consumer group, or empty if it has
 /// none.
-pub(super) fn profile(caller: &Caller, kind: ClientKind, group: &str) -> Profile {
+pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) -> Profile {
     let groups = Some(group).filter(|group| !group.is_empty());
     Profile {
         kind,
@@ -339,7 +348,7 @@ pub(super) fn profile(caller: &Caller, kind: ClientKind, group: &str) -> Profile
 }
 
 /// Converts the client type. Returns `None` if it is unspecified.
-pub(super) fn kind(client_type: v2::ClientType) -> Option<ClientKind> {
+pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
     Some(match client_type {
         v2::ClientType::Unspecified => return None,
         v2::ClientType::Producer => ClientKind::Producer,
@@ -362,7 +371,7 @@ fn language(metadata: &MetadataMap) -> &str {
 
 /// Returns how long the client waits for the response.
 fn timeout(metadata: &MetadataMap) -> Duration {
-    parse_timeout(header(metadata, "grpc-timeout")).unwrap_or(DEADLINE_DEFAULT).min(DEADLINE_MAX)
+    parse_timeout(header(metadata, "grpc-timeout")).unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)
 }
 
 /// Parses the value of a `grpc-timeout` header, which consists of up to 8 digits and a unit.
@@ -380,27 +389,32 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-fn record(node: &Node, call: &'static str, started: std::time::Instant, refused: Option<&Refusal>) {
-    let code = refused.map_or("ok", |refusal| codes::code(refusal).as_str_name());
-    node.record_request("grpc", call, code, started.elapsed());
-    if let Some(refusal) = refused {
-        tracing::debug!(method = call, code, reason = %refusal, "rejected a gRPC request");
+fn record_outcome(
+    node: &Node,
+    method: &'static str,
+    started: std::time::Instant,
+    error: Option<&RequestError>,
+) {
+    let code = error.map_or("ok", |error| codes::code(error).as_str_name());
+    node.record_request("grpc", method, code, started.elapsed());
+    if let Some(error) = error {
+        tracing::debug!(method = method, code, reason = %error, "rejected a gRPC request");
     }
 }
 
-type Answered<T> = Result<Response<T>, Status>;
-type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type GrpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn query_route(
         &self,
         request: Request<v2::QueryRouteRequest>,
-    ) -> Answered<v2::QueryRouteResponse> {
-        self.answer("query_route", request, async |caller, request| {
+    ) -> GrpcResult<v2::QueryRouteResponse> {
+        self.handle_unary("query_route", request, async |caller, request| {
             let topic = request.topic.unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
-            let shape = route::Shape::of_language(&caller.language);
+            let shape = route::Shape::for_language(&caller.language);
             let message_queues = route::message_queues(&group, &found, &topic, shape).collect();
             Ok(v2::QueryRouteResponse { status: Some(codes::ok()), message_queues })
         })
@@ -410,15 +424,16 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn query_assignment(
         &self,
         request: Request<v2::QueryAssignmentRequest>,
-    ) -> Answered<v2::QueryAssignmentResponse> {
-        self.answer("query_assignment", request, async |caller, request| {
-            let names = [&request.topic, &request.group].map(|it| name(&caller, it.as_ref()));
-            let subject = Subject::of(&names[0], &names[1]);
-            self.service.node.allow(&caller.access, subject)?;
-            crate::service::check_names(subject)?;
+    ) -> GrpcResult<v2::QueryAssignmentResponse> {
+        self.handle_unary("query_assignment", request, async |caller, request| {
+            let names = [&request.topic, &request.group]
+                .map(|resource| qualified_name(&caller, resource.as_ref()));
+            let subject = Resources::topic_and_group(&names[0], &names[1]);
+            self.service.node.authorize(&caller.access, subject)?;
+            crate::service::validate_names(subject)?;
             let topic = request.topic.unwrap_or_default();
             let (group, found) = self.route(&caller, &topic).await?;
-            let shape = route::Shape::of_language(&caller.language);
+            let shape = route::Shape::for_language(&caller.language);
             let assignments = route::assignments(&group, &found, &topic, shape);
             Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
         })
@@ -428,8 +443,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn heartbeat(
         &self,
         request: Request<v2::HeartbeatRequest>,
-    ) -> Answered<v2::HeartbeatResponse> {
-        self.answer("heartbeat", request, async |caller, request| {
+    ) -> GrpcResult<v2::HeartbeatResponse> {
+        self.handle_unary("heartbeat", request, async |caller, request| {
             self.heartbeat(caller, request).await
         })
         .await
@@ -438,60 +453,60 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn send_message(
         &self,
         request: Request<v2::SendMessageRequest>,
-    ) -> Answered<v2::SendMessageResponse> {
-        let held = HeldRequest::of(&request);
-        self.answer("send_message", request, async |caller, request| {
-            let bytes = request.messages.len() * MESSAGE_BYTES;
-            if held.as_ref().is_some_and(|held| !held.add(bytes)) {
-                return Err(too_many_bytes());
+    ) -> GrpcResult<v2::SendMessageResponse> {
+        let reservation = RequestPermit::from_request(&request);
+        self.handle_unary("send_message", request, async |caller, request| {
+            let bytes = request.messages.len() * MESSAGE_OVERHEAD_BYTES;
+            if reservation.as_ref().is_some_and(|reservation| !reservation.add(bytes)) {
+                return Err(request_budget_exceeded());
             }
             self.send(&caller, request).await
         })
         .await
     }
 
-    type ReceiveMessageStream = Parts<v2::ReceiveMessageResponse>;
+    type ReceiveMessageStream = ResponseStream<v2::ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
         request: Request<v2::ReceiveMessageRequest>,
-    ) -> Answered<Self::ReceiveMessageStream> {
-        let caller = self.caller("receive_message", &request);
-        let held = self.held(&caller);
-        let request_bytes = HeldRequest::of(&request);
+    ) -> GrpcResult<Self::ReceiveMessageStream> {
+        let caller = self.context("receive_message", &request);
+        let permit = self.response_permit(&caller);
+        let reservation = RequestPermit::from_request(&request);
         let (service, request) = (self.service.clone(), request.into_inner());
-        let parts = async move {
+        let responses = async move {
             let started = std::time::Instant::now();
             let mut handles = Vec::new();
             let received = async {
                 let caller = caller?;
-                let receive = receive::receive(&request, &caller).await?;
+                let receive = receive::parse_receive(&request, &caller).await?;
                 let messages = service.call(&caller, &receive).await?;
                 handles = receive.receipt_handles(&messages);
                 Ok((messages, receive.invisible))
             };
             let received = received.await;
-            drop(request_bytes);
-            record(&service.node, "receive_message", started, received.as_ref().err());
-            let parts = receive::received(&request, received);
+            drop(reservation);
+            record_outcome(&service.node, "receive_message", started, received.as_ref().err());
+            let responses = receive::receive_responses(&request, received);
             // Once the stream is polled to its end, all messages have been written to the
             // connection and the deliveries can be confirmed.
             let sent = std::iter::from_fn(move || {
-                consume::confirm(&service.node, &std::mem::take(&mut handles));
+                consume::confirm_deliveries(&service.node, &std::mem::take(&mut handles));
                 None
             });
-            futures::stream::iter(parts.map(Ok).chain(sent))
+            futures::stream::iter(responses.map(Ok).chain(sent))
         };
         // Return the stream before long polling starts, because clients wait for the response
         // headers.
-        Ok(held.with(Box::pin(parts.flatten_stream())))
+        Ok(permit.into_response(Box::pin(responses.flatten_stream())))
     }
 
     async fn ack_message(
         &self,
         request: Request<v2::AckMessageRequest>,
-    ) -> Answered<v2::AckMessageResponse> {
-        self.answer("ack_message", request, async |caller, request| {
+    ) -> GrpcResult<v2::AckMessageResponse> {
+        self.handle_unary("ack_message", request, async |caller, request| {
             self.ack(&caller, request).await
         })
         .await
@@ -500,86 +515,95 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn change_invisible_duration(
         &self,
         request: Request<v2::ChangeInvisibleDurationRequest>,
-    ) -> Answered<v2::ChangeInvisibleDurationResponse> {
+    ) -> GrpcResult<v2::ChangeInvisibleDurationResponse> {
         // Some clients adopt the response's receipt handle even on error, so the old handle is
         // echoed in that case.
         let receipt_handle = request.get_ref().receipt_handle.clone();
-        let answer = self.answer("change_invisible_duration", request, async |caller, request| {
-            let change = ChangeInvisible {
-                topic: name(&caller, request.topic.as_ref()),
-                group: name(&caller, request.group.as_ref()),
-                invisible: receive::invisible(request.invisible_duration, Duration::ZERO)?,
-                suspend: request.suspend(),
-                receipt_handle: request.receipt_handle,
-            };
-            let changed = self.service.call(&caller, &change).await;
-            let receipt_handle = changed.map_err(of_delivery)?;
-            let status = Some(codes::ok());
-            Ok(v2::ChangeInvisibleDurationResponse { status, receipt_handle })
-        });
-        let mut answer = answer.await?;
-        if answer.get_ref().receipt_handle.is_empty() {
-            answer.get_mut().receipt_handle = receipt_handle;
+        let response =
+            self.handle_unary("change_invisible_duration", request, async |caller, request| {
+                let change = ChangeInvisible {
+                    topic: qualified_name(&caller, request.topic.as_ref()),
+                    group: qualified_name(&caller, request.group.as_ref()),
+                    invisible: receive::invisible_duration(
+                        request.invisible_duration,
+                        Duration::ZERO,
+                    )?,
+                    suspend: request.suspend(),
+                    receipt_handle: request.receipt_handle,
+                };
+                let changed = self.service.call(&caller, &change).await;
+                let receipt_handle = changed.map_err(map_delivery_error)?;
+                let status = Some(codes::ok());
+                Ok(v2::ChangeInvisibleDurationResponse { status, receipt_handle })
+            });
+        let mut response = response.await?;
+        if response.get_ref().receipt_handle.is_empty() {
+            response.get_mut().receipt_handle = receipt_handle;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn forward_message_to_dead_letter_queue(
         &self,
         request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
-    ) -> Answered<v2::ForwardMessageToDeadLetterQueueResponse> {
-        self.answer("forward_message_to_dead_letter_queue", request, async |caller, request| {
-            let give_up = GiveUp {
-                topic: name(&caller, request.topic.as_ref()),
-                group: name(&caller, request.group.as_ref()),
-                receipt_handle: request.receipt_handle,
-            };
-            let status = match self.service.call(&caller, &give_up).await.map_err(of_delivery) {
-                Ok(()) => codes::ok(),
-                // Report success: clients retry this request until it succeeds, and some block the
-                // rest of the received batch until then. If the message still exists, it is
-                // redelivered automatically.
-                Err(refusal) if codes::code(&refusal) == Code::InvalidReceiptHandle => {
-                    v2::Status { message: refusal.to_string(), ..codes::ok() }
-                }
-                Err(refusal) => return Err(refusal),
-            };
-            Ok(v2::ForwardMessageToDeadLetterQueueResponse { status: Some(status) })
-        })
+    ) -> GrpcResult<v2::ForwardMessageToDeadLetterQueueResponse> {
+        self.handle_unary(
+            "forward_message_to_dead_letter_queue",
+            request,
+            async |caller, request| {
+                let forward = ForwardToDeadLetter {
+                    topic: qualified_name(&caller, request.topic.as_ref()),
+                    group: qualified_name(&caller, request.group.as_ref()),
+                    receipt_handle: request.receipt_handle,
+                };
+                let status =
+                    match self.service.call(&caller, &forward).await.map_err(map_delivery_error) {
+                        Ok(()) => codes::ok(),
+                        // Report success: clients retry this request until it succeeds, and some block the
+                        // rest of the received batch until then. If the message still exists, it is
+                        // redelivered automatically.
+                        Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
+                            v2::Status { message: error.to_string(), ..codes::ok() }
+                        }
+                        Err(error) => return Err(error),
+                    };
+                Ok(v2::ForwardMessageToDeadLetterQueueResponse { status: Some(status) })
+            },
+        )
         .await
     }
 
-    type PullMessageStream = Parts<v2::PullMessageResponse>;
+    type PullMessageStream = ResponseStream<v2::PullMessageResponse>;
 
     async fn pull_message(
         &self,
         request: Request<v2::PullMessageRequest>,
-    ) -> Answered<Self::PullMessageStream> {
+    ) -> GrpcResult<Self::PullMessageStream> {
         let started = std::time::Instant::now();
-        let caller = self.caller("pull_message", &request);
-        let held = self.held(&caller);
+        let caller = self.context("pull_message", &request);
+        let permit = self.response_permit(&caller);
         let request = request.into_inner();
         let pulled = async {
             let caller = caller?;
-            let pull = receive::pull(&request, &caller).await?;
+            let pull = receive::parse_pull(&request, &caller).await?;
             self.service.pull(&caller, &pull).await
         };
-        let pulled: Result<Pulled, Refusal> = pulled.await;
-        record(&self.service.node, "pull_message", started, pulled.as_ref().err());
+        let pulled: Result<Pulled, RequestError> = pulled.await;
+        record_outcome(&self.service.node, "pull_message", started, pulled.as_ref().err());
         let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
-        let parts = receive::pulled(topic, pulled);
-        Ok(held.with(Box::pin(futures::stream::iter(parts.map(Ok)))))
+        let responses = receive::pull_responses(topic, pulled);
+        Ok(permit.into_response(Box::pin(futures::stream::iter(responses.map(Ok)))))
     }
 
     async fn update_offset(
         &self,
         request: Request<v2::UpdateOffsetRequest>,
-    ) -> Answered<v2::UpdateOffsetResponse> {
-        self.answer("update_offset", request, async |caller, request| {
+    ) -> GrpcResult<v2::UpdateOffsetResponse> {
+        self.handle_unary("update_offset", request, async |caller, request| {
             let queue = request.message_queue.unwrap_or_default();
             let commit = CommitOffset {
-                topic: name(&caller, queue.topic.as_ref()),
-                group: name(&caller, request.group.as_ref()),
+                topic: qualified_name(&caller, queue.topic.as_ref()),
+                group: qualified_name(&caller, request.group.as_ref()),
                 queue_id: queue.id.into(),
                 offset: request.offset,
                 has_joined: false,
@@ -593,12 +617,12 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn get_offset(
         &self,
         request: Request<v2::GetOffsetRequest>,
-    ) -> Answered<v2::GetOffsetResponse> {
-        self.answer("get_offset", request, async |caller, request| {
+    ) -> GrpcResult<v2::GetOffsetResponse> {
+        self.handle_unary("get_offset", request, async |caller, request| {
             let queue = request.message_queue.unwrap_or_default();
             let get = GetOffset {
-                topic: name(&caller, queue.topic.as_ref()),
-                group: name(&caller, request.group.as_ref()),
+                topic: qualified_name(&caller, queue.topic.as_ref()),
+                group: qualified_name(&caller, request.group.as_ref()),
                 queue_id: queue.id.into(),
                 whole_if_younger: false,
             };
@@ -611,22 +635,24 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn query_offset(
         &self,
         request: Request<v2::QueryOffsetRequest>,
-    ) -> Answered<v2::QueryOffsetResponse> {
-        self.answer("query_offset", request, async |caller, request| {
-            let policy = known::<QueryOffsetPolicy>("offset policy", request.query_offset_policy)?;
+    ) -> GrpcResult<v2::QueryOffsetResponse> {
+        self.handle_unary("query_offset", request, async |caller, request| {
+            let policy =
+                parse_enum::<QueryOffsetPolicy>("offset policy", request.query_offset_policy)?;
             let position = match (policy, request.timestamp) {
                 (QueryOffsetPolicy::Beginning, _) => Position::Begin,
                 (QueryOffsetPolicy::End, _) => Position::End,
                 (QueryOffsetPolicy::Timestamp, Some(time)) => {
-                    Position::Time(message::past_ms(time))
+                    Position::Time(message::to_ms_floor(time))
                 }
                 (QueryOffsetPolicy::Timestamp, None) => {
                     let text = "the TIMESTAMP offset policy requires a timestamp";
-                    return Err(Refusal::Invalid(text.to_owned()));
+                    return Err(RequestError::Invalid(text.to_owned()));
                 }
             };
             let queue = request.message_queue.unwrap_or_default();
-            let (topic, queue_id) = (name(&caller, queue.topic.as_ref()), queue.id.into());
+            let (topic, queue_id) =
+                (qualified_name(&caller, queue.topic.as_ref()), queue.id.into());
             let query = QueryOffset { topic, queue_id, position };
             let offset = self.service.call(&caller, &query).await? as i64;
             Ok(v2::QueryOffsetResponse { status: Some(codes::ok()), offset })
@@ -637,11 +663,11 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn end_transaction(
         &self,
         request: Request<v2::EndTransactionRequest>,
-    ) -> Answered<v2::EndTransactionResponse> {
-        self.answer("end_transaction", request, async |caller, request| {
-            let resolution = known::<TransactionResolution>("resolution", request.resolution)?;
+    ) -> GrpcResult<v2::EndTransactionResponse> {
+        self.handle_unary("end_transaction", request, async |caller, request| {
+            let resolution = parse_enum::<TransactionResolution>("resolution", request.resolution)?;
             let end = EndTransaction {
-                topic: name(&caller, request.topic.as_ref()),
+                topic: qualified_name(&caller, request.topic.as_ref()),
                 transaction_id: request.transaction_id,
                 commit: resolution == TransactionResolution::Commit,
             };
@@ -654,15 +680,15 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         .await
     }
 
-    type TelemetryStream = Parts<v2::TelemetryCommand>;
+    type TelemetryStream = ResponseStream<v2::TelemetryCommand>;
 
     async fn telemetry(
         &self,
         request: Request<Streaming<v2::TelemetryCommand>>,
-    ) -> Answered<Self::TelemetryStream> {
-        Ok(Response::new(match self.caller("telemetry", &request) {
+    ) -> GrpcResult<Self::TelemetryStream> {
+        Ok(Response::new(match self.context("telemetry", &request) {
             Ok(caller) => telemetry::serve(self.service.clone(), caller, request),
-            Err(refusal) => telemetry::refused(&refusal),
+            Err(error) => telemetry::error_stream(&error),
         }))
     }
 
@@ -671,14 +697,14 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn notify_client_termination(
         &self,
         request: Request<v2::NotifyClientTerminationRequest>,
-    ) -> Answered<v2::NotifyClientTerminationResponse> {
-        self.answer("notify_client_termination", request, async |caller, _| {
+    ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
+        self.handle_unary("notify_client_termination", request, async |caller, _| {
             let (clients, id) = (&self.service.node.clients, &caller.client_id);
             let user = caller.access.user.as_deref();
-            if !clients.is_own(id, user, &caller.address) || !clients.remove(id) {
-                return Err(Refusal::UnknownClient(caller.client_id));
+            if !clients.is_owned_by(id, user, &caller.address) || !clients.remove(id) {
+                return Err(RequestError::UnknownClient(caller.client_id));
             }
-            self.service.call(&caller, &Leave).await?;
+            self.service.call(&caller, &ClientTermination).await?;
             Ok(v2::NotifyClientTerminationResponse { status: Some(codes::ok()) })
         })
         .await
@@ -687,9 +713,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn recall_message(
         &self,
         request: Request<v2::RecallMessageRequest>,
-    ) -> Answered<v2::RecallMessageResponse> {
-        self.answer("recall_message", request, async |caller, request| {
-            let topic = name(&caller, request.topic.as_ref());
+    ) -> GrpcResult<v2::RecallMessageResponse> {
+        self.handle_unary("recall_message", request, async |caller, request| {
+            let topic = qualified_name(&caller, request.topic.as_ref());
             let recall = Recall { topic, recall_handle: request.recall_handle };
             let message_id = self.service.call(&caller, &recall).await?;
             Ok(v2::RecallMessageResponse { status: Some(codes::ok()), message_id })
@@ -700,9 +726,10 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
     async fn sync_lite_subscription(
         &self,
         request: Request<v2::SyncLiteSubscriptionRequest>,
-    ) -> Answered<v2::SyncLiteSubscriptionResponse> {
-        self.answer("sync_lite_subscription", request, async |caller, request| {
-            let names = [&request.topic, &request.group].map(|it| name(&caller, it.as_ref()));
+    ) -> GrpcResult<v2::SyncLiteSubscriptionResponse> {
+        self.handle_unary("sync_lite_subscription", request, async |caller, request| {
+            let names = [&request.topic, &request.group]
+                .map(|resource| qualified_name(&caller, resource.as_ref()));
             let subscribe = subscribe_lite::from_client(request, names)?;
             self.service.call(&caller, &subscribe).await?;
             Ok(v2::SyncLiteSubscriptionResponse { status: Some(codes::ok()) })
@@ -719,7 +746,7 @@ mod tests {
     use raftmq_proto::v2::messaging_service_server::MessagingService as _;
 
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
     use crate::state::command::Command;
 
     async fn create_topics(node: &Node, numbers: Range<u32>) {
@@ -744,18 +771,18 @@ mod tests {
             });
             request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
             let begin = Instant::now();
-            let answer = service.query_assignment(request).await.unwrap().into_inner();
+            let response = service.query_assignment(request).await.unwrap().into_inner();
             times.push(begin.elapsed());
-            assert_eq!(answer.status, Some(codes::ok()));
+            assert_eq!(response.status, Some(codes::ok()));
         }
         times.sort_unstable();
         times[50]
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_assignment_costs_the_same_with_many_topics() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn assignment_latency_is_independent_of_the_topic_count() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let service = MessagingService::new(Service::new(node.clone()));
         create_topics(&node, 0..10).await;
         let few = assignment_time(&service).await;
@@ -771,9 +798,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_large_answer_counts_until_it_is_sent() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn large_response_counts_against_the_budget_until_sent() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let service = MessagingService::new(Service::new(node.clone()));
         let (name, queue_count) = ("t".to_owned(), 1000);
         let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
@@ -781,40 +808,41 @@ mod tests {
         let topic = Some(v2::Resource { name: "t".to_owned(), ..Default::default() });
         let mut request = Request::new(v2::QueryRouteRequest { topic, ..Default::default() });
         request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
-        let answer = service.query_route(request).await.unwrap();
-        assert_eq!(answer.get_ref().message_queues.len(), 1000);
-        assert!(node.memory.answer_bytes() > 10_000);
-        drop(answer);
-        assert_eq!(node.memory.answer_bytes(), 0);
+        let response = service.query_route(request).await.unwrap();
+        assert_eq!(response.get_ref().message_queues.len(), 1000);
+        assert!(node.memory.response_bytes() > 10_000);
+        drop(response);
+        assert_eq!(node.memory.response_bytes(), 0);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_request_lacks_has_its_code() {
-        let (node, raft, _directory) = assemble_alone().await;
+    async fn missing_request_fields_map_to_specific_codes() {
+        let (node, raft, _directory) = single_node_fixture().await;
         let service = MessagingService::new(Service::new(node.clone()));
-        let caller = Caller::for_test(&node);
-        let refusal = service.send(&caller, v2::SendMessageRequest::default()).await.unwrap_err();
-        assert_eq!(codes::code(&refusal), Code::MessageCorrupted);
+        let caller = RequestContext::for_test(&node);
+        let error = service.send(&caller, v2::SendMessageRequest::default()).await.unwrap_err();
+        assert_eq!(codes::code(&error), Code::MessageCorrupted);
         let client_type = v2::ClientType::PushConsumer.into();
         let heartbeat = v2::HeartbeatRequest { group: None, client_type };
-        let refusal = service.heartbeat(caller, heartbeat).await.unwrap_err();
-        assert_eq!(codes::code(&refusal), Code::IllegalConsumerGroup);
+        let error = service.heartbeat(caller, heartbeat).await.unwrap_err();
+        assert_eq!(codes::code(&error), Code::IllegalConsumerGroup);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_client_can_be_ended_from_each_host_that_sent_its_heartbeat() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn client_can_be_terminated_from_any_host_that_sent_a_heartbeat() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let service = MessagingService::new(Service::new(node.clone()));
         for address in ["10.0.0.1:5", "10.0.0.2:5"] {
-            let caller = Caller { address: address.to_owned(), ..Caller::for_test(&node) };
+            let caller =
+                RequestContext { address: address.to_owned(), ..RequestContext::for_test(&node) };
             let client_type = v2::ClientType::Producer.into();
             let heartbeat = v2::HeartbeatRequest { group: None, client_type };
             service.heartbeat(caller, heartbeat).await.unwrap();
         }
-        let is_own = |address: &str| node.clients.is_own("c", None, address);
+        let is_own = |address: &str| node.clients.is_owned_by("c", None, address);
         assert_eq!(["10.0.0.1:6", "10.0.0.2:6", "10.0.0.3:6"].map(is_own), [true, true, false]);
         raft.shutdown().await;
     }
@@ -828,9 +856,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn push_consumers_do_not_repeat_what_cannot_succeed() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn deleted_topic_does_not_make_push_consumers_retry_forever() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let service = MessagingService::new(Service::new(node.clone()));
         // The topic and the consumer group do not exist, as if they were deleted while messages
         // were in flight.
@@ -841,43 +869,43 @@ mod tests {
             group: resource("g"),
             entries: vec![v2::AckMessageEntry::default()],
         };
-        let answer = service.ack_message(request("JAVA", ack)).await.unwrap().into_inner();
-        assert_eq!(answer.status.unwrap().code(), Code::InvalidReceiptHandle);
+        let response = service.ack_message(request("JAVA", ack)).await.unwrap().into_inner();
+        assert_eq!(response.status.unwrap().code(), Code::InvalidReceiptHandle);
         let change = v2::ChangeInvisibleDurationRequest {
             topic: resource("t"),
             group: resource("g"),
             ..Default::default()
         };
-        let answer = service.change_invisible_duration(request("JAVA", change)).await.unwrap();
-        assert_eq!(answer.into_inner().status.unwrap().code(), Code::InvalidReceiptHandle);
+        let response = service.change_invisible_duration(request("JAVA", change)).await.unwrap();
+        assert_eq!(response.into_inner().status.unwrap().code(), Code::InvalidReceiptHandle);
         let forward = v2::ForwardMessageToDeadLetterQueueRequest {
             topic: resource("t"),
             group: resource("g"),
             ..Default::default()
         };
-        let answer = service.forward_message_to_dead_letter_queue(request("JAVA", forward)).await;
-        let status = answer.unwrap().into_inner().status.unwrap();
+        let response = service.forward_message_to_dead_letter_queue(request("JAVA", forward)).await;
+        let status = response.unwrap().into_inner().status.unwrap();
         assert_eq!(status.code(), Code::Ok);
-        assert_eq!(status.message, Refusal::ForeignReceipt.to_string());
+        assert_eq!(status.message, RequestError::ForeignReceipt.to_string());
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_goes_on_after_a_failure_gets_one_message_of_each_group() {
-        let (node, raft, _directory) = assemble_alone().await;
+    async fn go_and_dotnet_push_consumers_get_one_message_per_group() {
+        let (node, raft, _directory) = single_node_fixture().await;
         let service = MessagingService::new(Service::new(node));
         for (language, expected) in [("GO", true), ("DOTNET", true), ("JAVA", false)] {
             let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
             let request = request(language, receive);
-            let caller = service.caller("receive_message", &request).unwrap();
-            let receive = receive::receive(request.get_ref(), &caller).await.unwrap();
+            let caller = service.context("receive_message", &request).unwrap();
+            let receive = receive::parse_receive(request.get_ref(), &caller).await.unwrap();
             assert_eq!(receive.one_per_message_group, expected, "{language}");
         }
         raft.shutdown().await;
     }
 
     #[test]
-    fn a_language_that_nobody_knows_is_no_label_of_metrics() {
+    fn unknown_language_is_not_used_as_a_metric_label() {
         let language_of = |text: &str| {
             let mut metadata = MetadataMap::new();
             metadata.insert("x-mq-language", text.parse().unwrap());

@@ -6,7 +6,7 @@
 //!
 //! # Structure
 //!
-//! - `Intake` wraps the client API. It authenticates each request and limits its size, arrival time
+//! - `AdmissionLayer` wraps the client API. It authenticates each request and limits its size, arrival time
 //!   and memory before the body is decoded.
 //! - `MessagingService` implements the client API, with helpers in `receive`, `telemetry` and
 //!   `subscribe_lite`. `message` converts messages to and from log records.
@@ -26,15 +26,15 @@
 //! been sent.
 
 pub(crate) mod admin;
+mod admission;
 mod codes;
 pub(crate) mod console;
-mod intake;
 mod message;
 mod messaging;
 mod receive;
 mod subscribe_lite;
 mod telemetry;
 
+pub(crate) use self::admission::AdmissionLayer;
 pub(crate) use self::codes::code;
-pub(crate) use self::intake::Intake;
 pub(crate) use self::messaging::MessagingService;

@@ -13,15 +13,15 @@ use raftmq_proto::v2::receive_message_response::Content;
 
 use super::codes;
 use super::message;
-use crate::call::Caller;
-use crate::call::Refusal;
-use crate::consume::ANSWER_RESERVE;
 use crate::consume::Delivered;
 use crate::consume::Pull;
 use crate::consume::Pulled;
+use crate::consume::RESPONSE_MARGIN;
 use crate::consume::Receive;
-use crate::lanes::Filter;
+use crate::dispatch::Filter;
 use crate::log::Record;
+use crate::request::RequestContext;
+use crate::request::RequestError;
 use crate::state::RENEWAL_MS;
 use crate::state::command::message_group_hash;
 
@@ -38,18 +38,18 @@ const POLLING_MAX: Duration = Duration::from_secs(20);
 /// receive is rejected.
 const POLLING_MIN: Duration = Duration::from_secs(5);
 
-pub(super) async fn receive(
+pub(super) async fn parse_receive(
     request: &v2::ReceiveMessageRequest,
-    caller: &Caller,
-) -> Result<Receive, Refusal> {
+    caller: &RequestContext,
+) -> Result<Receive, RequestError> {
     let topic = request.message_queue.as_ref().and_then(|queue| queue.topic.as_ref());
     let invisible = match request.auto_renew {
         true => RENEWED_INVISIBLE,
-        false => invisible(request.invisible_duration, INVISIBLE_MIN)?,
+        false => invisible_duration(request.invisible_duration, INVISIBLE_MIN)?,
     };
     Ok(Receive {
-        topic: name(caller, topic),
-        group: name(caller, request.group.as_ref()),
+        topic: qualified_name(caller, topic),
+        group: qualified_name(caller, request.group.as_ref()),
         filter: filter(request.filter_expression.as_ref()).await?,
         count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
         wait: polling_time(request, caller)?,
@@ -62,15 +62,15 @@ pub(super) async fn receive(
     })
 }
 
-pub(super) async fn pull(
+pub(super) async fn parse_pull(
     request: &v2::PullMessageRequest,
-    caller: &Caller,
-) -> Result<Pull, Refusal> {
+    caller: &RequestContext,
+) -> Result<Pull, RequestError> {
     let queue = request.message_queue.clone().unwrap_or_default();
     let wait = request.long_polling_timeout.and_then(duration);
     Ok(Pull {
-        topic: name(caller, queue.topic.as_ref()),
-        group: name(caller, request.group.as_ref()),
+        topic: qualified_name(caller, queue.topic.as_ref()),
+        group: qualified_name(caller, request.group.as_ref()),
         queue_id: queue.id.into(),
         offset: request.offset,
         filter: filter(request.filter_expression.as_ref()).await?,
@@ -83,23 +83,23 @@ pub(super) async fn pull(
 
 /// Returns the namespace-qualified name of a topic or consumer group. The resource's namespace
 /// takes precedence over the namespace header.
-pub(super) fn name(caller: &Caller, resource: Option<&v2::Resource>) -> String {
+pub(super) fn qualified_name(caller: &RequestContext, resource: Option<&v2::Resource>) -> String {
     let Some(resource) = resource else { return String::new() };
     let namespace = match resource.resource_namespace.as_str() {
         "" => caller.namespace.as_str(),
-        own => own,
+        explicit => explicit,
     };
     names::in_namespace(namespace, &resource.name)
 }
 
-async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Refusal> {
+async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, RequestError> {
     let Some(expression) = expression else { return Ok(Filter::All) };
-    let _turn = Filter::turn_to_parse(&expression.expression).await;
+    let _permit = Filter::acquire_parse_permit(&expression.expression).await;
     parse_filter(expression)
 }
 
-pub(super) fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, Refusal> {
-    let filter_type = match known::<v2::FilterType>("filter type", expression.r#type)? {
+pub(super) fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, RequestError> {
+    let filter_type = match parse_enum::<v2::FilterType>("filter type", expression.r#type)? {
         v2::FilterType::Sql => FilterType::Sql,
         v2::FilterType::Tag | v2::FilterType::Unspecified => FilterType::Tag,
     };
@@ -111,8 +111,8 @@ pub(super) fn parse_filter(expression: &v2::FilterExpression) -> Result<Filter, 
 /// # Errors
 /// Returns an error for an unknown value. The client may use a newer API version, so falling back
 /// to the default would be wrong.
-pub(super) fn known<T: TryFrom<i32>>(kind: &str, number: i32) -> Result<T, Refusal> {
-    T::try_from(number).map_err(|_| Refusal::Invalid(format!("unknown {kind} {number}")))
+pub(super) fn parse_enum<T: TryFrom<i32>>(kind: &str, number: i32) -> Result<T, RequestError> {
+    T::try_from(number).map_err(|_| RequestError::Invalid(format!("unknown {kind} {number}")))
 }
 
 /// Converts a protobuf duration, or returns `None` if it is negative. The sign is checked first
@@ -126,78 +126,83 @@ pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
 ///
 /// # Errors
 /// Returns an error if the duration is shorter than `min` or longer than 12 hours.
-pub(super) fn invisible(
+pub(super) fn invisible_duration(
     invisible: Option<prost_types::Duration>,
     min: Duration,
-) -> Result<Duration, Refusal> {
+) -> Result<Duration, RequestError> {
     let invisible = duration(invisible.unwrap_or_default()).unwrap_or(Duration::MAX);
     match (min..=INVISIBLE_MAX).contains(&invisible) {
         true => Ok(invisible),
         false => {
             let (min_s, max_s) = (min.as_secs(), INVISIBLE_MAX.as_secs());
-            Err(Refusal::InvisibleDuration { min_s, max_s })
+            Err(RequestError::InvisibleDuration { min_s, max_s })
         }
     }
 }
 
 /// Returns the long polling time: the requested time, capped at 20 s and at the time left before
 /// the deadline.
-fn polling_time(request: &v2::ReceiveMessageRequest, caller: &Caller) -> Result<Duration, Refusal> {
-    let available = caller.remaining().saturating_sub(ANSWER_RESERVE);
-    let asked = request
+fn polling_time(
+    request: &v2::ReceiveMessageRequest,
+    caller: &RequestContext,
+) -> Result<Duration, RequestError> {
+    let available = caller.remaining().saturating_sub(RESPONSE_MARGIN);
+    let requested = request
         .long_polling_timeout
         .and_then(duration)
-        .map_or(POLLING_MAX, |asked| asked.min(POLLING_MAX));
+        .map_or(POLLING_MAX, |requested| requested.min(POLLING_MAX));
     // Some clients set the polling time equal to the deadline. It is then shortened only by the
     // response's transit time.
-    let fits = asked <= available + 2 * ANSWER_RESERVE;
-    let unsaid = request.long_polling_timeout.is_none();
-    if fits || unsaid || available >= POLLING_MIN {
-        return Ok(asked.min(available));
+    let fits = requested <= available + 2 * RESPONSE_MARGIN;
+    let is_unset = request.long_polling_timeout.is_none();
+    if fits || is_unset || available >= POLLING_MIN {
+        return Ok(requested.min(available));
     }
-    let (available_ms, asked_ms) = (available.as_millis() as u64, asked.as_millis() as u64);
-    Err(Refusal::PollingTime { available_ms, asked_ms })
+    let (available_ms, requested_ms) = (available.as_millis() as u64, requested.as_millis() as u64);
+    Err(RequestError::PollingTime { available_ms, asked_ms: requested_ms })
 }
 
 /// Returns the response stream of a receive. Messages are converted lazily, because decompressing
 /// all of them at once could take gigabytes.
-pub(super) fn received(
+pub(super) fn receive_responses(
     request: &v2::ReceiveMessageRequest,
-    received: Result<(Vec<Delivered>, Duration), Refusal>,
+    received: Result<(Vec<Delivered>, Duration), RequestError>,
 ) -> impl Iterator<Item = v2::ReceiveMessageResponse> + use<> {
     let queue = request.message_queue.as_ref();
     let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();
     let (status, messages, invisible) = match received {
-        Err(refusal) => (codes::status(&refusal), Vec::new(), Duration::ZERO),
+        Err(error) => (codes::status(&error), Vec::new(), Duration::ZERO),
         Ok((messages, invisible)) if messages.is_empty() => {
             let message = "no message arrived before the polling timeout".to_owned();
             (v2::Status { code: Code::MessageNotFound.into(), message }, messages, invisible)
         }
         Ok((messages, invisible)) => (codes::ok(), messages, invisible),
     };
-    let messages = Record::decode_lazily(messages, |one| &mut one.placed.message);
-    let messages = messages
-        .map(move |one| Content::Message(message::delivered(one, &topic, invisible).into()));
+    let messages = Record::decode_lazily(messages, |delivered| &mut delivered.placed.message);
+    let messages = messages.map(move |delivered| {
+        Content::Message(message::delivered(delivered, &topic, invisible).into())
+    });
     let time = Content::DeliveryTimestamp(std::time::SystemTime::now().into());
-    let parts = iter::once(Content::Status(status)).chain(messages).chain(iter::once(time));
-    parts.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
+    let contents = iter::once(Content::Status(status)).chain(messages).chain(iter::once(time));
+    contents.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
 }
 
 /// Returns the response stream of a pull: the status, the lazily converted messages and the next
 /// offset. An empty pull also succeeds, because the offset may have advanced.
-pub(super) fn pulled(
+pub(super) fn pull_responses(
     topic: v2::Resource,
-    pulled: Result<Pulled, Refusal>,
+    pulled: Result<Pulled, RequestError>,
 ) -> impl Iterator<Item = v2::PullMessageResponse> {
     let (status, messages, next_offset) = match pulled {
         Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset as i64)),
-        Err(refusal) => (codes::status(&refusal), Vec::new(), None),
+        Err(error) => (codes::status(&error), Vec::new(), None),
     };
-    let messages = Record::decode_lazily(messages, |one| &mut one.message);
-    let messages = messages.map(move |one| PullContent::Message(message::placed(one, &topic)));
+    let messages = Record::decode_lazily(messages, |queued| &mut queued.message);
+    let messages =
+        messages.map(move |queued| PullContent::Message(message::queued(queued, &topic)));
     let next_offset = next_offset.map(PullContent::NextOffset);
-    let parts = iter::once(PullContent::Status(status)).chain(messages).chain(next_offset);
-    parts.map(|content| v2::PullMessageResponse { content: Some(content) })
+    let contents = iter::once(PullContent::Status(status)).chain(messages).chain(next_offset);
+    contents.map(|content| v2::PullMessageResponse { content: Some(content) })
 }
 
 #[cfg(test)]
@@ -205,14 +210,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_duration_that_a_client_can_send_is_answered() {
+    fn extreme_durations_do_not_panic() {
         let extremes = [i64::MIN, -1, 0, 1, i64::MAX];
-        for (seconds, nanos) in extremes.into_iter().flat_map(|it| [(it, i32::MIN), (it, i32::MAX)])
+        for (seconds, nanos) in
+            extremes.into_iter().flat_map(|seconds| [(seconds, i32::MIN), (seconds, i32::MAX)])
         {
             let sent = prost_types::Duration { seconds, nanos };
             assert_eq!(duration(sent).is_some(), seconds >= 0 && nanos >= 0, "{sent:?}");
-            assert!(invisible(Some(sent), INVISIBLE_MIN).is_err(), "{sent:?}");
+            assert!(invisible_duration(Some(sent), INVISIBLE_MIN).is_err(), "{sent:?}");
         }
-        assert_eq!(invisible(None, Duration::ZERO), Ok(Duration::ZERO));
+        assert_eq!(invisible_duration(None, Duration::ZERO), Ok(Duration::ZERO));
     }
 }

@@ -6,17 +6,17 @@ use raftmq_proto::v2::LiteSubscriptionAction as Action;
 use raftmq_proto::v2::offset_option::OffsetType;
 use raftmq_proto::v2::offset_option::Policy;
 
-use super::receive::known;
-use crate::call::Refusal;
+use super::receive::parse_enum;
 use crate::consume::SubscribeLite;
 use crate::consume::lite_topics::Start;
+use crate::request::RequestError;
 
 /// Converts the request. `topic` and `group` are its namespace-qualified names.
 pub(super) fn from_client(
     request: v2::SyncLiteSubscriptionRequest,
     [topic, group]: [String; 2],
-) -> Result<SubscribeLite, Refusal> {
-    let action = known::<Action>("action", request.action)?;
+) -> Result<SubscribeLite, RequestError> {
+    let action = parse_enum::<Action>("action", request.action)?;
     let names = request.lite_topic_set;
     let (added, removed) = match action {
         Action::PartialAdd | Action::CompleteAdd => (names, Vec::new()),
@@ -35,11 +35,11 @@ pub(super) fn from_client(
 
 /// Converts the start position. Returns `None`, meaning the group's last position, if the option is
 /// absent or has the policy `LAST`.
-fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, Refusal> {
+fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, RequestError> {
     let Some(offset_type) = option.and_then(|option| option.offset_type) else { return Ok(None) };
-    let count = |number: i64| u64::try_from(number).map_err(|_| Refusal::LiteStart(number));
+    let count = |number: i64| u64::try_from(number).map_err(|_| RequestError::LiteStart(number));
     Ok(Some(match offset_type {
-        OffsetType::Policy(policy) => match known::<Policy>("policy", policy)? {
+        OffsetType::Policy(policy) => match parse_enum::<Policy>("policy", policy)? {
             Policy::Last => return Ok(None),
             Policy::Min => Start::Begin,
             Policy::Max => Start::End,
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn an_action_says_what_comes_and_what_goes() {
+    fn action_determines_added_and_removed_lite_topics() {
         let add = parsed(Action::PartialAdd, &["a"]);
         assert_eq!((add.complete, add.added.len(), add.removed.len()), (false, 1, 0));
         let all = parsed(Action::CompleteAdd, &[]);
@@ -76,12 +76,13 @@ mod tests {
     }
 
     #[test]
-    fn a_start_is_what_the_option_says() {
-        let of = |offset_type| start(Some(v2::OffsetOption { offset_type: Some(offset_type) }));
+    fn offset_option_determines_the_start_position() {
+        let start_for =
+            |offset_type| start(Some(v2::OffsetOption { offset_type: Some(offset_type) }));
         assert_eq!(start(None), Ok(None));
-        assert_eq!(of(OffsetType::Policy(Policy::Last.into())), Ok(None));
-        assert_eq!(of(OffsetType::Policy(Policy::Max.into())), Ok(Some(Start::End)));
-        assert_eq!(of(OffsetType::TailN(3)), Ok(Some(Start::Last(3))));
-        assert_eq!(of(OffsetType::Offset(-1)), Err(Refusal::LiteStart(-1)));
+        assert_eq!(start_for(OffsetType::Policy(Policy::Last.into())), Ok(None));
+        assert_eq!(start_for(OffsetType::Policy(Policy::Max.into())), Ok(Some(Start::End)));
+        assert_eq!(start_for(OffsetType::TailN(3)), Ok(Some(Start::Last(3))));
+        assert_eq!(start_for(OffsetType::Offset(-1)), Err(RequestError::LiteStart(-1)));
     }
 }

@@ -27,18 +27,18 @@ use tonic::Streaming;
 
 use super::codes;
 use super::message;
-use super::messaging::kind;
+use super::messaging::client_kind;
 use super::messaging::profile;
-use super::receive::name;
-use crate::call::Caller;
-use crate::call::Refusal;
-use crate::call::Subject;
+use super::receive::qualified_name;
 use crate::node::clients::ClientKind;
 use crate::node::clients::Profile;
-use crate::node::clients::Waiting;
-use crate::node::memory::HeldAnswer;
-use crate::node::memory::HeldRequest;
-use crate::node::notices::Notice;
+use crate::node::clients::QueuedNotification;
+use crate::node::memory::RequestPermit;
+use crate::node::memory::ResponsePermit;
+use crate::node::notifications::Notification;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
 use crate::service::Service;
 use crate::state;
 
@@ -49,31 +49,39 @@ const RETRY_DELAYS_S: [i64; 18] =
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of queued notifications per client. Further ones are dropped, which is safe
 /// for transaction checks because they are repeated.
-const NOTICES_WAITING_MAX: usize = 64;
+const NOTIFICATIONS_MAX: usize = 64;
 
 /// The stream of commands from the broker to a client.
-pub(super) type Answers = Pin<Box<dyn Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
+pub(super) type ResponseStream =
+    Pin<Box<dyn Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
 
 /// Returns a stream that yields only an error status.
-pub(super) fn refused(refusal: &Refusal) -> Answers {
-    let command = v2::TelemetryCommand { status: Some(codes::status(refusal)), command: None };
+pub(super) fn error_stream(error: &RequestError) -> ResponseStream {
+    let command = v2::TelemetryCommand { status: Some(codes::status(error)), command: None };
     Box::pin(futures::stream::iter([Ok(command)]))
 }
 
 /// Serves a telemetry stream until the client closes it or the node stops.
 pub(super) fn serve(
     service: Service,
-    caller: Caller,
+    caller: RequestContext,
     request: Request<Streaming<v2::TelemetryCommand>>,
-) -> Answers {
-    let held = HeldRequest::of(&request);
-    let (tell, told) = mpsc::channel(NOTICES_WAITING_MAX);
-    let session = Session { service, caller, held, unsent: None, tell, stream: None };
-    let state = (request.into_inner(), told, session);
-    let answers = futures::stream::unfold(Some(state), |state| async move {
-        let (mut commands, mut told, mut session) = state?;
+) -> ResponseStream {
+    let request_reservation = RequestPermit::from_request(&request);
+    let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
+    let session = Session {
+        service,
+        caller,
+        request_reservation,
+        response_permit: None,
+        notifications,
+        stream: None,
+    };
+    let state = (request.into_inner(), notification_rx, session);
+    let responses = futures::stream::unfold(Some(state), |state| async move {
+        let (mut commands, mut notification_rx, mut session) = state?;
         // The stream is being polled again, so the connection has accepted the previous item.
-        drop(session.unsent.take());
+        drop(session.response_permit.take());
         loop {
             // The stream ends when the client closes it, the connection fails or this node stops.
             let command = tokio::select! {
@@ -81,40 +89,42 @@ pub(super) fn serve(
                     Ok(command) => command?,
                     Err(status) => return Some((Err(status), None)),
                 },
-                Some((notice, held)) = told.recv() => match session.to_client(notice) {
+                Some((notification, permit)) = notification_rx.recv() => match session.to_client(notification) {
                     Some(command) => {
-                        session.unsent = Some(held);
-                        return Some((Ok(command), Some((commands, told, session))));
+                        session.response_permit = Some(permit);
+                        return Some((Ok(command), Some((commands, notification_rx, session))));
                     }
                     // The user's secret key has changed. End the stream, so that the client reopens
                     // it with the new key.
-                    None if session.service.node.has_old_key(&session.caller.access) => return None,
+                    None if session.service.node.has_stale_key(&session.caller.access) => return None,
                     None => continue,
                 },
                 () = session.service.node.stop.cancelled() => return None,
             };
-            match session.answer(command).await {
-                Some(Ok(answer)) => return Some((Ok(answer), Some((commands, told, session)))),
+            match session.handle(command).await {
+                Some(Ok(response)) => {
+                    return Some((Ok(response), Some((commands, notification_rx, session))));
+                }
                 Some(Err(status)) => return Some((Err(status), None)),
                 None => (),
             }
         }
     });
-    answers.boxed()
+    responses.boxed()
 }
 
 /// The state of one telemetry stream.
 struct Session {
     service: Service,
     /// The context of the request that opened the stream.
-    caller: Caller,
+    caller: RequestContext,
     /// The memory reservation for the received bytes of the next command.
-    held: Option<Arc<HeldRequest>>,
+    request_reservation: Option<Arc<RequestPermit>>,
     /// The memory reservation for the last outgoing command, held until the connection accepts the
     /// command.
-    unsent: Option<Arc<HeldAnswer>>,
+    response_permit: Option<Arc<ResponsePermit>>,
     /// The sender of the client's notification queue.
-    tell: mpsc::Sender<Waiting>,
+    notifications: mpsc::Sender<QueuedNotification>,
     /// The ID of the notification stream, set once the client has sent its settings.
     stream: Option<u64>,
 }
@@ -122,11 +132,11 @@ struct Session {
 impl Session {
     /// Converts a notification to a command. Returns `None` if it applies only to remoting clients,
     /// or if the client may no longer send to the transaction's topic.
-    fn to_client(&self, notice: Notice) -> Option<v2::TelemetryCommand> {
-        let command = match notice {
-            Notice::CheckTransaction { transaction_id, message } => {
-                let topic = Subject::topic(&message.topic);
-                if !self.service.node.may(&self.caller.access, topic) {
+    fn to_client(&self, notification: Notification) -> Option<v2::TelemetryCommand> {
+        let command = match notification {
+            Notification::CheckTransaction { transaction_id, message } => {
+                let topic = Resources::topic(&message.topic);
+                if !self.service.node.is_authorized(&self.caller.access, topic) {
                     return None;
                 }
                 let mut message = message::to_client(*message);
@@ -139,20 +149,20 @@ impl Session {
                     transaction_id,
                 })
             }
-            Notice::LiteTopicTaken(lite_topic) => {
+            Notification::LiteTopicTaken(lite_topic) => {
                 Command::NotifyUnsubscribeLiteCommand(v2::NotifyUnsubscribeLiteCommand {
                     lite_topic,
                 })
             }
-            Notice::MembersChanged(_)
-            | Notice::OffsetsReset { .. }
-            | Notice::Question { .. }
-            | Notice::Reply { .. } => return None,
+            Notification::MembersChanged(_)
+            | Notification::OffsetsReset { .. }
+            | Notification::Question { .. }
+            | Notification::Reply { .. } => return None,
         };
         Some(v2::TelemetryCommand { status: None, command: Some(command) })
     }
 
-    async fn answer(
+    async fn handle(
         &mut self,
         command: v2::TelemetryCommand,
     ) -> Option<Result<v2::TelemetryCommand, Status>> {
@@ -162,23 +172,23 @@ impl Session {
             _ => None,
         };
         if let Some(Ok(settings)) = &settings {
-            let Caller { client_id, address, .. } = &self.caller;
-            let held = self.service.node.memory.answer(client_id, address);
-            self.unsent = held.counting(settings.encoded_len()).await;
+            let RequestContext { client_id, address, .. } = &self.caller;
+            let permit = self.service.node.memory.response_permit(client_id, address);
+            self.response_permit = permit.reserve_unless_small(settings.encoded_len()).await;
         }
         // Release the request's memory only now, so that it stays counted while the response waits
         // for budget.
-        if let Some(held) = &self.held {
-            held.clear();
+        if let Some(reservation) = &self.request_reservation {
+            reservation.clear();
         }
         Some(match settings? {
             Ok(settings) => Ok(v2::TelemetryCommand {
                 status: Some(codes::ok()),
                 command: Some(Command::Settings(settings)),
             }),
-            Err(refusal) => {
-                let mut status = Status::invalid_argument(refusal.to_string());
-                let code = i32::from(codes::code(&refusal));
+            Err(error) => {
+                let mut status = Status::invalid_argument(error.to_string());
+                let code = i32::from(codes::code(&error));
                 status.metadata_mut().insert(CODE_TRAILER, code.into());
                 Err(status)
             }
@@ -187,13 +197,15 @@ impl Session {
 
     /// Registers the client and returns its settings, completed with the values that the broker
     /// controls.
-    async fn settings(&mut self, mut settings: v2::Settings) -> Result<v2::Settings, Refusal> {
+    async fn settings(&mut self, mut settings: v2::Settings) -> Result<v2::Settings, RequestError> {
         // Older clients in some languages do not report their client type.
-        let kind = kind(settings.client_type());
+        let kind = client_kind(settings.client_type());
         let mut topics = Vec::new();
         let (kind, group) = match &mut settings.pub_sub {
             Some(PubSub::Publishing(publishing)) => {
-                topics.extend(publishing.topics.iter().map(|it| name(&self.caller, Some(it))));
+                topics.extend(
+                    publishing.topics.iter().map(|topic| qualified_name(&self.caller, Some(topic))),
+                );
                 publishing.max_body_size = BODY_BYTES_MAX as i32;
                 publishing.validate_message_type = true;
                 settings.backoff_policy = Some(send_policy(send_attempts(&self.caller.language)));
@@ -201,7 +213,7 @@ impl Session {
             }
             Some(PubSub::Subscription(subscription)) => {
                 let kind = kind.unwrap_or(ClientKind::PushConsumer);
-                let group = name(&self.caller, subscription.group.as_ref());
+                let group = qualified_name(&self.caller, subscription.group.as_ref());
                 let record = self.group(&group).await?;
                 // Lite topics are always consumed in order.
                 subscription.fifo = Some(record.fifo || kind.is_lite());
@@ -217,36 +229,36 @@ impl Session {
             }
             None => {
                 let text = "the settings must include either publishing or subscription";
-                return Err(Refusal::Invalid(text.to_owned()));
+                return Err(RequestError::Invalid(text.to_owned()));
             }
         };
         settings.metric = Some(v2::Metric { on: false, endpoints: None });
         let release =
-            settings.user_agent.as_ref().map_or_else(String::new, |it| it.version.clone());
-        self.introduce(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
+            settings.user_agent.as_ref().map_or_else(String::new, |agent| agent.version.clone());
+        self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
         Ok(settings)
     }
 
-    async fn group(&self, group: &str) -> Result<wire::GroupRecord, Refusal> {
+    async fn group(&self, group: &str) -> Result<wire::GroupRecord, RequestError> {
         // Use a separate timeout, because the stream's deadline may be years away.
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
-        let caller = Caller { deadline, ..self.caller.clone() };
-        let subject = Subject::group(group);
-        self.service.ensure(&caller, subject).await?;
+        let caller = RequestContext { deadline, ..self.caller.clone() };
+        let subject = Resources::group(group);
+        self.service.ensure_exists(&caller, subject).await?;
         let state = self.service.node.state.read();
-        state.group(group).cloned().ok_or_else(|| Refusal::GroupNotFound(group.to_owned()))
+        state.group(group).cloned().ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))
     }
 
-    fn introduce(&mut self, profile: Profile, topics: Vec<String>) -> Result<(), Refusal> {
+    fn register(&mut self, profile: Profile, topics: Vec<String>) -> Result<(), RequestError> {
         for topic in &topics {
-            self.service.node.allow(&self.caller.access, Subject::topic(topic))?;
+            self.service.node.authorize(&self.caller.access, Resources::topic(topic))?;
         }
         let (clients, client_id) = (&self.service.node.clients, &self.caller.client_id);
-        self.service.introduce(&self.caller, profile)?;
+        self.service.register_client(&self.caller, profile)?;
         if self.stream.is_none() {
-            self.stream = clients.stream_opened(client_id, self.tell.clone());
+            self.stream = clients.stream_opened(client_id, self.notifications.clone());
         }
-        clients.publishes(client_id, topics);
+        clients.record_published_topics(client_id, topics);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@
 //! at least 9.95 s, and a one-minute offset takes 200 minutes to correct.
 //!
 //! A process starts at the wall clock's time, so a restart corrects a large error. If that time is
-//! far ahead of the other nodes' clocks, the process uses their time instead (see `ahead_ms`).
+//! far ahead of the other nodes' clocks, the process uses their time instead (see `clock_ahead_ms`).
 //!
 //! A new leader continues from the last timestamp in its log, so time never goes backwards across
 //! leader changes. The clocks of followers do not affect the state.
@@ -34,13 +34,13 @@ pub fn now_ms() -> u64 {
 /// the wall clock catches up would stall all timers.
 pub fn not_before(earliest_ms: u64) -> u64 {
     let (since_boot, wall_us) = (time::since_boot(), wall_us());
-    let ahead_us = raftmq_raft_store::ahead_ms().saturating_mul(1000) as i64;
+    let ahead_us = raftmq_raft_store::clock_ahead_ms().saturating_mul(1000) as i64;
     let earliest_us = i64::try_from(earliest_ms.saturating_mul(1000)).unwrap_or(i64::MAX);
     CLOCK.with(|clock| {
         let mut clock = clock.lock();
         let clock = clock.get_or_insert(Clock::new(since_boot, wall_us));
         clock.advance_to(since_boot, wall_us);
-        clock.take_off(ahead_us);
+        clock.correct_skew(ahead_us);
         clock.time_us = clock.time_us.max(earliest_us);
         (clock.time_us / 1000) as u64
     })
@@ -51,18 +51,18 @@ struct Clock {
     read_at: Duration,
     time_us: i64,
     /// The startup skew that has been subtracted from `time_us`.
-    taken_off_us: i64,
+    correction_us: i64,
 }
 
 impl Clock {
     fn new(read_at: Duration, time_us: i64) -> Self {
-        Self { read_at, time_us, taken_off_us: 0 }
+        Self { read_at, time_us, correction_us: 0 }
     }
 
     /// Subtracts the amount by which the wall clock was ahead at startup. Idempotent.
-    fn take_off(&mut self, ahead_us: i64) {
-        self.time_us -= ahead_us - self.taken_off_us;
-        self.taken_off_us = ahead_us;
+    fn correct_skew(&mut self, ahead_us: i64) {
+        self.time_us -= ahead_us - self.correction_us;
+        self.correction_us = ahead_us;
     }
 
     /// Advances the clock to `since_boot`. A thread that waited for the lock may pass an older
@@ -72,13 +72,13 @@ impl Clock {
         self.read_at = self.read_at.max(since_boot);
     }
 
-    fn advance(&mut self, passed_us: i64, wall_us: i64) {
-        let slew_max_us = passed_us / SLEW_DIVISOR;
-        let expected_us = self.time_us + passed_us;
+    fn advance(&mut self, elapsed_us: i64, wall_us: i64) {
+        let slew_max_us = elapsed_us / SLEW_DIVISOR;
+        let expected_us = self.time_us + elapsed_us;
         let ahead_us = wall_us - expected_us;
         // The wall clock still has its startup skew, unless it has been fixed since. Assume
         // whichever case is closer.
-        let corrected_us = ahead_us - self.taken_off_us;
+        let corrected_us = ahead_us - self.correction_us;
         let ahead_us = if corrected_us.abs() < ahead_us.abs() { corrected_us } else { ahead_us };
         self.time_us = expected_us + ahead_us.clamp(-slew_max_us, slew_max_us);
     }
@@ -100,14 +100,14 @@ mod tests {
     }
 
     #[test]
-    fn a_right_clock_is_followed() {
+    fn accurate_wall_clock_is_followed() {
         let mut clock = clock();
         clock.advance(SECOND_US, HOUR_US + SECOND_US);
         assert_eq!(clock.time_us, HOUR_US + SECOND_US);
     }
 
     #[test]
-    fn a_thread_that_comes_late_does_not_make_the_clock_run_ahead() {
+    fn out_of_order_reading_does_not_advance_the_clock_twice() {
         let mut clock = clock();
         for seconds in [2, 1, 3] {
             clock.advance_to(Duration::from_secs(seconds), HOUR_US + seconds as i64 * SECOND_US);
@@ -126,19 +126,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_ahead_at_the_start_is_taken_off_once() {
+    fn startup_skew_is_corrected_once() {
         let mut clock = clock();
-        clock.take_off(0);
-        clock.take_off(HOUR_US / 2);
-        clock.take_off(HOUR_US / 2);
+        clock.correct_skew(0);
+        clock.correct_skew(HOUR_US / 2);
+        clock.correct_skew(HOUR_US / 2);
         assert_eq!(clock.time_us, HOUR_US / 2);
     }
 
     /// Otherwise delayed messages would be delivered several minutes earlier each day.
     #[test]
-    fn what_was_taken_off_does_not_come_back() {
+    fn slewing_does_not_undo_the_skew_correction() {
         let (mut clock, ahead_us) = (clock(), HOUR_US / 2);
-        clock.take_off(ahead_us);
+        clock.correct_skew(ahead_us);
         clock.advance(HOUR_US, 2 * HOUR_US);
         assert_eq!(clock.time_us, 2 * HOUR_US - ahead_us);
         // The wall clock has been fixed.

@@ -13,8 +13,8 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
 
 use crate::state::Delivery;
-use crate::state::Handover;
 use crate::state::IndexEntry;
+use crate::state::PopContext;
 use crate::state::SharedState;
 use crate::state::command;
 use crate::state::command::Command;
@@ -29,7 +29,7 @@ pub(crate) struct QueuePosition {
 }
 
 impl QueuePosition {
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_position(&self, other: &Self) -> bool {
         (self.topic_id, self.queue_id, self.offset)
             == (other.topic_id, other.queue_id, other.offset)
     }
@@ -43,9 +43,10 @@ pub(crate) struct Names {
 }
 
 impl Names {
-    pub(crate) fn of(state: &SharedState) -> Self {
-        let topics = state.in_topics(|it| Some((it.record.id, it.record.name.clone())));
-        let groups = state.in_groups(|group| (group.id, group.name.clone()));
+    pub(crate) fn from_state(state: &SharedState) -> Self {
+        let topics =
+            state.filter_map_topics(|topic| Some((topic.record.id, topic.record.name.clone())));
+        let groups = state.map_groups(|group| (group.id, group.name.clone()));
         Self { topics: topics.into_iter().collect(), groups: groups.into_iter().collect() }
     }
 
@@ -76,7 +77,7 @@ pub(crate) struct History {
     message_id: Vec<u8>,
     positions: Vec<QueuePosition>,
     /// The delivery state, by (index in `positions`, consumer group ID).
-    tracks: BTreeMap<(usize, u32), Track>,
+    group_states: BTreeMap<(usize, u32), GroupState>,
     events: Vec<wire::HistoryEvent>,
     /// The latest entry timestamp. As in the state machine, it never decreases.
     time_ms: u64,
@@ -86,7 +87,7 @@ pub(crate) struct History {
 
 /// The replayed state of one consumer group for one position of the message.
 #[derive(Debug, Default)]
-struct Track {
+struct GroupState {
     /// The group's next offset in the queue, or `None` if it is unknown.
     cursor: Option<u64>,
     delivery: Option<Delivery>,
@@ -99,7 +100,7 @@ impl History {
             names,
             message_id: message_id.to_vec(),
             positions,
-            tracks: BTreeMap::new(),
+            group_states: BTreeMap::new(),
             events: Vec::new(),
             time_ms: 0,
             log_index: 0,
@@ -107,7 +108,7 @@ impl History {
     }
 
     /// Adds the first event, which describes the send.
-    pub(crate) fn begin(&mut self, event: wire::HistoryEvent) {
+    pub(crate) fn push_initial_event(&mut self, event: wire::HistoryEvent) {
         self.events.push(event);
     }
 
@@ -122,48 +123,55 @@ impl History {
 
     /// Replays the next log entry. Each command is paired with its ordinal in the entry; sends may
     /// be omitted.
-    pub(crate) fn entry(&mut self, log_index: u64, time_ms: u64, commands: &[(u64, Command)]) {
+    pub(crate) fn replay_entry(
+        &mut self,
+        log_index: u64,
+        time_ms: u64,
+        commands: &[(u64, Command)],
+    ) {
         self.log_index = log_index;
         self.time_ms = self.time_ms.max(time_ms);
         for (ordinal, command) in commands {
-            self.command(log_index * command::COMMANDS_MAX as u64 + ordinal, command);
+            self.replay_command(log_index * command::COMMANDS_MAX as u64 + ordinal, command);
         }
-        self.came_into_queues(commands);
+        self.record_requeues(commands);
     }
 
-    fn command(&mut self, nonce: u64, command: &Command) {
-        match command {
-            Command::Checkout(checkout) => self.checkout(nonce, checkout),
+    fn replay_command(&mut self, nonce: u64, replay_command: &Command) {
+        match replay_command {
+            Command::Pop(pop) => self.pop(nonce, pop),
             Command::Ack(ack) => self.ack(&ack.receipt.unwrap_or_default()),
             Command::ChangeInvisible(change) => self.change_invisible(nonce, change),
             Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter),
             Command::Renew(renew) => self.renew(renew),
             Command::ReleaseClient(release) => self.release_client(release),
-            Command::SetOffsets(it) => {
-                self.move_cursors((it.group_id, it.topic_id), &it.queues, false)
+            Command::SetOffsets(reset) => {
+                self.move_cursors((reset.group_id, reset.topic_id), &reset.queues, false)
             }
-            Command::CommitOffsets(it) => {
-                self.move_cursors((it.group_id, it.topic_id), &it.queues, true)
+            Command::CommitOffsets(commit) => {
+                self.move_cursors((commit.group_id, commit.topic_id), &commit.queues, true)
             }
             // A trim moves cursors past the deleted messages, so their positions become unknown.
             Command::Trim(_) | Command::TrimQueues(_) => {
-                self.tracks.values_mut().for_each(|track| track.cursor = None);
+                self.group_states.values_mut().for_each(|state| state.cursor = None);
             }
             _ => (),
         }
     }
 
     /// Adds an event for each position at which the current entry requeued the message.
-    fn came_into_queues(&mut self, commands: &[(u64, Command)]) {
+    fn record_requeues(&mut self, commands: &[(u64, Command)]) {
         let arrived =
             |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
         let arrived: Vec<QueuePosition> = self.positions.iter().filter(arrived).copied().collect();
         for position in arrived {
             let redriven_from = commands.iter().find_map(|(_, command)| match command {
                 Command::Redrive(redrive) => {
-                    let here =
-                        redrive.messages.iter().any(|it| it.to_topic_id == position.topic_id);
-                    here.then_some(redrive.topic_id)
+                    let is_target = redrive
+                        .messages
+                        .iter()
+                        .any(|message| message.to_topic_id == position.topic_id);
+                    is_target.then_some(redrive.topic_id)
                 }
                 _ => None,
             });
@@ -182,72 +190,74 @@ impl History {
         }
     }
 
-    fn checkout(&mut self, nonce: u64, checkout: &wire::Checkout) {
-        for (at, position) in self.positions.clone().into_iter().enumerate() {
-            if position.topic_id != checkout.topic_id {
+    fn pop(&mut self, nonce: u64, pop: &wire::Pop) {
+        for (index, position) in self.positions.clone().into_iter().enumerate() {
+            if position.topic_id != pop.topic_id {
                 continue;
             }
-            for part in checkout.queues.iter().filter(|part| part.queue_id == position.queue_id) {
-                self.part_of_checkout(nonce, checkout, part, at, &position);
+            for part in pop.queues.iter().filter(|part| part.queue_id == position.queue_id) {
+                self.pop_queue(nonce, pop, part, index, &position);
             }
         }
     }
 
     /// Replays a pop for one queue, in the same order as the applier: dropped messages, repeated
     /// responses, redeliveries, first deliveries.
-    fn part_of_checkout(
+    fn pop_queue(
         &mut self,
         nonce: u64,
-        checkout: &wire::Checkout,
-        part: &wire::QueueCheckout,
-        at: usize,
+        pop: &wire::Pop,
+        part: &wire::QueuePop,
+        index: usize,
         position: &QueuePosition,
     ) {
         let (time_ms, offset) = (self.time_ms, position.offset);
-        let track = self.tracks.entry((at, checkout.group_id)).or_default();
-        let mut happened = Vec::new();
-        let handover = Handover::new(checkout, nonce, time_ms);
+        let state = self.group_states.entry((index, pop.group_id)).or_default();
+        let mut events = Vec::new();
+        let context = PopContext::new(pop, nonce, time_ms);
         if part.dropped.contains(&offset)
-            && track.delivery.as_ref().is_some_and(|it| it.is_free(time_ms))
+            && state.delivery.as_ref().is_some_and(|delivery| delivery.is_visible(time_ms))
         {
-            track.delivery = None;
-            happened.push((Kind::PassedOver, 0));
+            state.delivery = None;
+            events.push((Kind::PassedOver, 0));
         }
         if part.reread.contains(&offset)
-            && let Some(record) = track.delivery.as_ref().and_then(|it| handover.repeated(it))
+            && let Some(record) =
+                state.delivery.as_ref().and_then(|delivery| context.retried_delivery(delivery))
         {
-            happened.push((Kind::Repeated, record.attempt));
-            track.delivery = Some(record.into());
+            events.push((Kind::Repeated, record.attempt));
+            state.delivery = Some(record.into());
         }
         if part.again.contains(&offset)
-            && let Some(record) = track.delivery.as_ref().and_then(|it| handover.again(it))
+            && let Some(record) =
+                state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery))
         {
-            happened.push((Kind::HandedOut, record.attempt));
-            track.delivery = Some(record.into());
+            events.push((Kind::HandedOut, record.attempt));
+            state.delivery = Some(record.into());
         }
         // If the pop starts at a different cursor, a leader change made it stale.
-        let at_cursor = track.cursor.is_none_or(|cursor| cursor == part.from_offset);
+        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset);
         if part.next_offset != part.from_offset && at_cursor {
-            track.cursor = Some(part.next_offset);
+            state.cursor = Some(part.next_offset);
             if (part.from_offset..part.next_offset).contains(&offset) {
                 let (kind, delivery) = if part.held.contains(&offset) {
-                    (Kind::HeldBack, Some(Delivery::HeldBack { message_group_hash: 0 }))
+                    (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
                 } else if part.taken.contains(&offset) {
-                    (Kind::HandedOut, Some(handover.first(0).into()))
+                    (Kind::HandedOut, Some(context.first_delivery(0).into()))
                 } else {
                     (Kind::PassedOver, None)
                 };
-                happened.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
-                track.delivery = delivery;
+                events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
+                state.delivery = delivery;
             }
         }
-        for (kind, attempt) in happened {
-            let out = attempt > 0;
-            self.push(at, checkout.group_id, |event| wire::HistoryEvent {
+        for (kind, attempt) in events {
+            let is_delivered = attempt > 0;
+            self.push_event(index, pop.group_id, |event| wire::HistoryEvent {
                 kind: kind.into(),
                 attempt,
-                client_id: if out { checkout.client_id.clone() } else { String::new() },
-                until_ms: if out { checkout.visible_at_ms } else { 0 },
+                client_id: if is_delivered { pop.client_id.clone() } else { String::new() },
+                until_ms: if is_delivered { pop.visible_at_ms } else { 0 },
                 ..event
             });
         }
@@ -255,18 +265,18 @@ impl History {
 
     fn ack(&mut self, receipt: &wire::Receipt) {
         let time_ms = self.time_ms;
-        let Some((at, track)) = self.track(receipt) else { return };
+        let Some((index, state)) = self.state_for_receipt(receipt) else { return };
         // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
-        let Some(delivery) = &track.delivery else { return };
+        let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = match delivery.is_current(receipt.nonce, time_ms) {
+        let kind = match delivery.is_receipt_valid(receipt.nonce, time_ms) {
             true => Kind::Acked,
             false => Kind::TooLate,
         };
         if kind == Kind::Acked {
-            track.delivery = None;
+            state.delivery = None;
         }
-        self.push(at, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             ..event
@@ -276,17 +286,17 @@ impl History {
     fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
         let receipt = change.receipt.unwrap_or_default();
         let time_ms = self.time_ms;
-        let Some((at, track)) = self.track(&receipt) else { return };
-        let Some(delivery) = &track.delivery else { return };
+        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
+        let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
         let (kind, until_ms) = match delivery.change_invisible(change, nonce, time_ms) {
             None => (Kind::TooLate, 0),
             Some(record) => {
-                track.delivery = Some(record.into());
+                state.delivery = Some(record.into());
                 (Kind::InvisibleChanged, change.visible_at_ms)
             }
         };
-        self.push(at, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             until_ms,
@@ -297,19 +307,19 @@ impl History {
     fn dead_letter(&mut self, command: &wire::DeadLetter) {
         let receipt = command.receipt.unwrap_or_default();
         let time_ms = self.time_ms;
-        let Some((at, track)) = self.track(&receipt) else { return };
-        let Some(delivery) = &track.delivery else { return };
+        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
+        let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = match delivery.is_given_up(command, time_ms) {
+        let kind = match delivery.should_dead_letter(command, time_ms) {
             true => Kind::DeadLettered,
             // A newer delivery made the leader's command stale, so it had no effect.
             false if command.exhausted => return,
             false => Kind::TooLate,
         };
         if kind == Kind::DeadLettered {
-            track.delivery = None;
+            state.delivery = None;
         }
-        self.push(at, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             ..event
@@ -318,39 +328,40 @@ impl History {
 
     fn renew(&mut self, renew: &wire::Renew) {
         for receipt in &renew.receipts {
-            let Some((at, track)) = self.track(receipt) else { continue };
-            let delivery = track.delivery.as_ref();
-            let record = delivery.and_then(|it| it.renew(receipt.nonce, Some(renew.visible_at_ms)));
+            let Some((index, state)) = self.state_for_receipt(receipt) else { continue };
+            let delivery = state.delivery.as_ref();
+            let record = delivery
+                .and_then(|delivery| delivery.renew(receipt.nonce, Some(renew.visible_at_ms)));
             let Some(record) = record else { continue };
             let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
             let attempt = record.attempt;
-            track.delivery = Some(record.into());
-            self.note_renewal(at, receipt.group_id, attempt, client_id, renew.visible_at_ms);
+            state.delivery = Some(record.into());
+            self.record_renewal(index, receipt.group_id, attempt, client_id, renew.visible_at_ms);
         }
     }
 
     /// Records a renewal. Renewals occur every few seconds while a consumer works, so consecutive
     /// ones are merged into one event.
-    fn note_renewal(
+    fn record_renewal(
         &mut self,
-        at: usize,
+        index: usize,
         group_id: u32,
         attempt: u32,
         client_id: String,
         until_ms: u64,
     ) {
         let group = self.names.group(group_id);
-        let position = self.positions.get(at).map(|position| self.names.position(position));
-        let of_this =
+        let position = self.positions.get(index).map(|position| self.names.position(position));
+        let is_same_delivery =
             |event: &&mut wire::HistoryEvent| event.group == group && event.place == position;
-        if let Some(last) = self.events.iter_mut().rev().find(of_this)
+        if let Some(last) = self.events.iter_mut().rev().find(is_same_delivery)
             && last.kind() == Kind::Renewed
         {
             last.count += 1;
             last.until_ms = until_ms;
             return;
         }
-        self.push(at, group_id, |event| wire::HistoryEvent {
+        self.push_event(index, group_id, |event| wire::HistoryEvent {
             kind: Kind::Renewed.into(),
             attempt,
             client_id,
@@ -362,14 +373,16 @@ impl History {
 
     fn release_client(&mut self, release: &wire::ReleaseClient) {
         let mut released = Vec::new();
-        for ((at, group_id), track) in &mut self.tracks {
-            let delivery = track.delivery.as_ref();
-            let Some(record) = delivery.and_then(|it| it.release(release)) else { continue };
-            released.push((*at, *group_id, record.attempt));
-            track.delivery = Some(record.into());
+        for ((index, group_id), state) in &mut self.group_states {
+            let delivery = state.delivery.as_ref();
+            let Some(record) = delivery.and_then(|delivery| delivery.release(release)) else {
+                continue;
+            };
+            released.push((*index, *group_id, record.attempt));
+            state.delivery = Some(record.into());
         }
-        for (at, group_id, attempt) in released {
-            self.push(at, group_id, |event| wire::HistoryEvent {
+        for (index, group_id, attempt) in released {
+            self.push_event(index, group_id, |event| wire::HistoryEvent {
                 kind: Kind::Released.into(),
                 attempt,
                 client_id: release.client_id.clone(),
@@ -385,22 +398,25 @@ impl History {
         queues: &[wire::QueueOffset],
         is_commit: bool,
     ) {
-        for (at, position) in self.positions.clone().into_iter().enumerate() {
+        for (index, position) in self.positions.clone().into_iter().enumerate() {
             if position.topic_id != topic_id {
                 continue;
             }
             for queue in queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
-                let track = self.tracks.entry((at, group_id)).or_default();
-                let passed = track.cursor.is_some_and(|cursor| cursor > position.offset);
-                if is_commit && track.cursor.is_some_and(|cursor| cursor > queue.offset) {
+                let state = self.group_states.entry((index, group_id)).or_default();
+                let passed = state.cursor.is_some_and(|cursor| cursor > position.offset);
+                if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset) {
                     continue;
                 }
-                let is_out = track.delivery.as_ref().is_some_and(|it| !it.is_free(self.time_ms));
-                let stays = is_commit && is_out;
-                let forgotten = !stays && track.delivery.take().is_some();
-                track.cursor = Some(queue.offset);
-                if forgotten || passed != (queue.offset > position.offset) {
-                    self.push(at, group_id, |event| wire::HistoryEvent {
+                let is_inflight = state
+                    .delivery
+                    .as_ref()
+                    .is_some_and(|delivery| !delivery.is_visible(self.time_ms));
+                let keeps_delivery = is_commit && is_inflight;
+                let is_revoked = !keeps_delivery && state.delivery.take().is_some();
+                state.cursor = Some(queue.offset);
+                if is_revoked || passed != (queue.offset > position.offset) {
+                    self.push_event(index, group_id, |event| wire::HistoryEvent {
                         kind: Kind::OffsetReset.into(),
                         cursor: queue.offset,
                         ..event
@@ -411,21 +427,21 @@ impl History {
     }
 
     /// Returns the position index and the group state that a receipt refers to, ignoring its nonce.
-    fn track(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut Track)> {
-        let at = self.positions.iter().position(|position| {
+    fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
+        let index = self.positions.iter().position(|position| {
             (position.topic_id, position.queue_id, position.offset)
                 == (receipt.topic_id, receipt.queue_id, receipt.offset)
         })?;
-        Some((at, self.tracks.get_mut(&(at, receipt.group_id))?))
+        Some((index, self.group_states.get_mut(&(index, receipt.group_id))?))
     }
 
-    fn push(
+    fn push_event(
         &mut self,
-        at: usize,
+        index: usize,
         group_id: u32,
         fill: impl FnOnce(wire::HistoryEvent) -> wire::HistoryEvent,
     ) {
-        let Some(position) = self.positions.get(at) else { return };
+        let Some(position) = self.positions.get(index) else { return };
         let event = wire::HistoryEvent {
             group: self.names.group(group_id),
             ..self.event(Kind::Stored, position)
@@ -466,8 +482,8 @@ mod tests {
         History::new(Names::default(), b"id", vec![position])
     }
 
-    fn checkout(part: wire::QueueCheckout, visible_at_ms: u64, renew: &str) -> Command {
-        Command::Checkout(wire::Checkout {
+    fn pop(part: wire::QueuePop, visible_at_ms: u64, renew: &str) -> Command {
+        Command::Pop(wire::Pop {
             group_id: IDS.0,
             topic_id: IDS.1,
             queues: vec![part],
@@ -479,13 +495,13 @@ mod tests {
         })
     }
 
-    fn new(from_offset: u64, next_offset: u64) -> wire::QueueCheckout {
+    fn first_delivery(from_offset: u64, next_offset: u64) -> wire::QueuePop {
         let taken = (from_offset..next_offset).collect();
-        wire::QueueCheckout { from_offset, next_offset, taken, ..Default::default() }
+        wire::QueuePop { from_offset, next_offset, taken, ..Default::default() }
     }
 
-    fn again() -> wire::QueueCheckout {
-        wire::QueueCheckout { again: vec![5], ..Default::default() }
+    fn redelivery() -> wire::QueuePop {
+        wire::QueuePop { again: vec![5], ..Default::default() }
     }
 
     /// Returns the receipt of the delivery made by the first command of entry `log_index`.
@@ -495,25 +511,25 @@ mod tests {
     }
 
     /// Replays each (time, command) pair as one entry. Returns the kind and attempt of each event.
-    fn told(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
+    fn replay(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
         let mut history = history();
         for (log_index, (time_ms, command)) in (11..).zip(commands) {
-            history.entry(log_index, time_ms, &[(0, command)]);
+            history.replay_entry(log_index, time_ms, &[(0, command)]);
         }
         history.into_events().iter().map(|event| (event.kind(), event.attempt)).collect()
     }
 
     #[test]
-    fn what_changes_nothing_is_not_told() {
+    fn commands_without_effect_produce_no_events() {
         let ack = |log_index| Command::Ack(wire::Ack { receipt: Some(receipt(log_index)) });
         let commands = vec![
-            (100, checkout(new(0, 3), 200, "")),
+            (100, pop(first_delivery(0, 3), 200, "")),
             // This pop is stale after a leader change: it does not start at the cursor.
-            (100, checkout(new(4, 8), 200, "")),
-            (100, checkout(new(3, 8), 200, "")),
+            (100, pop(first_delivery(4, 8), 200, "")),
+            (100, pop(first_delivery(3, 8), 200, "")),
             // The message is still invisible.
-            (199, checkout(again(), 300, "")),
-            (200, checkout(again(), 300, "")),
+            (199, pop(redelivery(), 300, "")),
+            (200, pop(redelivery(), 300, "")),
             (201, ack(13)),
             (202, ack(15)),
             // A duplicate acknowledgement has no effect.
@@ -521,27 +537,27 @@ mod tests {
         ];
         let expected =
             [(Kind::HandedOut, 1), (Kind::HandedOut, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
-        assert_eq!(told(commands), expected);
+        assert_eq!(replay(commands), expected);
     }
 
     #[test]
-    fn a_suspended_message_comes_again_as_the_same_attempt() {
+    fn suspended_message_is_redelivered_as_the_same_attempt() {
         let change = |suspended| {
             let receipt = Some(receipt(11));
             let change = wire::ChangeInvisible { receipt, visible_at_ms: 5, suspended };
             let commands = vec![
-                (1, checkout(new(0, 8), 9, "")),
+                (1, pop(first_delivery(0, 8), 9, "")),
                 (2, Command::ChangeInvisible(change)),
-                (5, checkout(again(), 9, "")),
+                (5, pop(redelivery(), 9, "")),
             ];
-            told(commands).last().copied()
+            replay(commands).last().copied()
         };
         assert_eq!(change(true), Some((Kind::HandedOut, 1)));
         assert_eq!(change(false), Some((Kind::HandedOut, 2)));
     }
 
     #[test]
-    fn a_repeated_change_is_made_again_under_the_same_receipt() {
+    fn retried_invisible_time_change_keeps_the_same_receipt() {
         let change = |log_index, visible_at_ms| {
             let receipt = Some(receipt(log_index));
             Command::ChangeInvisible(wire::ChangeInvisible {
@@ -551,28 +567,29 @@ mod tests {
             })
         };
         let commands = vec![
-            (1, checkout(new(0, 8), 9, "")),
+            (1, pop(first_delivery(0, 8), 9, "")),
             (2, change(11, 19)),
             (3, change(11, 29)),
             (28, Command::Ack(wire::Ack { receipt: Some(receipt(12)) })),
         ];
         let changed = (Kind::InvisibleChanged, 1);
-        assert_eq!(told(commands), [(Kind::HandedOut, 1), changed, changed, (Kind::Acked, 1)]);
-        let late = vec![(1, checkout(new(0, 8), 9, "")), (2, change(11, 19)), (19, change(11, 29))];
-        assert_eq!(told(late), [(Kind::HandedOut, 1), changed, (Kind::TooLate, 1)]);
+        assert_eq!(replay(commands), [(Kind::HandedOut, 1), changed, changed, (Kind::Acked, 1)]);
+        let late =
+            vec![(1, pop(first_delivery(0, 8), 9, "")), (2, change(11, 19)), (19, change(11, 29))];
+        assert_eq!(replay(late), [(Kind::HandedOut, 1), changed, (Kind::TooLate, 1)]);
     }
 
     #[test]
-    fn what_nobody_wants_is_passed_over_and_held_back_messages_come_later() {
-        let unwanted = wire::QueueCheckout { taken: Vec::new(), ..new(0, 8) };
-        assert_eq!(told(vec![(1, checkout(unwanted, 9, ""))]), [(Kind::PassedOver, 0)]);
-        let held = wire::QueueCheckout { held: vec![5], ..new(0, 8) };
-        let commands = vec![(1, checkout(held, 9, "")), (2, checkout(again(), 9, ""))];
-        assert_eq!(told(commands), [(Kind::HeldBack, 0), (Kind::HandedOut, 1)]);
+    fn unmatched_messages_are_skipped_and_deferred_ones_delivered_later() {
+        let unwanted = wire::QueuePop { taken: Vec::new(), ..first_delivery(0, 8) };
+        assert_eq!(replay(vec![(1, pop(unwanted, 9, ""))]), [(Kind::PassedOver, 0)]);
+        let deferred = wire::QueuePop { held: vec![5], ..first_delivery(0, 8) };
+        let commands = vec![(1, pop(deferred, 9, "")), (2, pop(redelivery(), 9, ""))];
+        assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::HandedOut, 1)]);
     }
 
     #[test]
-    fn renewals_in_a_row_are_one_event() {
+    fn consecutive_renewals_are_merged_into_one_event() {
         let renew = |visible_at_ms| {
             Command::Renew(wire::Renew {
                 receipts: vec![receipt(11)],
@@ -587,7 +604,7 @@ mod tests {
         let dead_letter = wire::DeadLetter { receipt: Some(receipt(11)), exhausted: true };
         let mut history = history();
         let commands = [
-            checkout(new(0, 8), 10, "c"),
+            pop(first_delivery(0, 8), 10, "c"),
             renew(12),
             renew(14),
             release,
@@ -595,7 +612,7 @@ mod tests {
             Command::DeadLetter(dead_letter),
         ];
         for (log_index, command) in (11..).zip(commands) {
-            history.entry(log_index, log_index, &[(0, command)]);
+            history.replay_entry(log_index, log_index, &[(0, command)]);
         }
         let events = history.into_events();
         let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();

@@ -36,7 +36,7 @@ use crate::state::SharedState;
 use crate::state::command;
 use crate::state::command::COMMANDS_MAX;
 use crate::state::command::Command;
-use crate::state::command::Encoded;
+use crate::state::command::EncodedCommand;
 
 /// The maximum total size of the commands in one entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -45,7 +45,7 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
 /// The maximum number of large entries in flight. The disk does one flush at a time, so a higher
 /// limit would only make the entries smaller.
-const ENTRIES_UNDER_WAY: usize = 3;
+const INFLIGHT_ENTRIES_MAX: usize = 3;
 /// The capacity of each queue, in commands. When it is full, callers wait in FIFO order. It exceeds
 /// the number of client requests that can be in flight.
 const QUEUE_LENGTH: usize = 65_536;
@@ -56,10 +56,10 @@ const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// has half the maximum number of changes.
 const LARGE_BYTES: usize = 64 << 10;
 /// The head start, in bytes, that each client gets over commands that are not assigned to a client.
-const TURN_BYTES: u64 = 16 << 10;
+const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
 
 /// The result of a proposal: the state machine's reply, or the reason why there is none.
-pub type Outcome = Result<CommandReply, ProposeError>;
+pub type ProposeResult = Result<CommandReply, ProposeError>;
 
 tokio::task_local! {
     /// The hash of the client address on whose behalf the current task submits commands.
@@ -79,10 +79,10 @@ struct Proposal {
     /// The fair queuing key. Commands with `None` bypass fair queuing but keep their relative
     /// order.
     client: Option<u64>,
-    command: Encoded,
-    reply: oneshot::Sender<Outcome>,
-    _place: OwnedSemaphorePermit,
-    _room: Option<OwnedSemaphorePermit>,
+    command: EncodedCommand,
+    reply: oneshot::Sender<ProposeResult>,
+    _slot_permit: OwnedSemaphorePermit,
+    _bytes_permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A handle for proposing commands. Cheap to clone.
@@ -96,22 +96,22 @@ pub struct Proposer {
 #[derive(Clone)]
 struct Queue {
     proposals: mpsc::UnboundedSender<Proposal>,
-    places: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
     /// One permit for each byte that may still be queued.
-    room: Arc<Semaphore>,
+    byte_budget: Arc<Semaphore>,
     raft: RaftHandle,
 }
 
 impl Queue {
-    fn new(raft: RaftHandle) -> (Self, Turns) {
-        let (proposals, arriving) = mpsc::unbounded_channel();
-        let [places, room] =
+    fn new(raft: RaftHandle) -> (Self, FairQueue) {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let [slots, byte_budget] =
             [QUEUE_LENGTH, QUEUE_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
-        (Self { proposals, places, room, raft }, Turns::new(arriving))
+        (Self { proposals, slots, byte_budget, raft }, FairQueue::new(receiver))
     }
 
     async fn slot(&self) -> Result<Slot, ProposeError> {
-        match self.places.clone().acquire_owned().await {
+        match self.slots.clone().acquire_owned().await {
             Ok(permit) => {
                 let (proposals, raft) = (self.proposals.clone(), self.raft.clone());
                 Ok(Slot { permit, proposals, raft })
@@ -121,10 +121,10 @@ impl Queue {
     }
 
     /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
-    async fn take_room(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+    async fn reserve_bytes(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let bytes = bytes.min(QUEUE_BYTES_MAX) as u32;
         // Acquiring fails only if the semaphore is closed, which never happens.
-        self.room.clone().acquire_many_owned(bytes).await.ok()
+        self.byte_budget.clone().acquire_many_owned(bytes).await.ok()
     }
 }
 
@@ -142,8 +142,8 @@ impl Slot {
         let client = match command {
             // A pop depends on all earlier pops, including other clients', so it must not be
             // reordered.
-            Command::Checkout(_) => None,
-            _ => client(),
+            Command::Pop(_) => None,
+            _ => current_client(),
         };
         self.send(client, command::encode(command), None)
     }
@@ -151,56 +151,64 @@ impl Slot {
     fn send(
         self,
         client: Option<u64>,
-        command: Encoded,
-        room: Option<OwnedSemaphorePermit>,
+        command: EncodedCommand,
+        bytes_permit: Option<OwnedSemaphorePermit>,
     ) -> Submitted {
-        let (reply, outcome) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         match self.raft.require_feature_level(command.feature_level()) {
             Ok(()) => {
-                let (_place, _room) = (self.permit, room);
+                let (_slot_permit, _bytes_permit) = (self.permit, bytes_permit);
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
-                let _ = self.proposals.send(Proposal { client, command, reply, _place, _room });
+                let _ = self.proposals.send(Proposal {
+                    client,
+                    command,
+                    reply,
+                    _slot_permit,
+                    _bytes_permit,
+                });
             }
             Err(error) => {
                 // This cannot fail, because the receiver is still in scope.
                 let _ = reply.send(Err(error));
             }
         }
-        Submitted(outcome)
+        Submitted(receiver)
     }
 }
 
 /// Returns the client that the current task works for, or `None` for internal and admin commands.
-fn client() -> Option<u64> {
+fn current_client() -> Option<u64> {
     CLIENT.try_with(|client| *client).ok()
 }
 
 /// A handle to the result of a submitted command.
-pub struct Submitted(oneshot::Receiver<Outcome>);
+pub struct Submitted(oneshot::Receiver<ProposeResult>);
 
 impl Submitted {
     /// Waits until the command has been applied, and returns the reply.
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn outcome(self) -> Outcome {
-        self.0.await.unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer has stopped".to_owned())))
+    pub async fn outcome(self) -> ProposeResult {
+        self.0
+            .await
+            .unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer has stopped".to_owned())))
     }
 }
 
 impl Proposer {
     /// Spawns the task that proposes to `raft`. The task exits when the last handle is dropped.
     pub fn start(raft: RaftHandle, state: Arc<SharedState>) -> Self {
-        let (small, small_waiting) = Queue::new(raft.clone());
-        let (large, large_waiting) = Queue::new(raft.clone());
-        raftmq_env::task::spawn(run(raft, state, Waiting::new(small_waiting, large_waiting)));
+        let (small, small_backlog) = Queue::new(raft.clone());
+        let (large, large_backlog) = Queue::new(raft.clone());
+        raftmq_env::task::spawn(run(raft, state, Batcher::new(small_backlog, large_backlog)));
         Self { small, large }
     }
 
     /// Returns the number of commands that are waiting to be added to an entry.
     pub(crate) fn waiting_count(&self) -> usize {
-        let waiting = |queue: &Queue| QUEUE_LENGTH - queue.places.available_permits();
+        let waiting = |queue: &Queue| QUEUE_LENGTH - queue.slots.available_permits();
         waiting(&self.small) + waiting(&self.large)
     }
 
@@ -216,138 +224,141 @@ impl Proposer {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(&self, command: &Command) -> Outcome {
+    pub async fn propose(&self, command: &Command) -> ProposeResult {
         let record_bytes = command.record_bytes();
         if record_bytes >= LARGE_BYTES {
             // Reserve capacity before encoding, which doubles the command's memory use.
-            let room = self.large.take_room(record_bytes).await;
+            let bytes_permit = self.large.reserve_bytes(record_bytes).await;
             let slot = self.large.slot().await?;
-            return slot.send(client(), command::encode(command), room).outcome().await;
+            return slot
+                .send(current_client(), command::encode(command), bytes_permit)
+                .outcome()
+                .await;
         }
         self.propose_encoded(command::encode(command)).await
     }
 
     /// Like [`Self::propose`], but for a command that is already encoded.
-    pub(crate) async fn propose_encoded(&self, command: Encoded) -> Outcome {
+    pub(crate) async fn propose_encoded(&self, command: EncodedCommand) -> ProposeResult {
         let queue = if command.cost() < LARGE_BYTES { &self.small } else { &self.large };
-        let room = queue.take_room(command.size()).await;
-        queue.slot().await?.send(client(), command, room).outcome().await
+        let bytes_permit = queue.reserve_bytes(command.size()).await;
+        queue.slot().await?.send(current_client(), command, bytes_permit).outcome().await
     }
 }
 
-async fn run(raft: RaftHandle, state: Arc<SharedState>, mut waiting: Waiting) {
-    let mut under_way = Vec::new();
+async fn run(raft: RaftHandle, state: Arc<SharedState>, mut batcher: Batcher) {
+    let mut inflight = Vec::new();
     let mut last_ms = 0;
     loop {
-        let may_begin = under_way.len() < waiting.under_way_max;
+        let can_propose = inflight.len() < batcher.inflight_max;
         tokio::select! {
             biased;
-            () = until_answered(&mut under_way), if !under_way.is_empty() => (),
-            first = waiting.next(), if may_begin => {
+            () = wait_for_completion(&mut inflight), if !inflight.is_empty() => (),
+            first = batcher.next(), if can_propose => {
                 let Some(first) = first else { break };
                 // A task that was just woken runs before all others (Tokio's LIFO slot). Yielding
                 // lets other ready callers submit first, so that their commands share an entry. It
                 // also wakes another thread, which is wasteful when commands arrive one by one.
-                if waiting.is_shared {
+                if batcher.was_batched {
                     tokio::task::yield_now().await;
                 }
-                let batch = waiting.gather(first);
+                let batch = batcher.next_batch(first);
                 last_ms = clock::not_before(state.read().time_ms.max(last_ms));
-                under_way.push(Box::pin(propose(&raft, last_ms, batch).await));
+                inflight.push(Box::pin(propose(&raft, last_ms, batch).await));
             }
         }
     }
-    join_all(under_way).await;
+    join_all(inflight).await;
 }
 
 /// Waits until at least one in-flight entry completes, and removes the completed ones.
 /// `FuturesOrdered` would wake this task again after each full poll, and Tokio wakes another thread
 /// for a task that is woken while it runs.
-async fn until_answered<F: Future<Output = ()>>(under_way: &mut Vec<Pin<Box<F>>>) {
-    let count = under_way.len();
+async fn wait_for_completion<F: Future<Output = ()>>(inflight: &mut Vec<Pin<Box<F>>>) {
+    let count = inflight.len();
     poll_fn(|context| {
-        under_way.retain_mut(|entry| entry.as_mut().poll(context).is_pending());
-        if under_way.len() < count { Poll::Ready(()) } else { Poll::Pending }
+        inflight.retain_mut(|entry| entry.as_mut().poll(context).is_pending());
+        if inflight.len() < count { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
 
 /// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair
 /// queuing.
-struct Turns {
-    arriving: mpsc::UnboundedReceiver<Proposal>,
+struct FairQueue {
+    receiver: mpsc::UnboundedReceiver<Proposal>,
     /// The backlog, ordered by (virtual start time, sequence number). A client's command starts
     /// where its previous command ends, so clients that have used less go first.
-    left: BTreeMap<(u64, u64), Proposal>,
+    backlog: BTreeMap<(u64, u64), Proposal>,
     /// The virtual start time of the most recently dequeued command.
-    position: u64,
-    /// The virtual start time of the next command of each client that is ahead of `position`.
+    virtual_time: u64,
+    /// The virtual start time of the next command of each client that is ahead of `virtual_time`.
     next_starts: HashMap<u64, u64>,
-    next_number: u64,
+    next_sequence: u64,
 }
 
-impl Turns {
-    fn new(arriving: mpsc::UnboundedReceiver<Proposal>) -> Self {
-        let (left, next_starts) = Default::default();
-        Self { arriving, left, position: 0, next_starts, next_number: 0 }
+impl FairQueue {
+    fn new(receiver: mpsc::UnboundedReceiver<Proposal>) -> Self {
+        let (backlog, next_starts) = Default::default();
+        Self { receiver, backlog, virtual_time: 0, next_starts, next_sequence: 0 }
     }
 
     /// Waits for the next command. Returns `None` once all senders have been dropped.
     async fn next(&mut self) -> Option<Proposal> {
-        match self.take() {
+        match self.try_next() {
             Some(next) => Some(next),
-            None => self.arriving.recv().await,
+            None => self.receiver.recv().await,
         }
     }
 
     /// Returns the next command without waiting.
-    fn take(&mut self) -> Option<Proposal> {
-        let Some(((start, _), next)) = self.left.pop_first() else {
-            return self.arriving.try_recv().ok();
+    fn try_next(&mut self) -> Option<Proposal> {
+        let Some(((start, _), next)) = self.backlog.pop_first() else {
+            return self.receiver.try_recv().ok();
         };
-        self.position = start;
+        self.virtual_time = start;
         Some(next)
     }
 
     /// Assigns a virtual start time to each newly received command and moves it to the backlog.
-    fn sort(&mut self) {
-        self.next_starts.retain(|_, start| *start > self.position);
-        while let Ok(proposal) = self.arriving.try_recv() {
+    fn schedule_received(&mut self) {
+        self.next_starts.retain(|_, start| *start > self.virtual_time);
+        while let Ok(proposal) = self.receiver.try_recv() {
             let start = match proposal.client {
                 Some(client) => {
-                    let next = self.next_starts.entry(client).or_insert(self.position);
+                    let next = self.next_starts.entry(client).or_insert(self.virtual_time);
                     let start = *next;
                     *next += proposal.command.cost() as u64;
                     start
                 }
-                None => self.position + TURN_BYTES,
+                None => self.virtual_time + CLIENT_HEAD_START_BYTES,
             };
-            self.left.insert((start, self.next_number), proposal);
-            self.next_number += 1;
+            self.backlog.insert((start, self.next_sequence), proposal);
+            self.next_sequence += 1;
         }
     }
 }
 
 /// Forms entries from the queues of small and large commands.
-struct Waiting {
-    small: Turns,
-    large: Turns,
+struct Batcher {
+    small: FairQueue,
+    large: FairQueue,
     /// A command that did not fit into the previous entry.
-    held: Option<Proposal>,
+    overflow: Option<Proposal>,
     /// Whether a large command goes next if both queues have commands.
     large_first: bool,
     /// Whether the previous entry was full, which enables fair queuing.
-    is_behind: bool,
+    is_backlogged: bool,
     /// Whether the previous entry had several commands.
-    is_shared: bool,
+    was_batched: bool,
     /// The current limit on entries in flight, based on the size of the previous entry.
-    under_way_max: usize,
+    inflight_max: usize,
 }
 
-impl Waiting {
-    fn new(small: Turns, large: Turns) -> Self {
-        let (held, large_first, is_behind, is_shared) = Default::default();
-        Self { small, large, held, large_first, is_behind, is_shared, under_way_max: 1 }
+impl Batcher {
+    fn new(small: FairQueue, large: FairQueue) -> Self {
+        let (overflow, large_first, is_backlogged, was_batched) = Default::default();
+        Self { small, large, overflow, large_first, is_backlogged, was_batched, inflight_max: 1 }
     }
 
     /// Waits for the first command of the next entry. Returns `None` once all senders have been
@@ -355,10 +366,10 @@ impl Waiting {
     async fn next(&mut self) -> Option<Proposal> {
         // Let a large command overtake a small leftover. Otherwise large commands would starve for
         // as long as every entry leaves a small command behind.
-        let is_small = |held: &Proposal| held.command.cost() < LARGE_BYTES;
-        let may_overtake = self.large_first && self.held.as_ref().is_some_and(is_small);
-        let large = if may_overtake { self.large.take() } else { None };
-        let next = match large.or_else(|| self.held.take()) {
+        let is_small = |proposal: &Proposal| proposal.command.cost() < LARGE_BYTES;
+        let may_overtake = self.large_first && self.overflow.as_ref().is_some_and(is_small);
+        let large = if may_overtake { self.large.try_next() } else { None };
+        let next = match large.or_else(|| self.overflow.take()) {
             Some(next) => Some(next),
             None if self.large_first => tokio::select! {
                 biased;
@@ -377,29 +388,29 @@ impl Waiting {
 
     /// Returns `first` and all queued commands that fit into the same entry. The first command that
     /// does not fit is kept for the next entry.
-    fn gather(&mut self, first: Proposal) -> Vec<Proposal> {
-        if self.is_behind {
-            self.small.sort();
-            self.large.sort();
+    fn next_batch(&mut self, first: Proposal) -> Vec<Proposal> {
+        if self.is_backlogged {
+            self.small.schedule_received();
+            self.large.schedule_received();
         }
         let (mut bytes, mut changes) = (first.command.cost(), first.command.changes.max(1));
         let mut batch = vec![first];
         while changes < ENTRY_CHANGES_MAX && bytes < ENTRY_BYTES_MAX {
-            let small = self.held.take().or_else(|| self.small.take());
-            let Some(proposal) = small.or_else(|| self.large.take()) else { break };
+            let small = self.overflow.take().or_else(|| self.small.try_next());
+            let Some(proposal) = small.or_else(|| self.large.try_next()) else { break };
             bytes += proposal.command.cost();
             changes += proposal.command.changes.max(1);
             if bytes > ENTRY_BYTES_MAX || changes > ENTRY_CHANGES_MAX {
-                self.held = Some(proposal);
+                self.overflow = Some(proposal);
                 break;
             }
             batch.push(proposal);
         }
-        self.is_behind = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
-        self.is_shared = batch.len() > 1;
+        self.is_backlogged = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
+        self.was_batched = batch.len() > 1;
         let size: usize = batch.iter().map(|proposal| proposal.command.size()).sum();
         let is_large = size >= LARGE_BYTES || changes >= ENTRY_CHANGES_MAX / 2;
-        self.under_way_max = if is_large { ENTRIES_UNDER_WAY } else { 1 };
+        self.inflight_max = if is_large { INFLIGHT_ENTRIES_MAX } else { 1 };
         batch
     }
 }
@@ -420,7 +431,7 @@ async fn propose(
             Ok(applied) => applied.await,
             Err(error) => Err(error),
         };
-        match outcome.map(|reply| replies_of(reply, replies.len())) {
+        match outcome.map(|reply| downcast_replies(reply, replies.len())) {
             Ok(outcomes) => {
                 for (reply, outcome) in replies.into_iter().zip(outcomes) {
                     // The caller may have been dropped.
@@ -436,7 +447,7 @@ async fn propose(
     }
 }
 
-fn replies_of(reply: Reply, count: usize) -> Vec<CommandReply> {
+fn downcast_replies(reply: Reply, count: usize) -> Vec<CommandReply> {
     let replies = reply.0.and_then(|reply| reply.downcast::<Vec<CommandReply>>().ok());
     match replies {
         Some(replies) if replies.len() == count => *replies,
@@ -449,22 +460,22 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::broker::assemble_alone;
-    use crate::broker::assemble_alone_with;
+    use crate::broker::single_node_fixture;
+    use crate::broker::single_node_fixture_with;
     use crate::state::command::FEATURE_LEVEL;
     use crate::state::command::TEST_FEATURE_LEVEL;
 
     #[tokio::test]
-    async fn a_command_that_fits_into_no_entry_is_refused() {
-        let (node, _raft, _directory) = assemble_alone().await;
+    async fn oversized_command_is_rejected() {
+        let (node, _raft, _directory) = single_node_fixture().await;
         let command = |bytes| {
             Command::EndTransaction(wire::EndTransaction {
                 transaction_id: vec![0; bytes].into(),
                 ..Default::default()
             })
         };
-        let refused = node.proposer.propose(&command(64 << 20)).await;
-        assert!(matches!(refused, Err(ProposeError::TooLarge { .. })), "{refused:?}");
+        let result = node.proposer.propose(&command(64 << 20)).await;
+        assert!(matches!(result, Err(ProposeError::TooLarge { .. })), "{result:?}");
         let next = node.proposer.propose(&command(1)).await;
         let is_handled = matches!(next, Ok(_) | Err(ProposeError::NotLeader));
         assert!(is_handled, "{next:?}");
@@ -472,19 +483,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_command_is_not_written_before_the_group_has_its_feature_level() {
-        let (node, _raft, _directory) = assemble_alone().await;
+        let (node, _raft, _directory) = single_node_fixture().await;
         // Use a command kind that only a later version supports.
-        let later = Encoded { kind: u8::MAX, body: Default::default(), changes: 1 };
-        let refused = node.proposer.slot().await.unwrap().send(None, later, None).outcome().await;
-        assert!(matches!(refused, Err(ProposeError::NotYet { .. })), "{refused:?}");
+        let later = EncodedCommand { kind: u8::MAX, body: Default::default(), changes: 1 };
+        let result = node.proposer.slot().await.unwrap().send(None, later, None).outcome().await;
+        assert!(matches!(result, Err(ProposeError::UnsupportedFeatureLevel { .. })), "{result:?}");
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_feature_is_rejected_below_its_level_and_accepted_at_it() {
         for level in [FEATURE_LEVEL, TEST_FEATURE_LEVEL] {
             let (node, raft, _directory) =
-                assemble_alone_with(|config| config.feature_level = level).await;
-            node.until_leading().await;
+                single_node_fixture_with(|config| config.feature_level = level).await;
+            node.wait_for_leadership().await;
             let required = node.raft.require_feature_level(TEST_FEATURE_LEVEL);
             if level == TEST_FEATURE_LEVEL {
                 required.unwrap();
@@ -501,96 +512,99 @@ mod tests {
 
     /// Submits a 512-byte command that is identified by `number`.
     fn submit(proposals: &mpsc::UnboundedSender<Proposal>, client: Option<u64>, number: u8) {
-        submit_changing(proposals, client, number, 1);
+        submit_with_changes(proposals, client, number, 1);
     }
 
-    fn submit_changing(
+    fn submit_with_changes(
         proposals: &mpsc::UnboundedSender<Proposal>,
         client: Option<u64>,
         number: u8,
         changes: usize,
     ) {
-        let command = Encoded { kind: number, body: vec![0; 504].into(), changes };
+        let command = EncodedCommand { kind: number, body: vec![0; 504].into(), changes };
         let (reply, _) = oneshot::channel();
-        let _place = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        proposals.send(Proposal { client, command, reply, _place, _room: None }).unwrap();
+        let _slot_permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        proposals
+            .send(Proposal { client, command, reply, _slot_permit, _bytes_permit: None })
+            .unwrap();
     }
 
     /// Returns the client and the number of each command in the next entry.
-    async fn next_entry(waiting: &mut Waiting) -> Vec<(Option<u64>, u8)> {
-        let first = waiting.next().await.unwrap();
-        let batch = waiting.gather(first);
+    async fn next_entry(batcher: &mut Batcher) -> Vec<(Option<u64>, u8)> {
+        let first = batcher.next().await.unwrap();
+        let batch = batcher.next_batch(first);
         batch.iter().map(|proposal| (proposal.client, proposal.command.kind)).collect()
     }
 
     #[tokio::test]
-    async fn a_client_with_one_command_does_not_wait_behind_those_with_thousands() {
-        let (proposals, arriving) = mpsc::unbounded_channel();
-        let (_large, large_arriving) = mpsc::unbounded_channel();
-        let mut waiting = Waiting::new(Turns::new(arriving), Turns::new(large_arriving));
+    async fn light_client_does_not_wait_behind_heavy_clients() {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let (_large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(receiver), FairQueue::new(large_receiver));
         for number in 0..8 * ENTRY_CHANGES_MAX {
             submit(&proposals, Some(number as u64 % 2), (number / 2 % 256) as u8);
         }
-        assert_eq!(next_entry(&mut waiting).await.len(), ENTRY_CHANGES_MAX);
+        assert_eq!(next_entry(&mut batcher).await.len(), ENTRY_CHANGES_MAX);
         submit(&proposals, None, 1);
         submit(&proposals, Some(2), 1);
         submit(&proposals, None, 2);
         submit(&proposals, Some(2), 2);
-        let entry = next_entry(&mut waiting).await;
+        let entry = next_entry(&mut batcher).await;
         let numbers_of = |client: Option<u64>| {
-            let own = entry.iter().filter(move |(other, _)| *other == client);
-            Vec::from_iter(own.map(|(_, number)| *number))
+            let matching = entry.iter().filter(move |(other, _)| *other == client);
+            Vec::from_iter(matching.map(|(_, number)| *number))
         };
         // Each client's commands stay in submission order.
         assert_eq!((numbers_of(None), numbers_of(Some(2))), (vec![1, 2], vec![1, 2]));
-        let of_first = numbers_of(Some(0));
-        assert!(of_first.windows(2).all(|pair| pair[1] == pair[0].wrapping_add(1)));
-        assert!(of_first.len().abs_diff(numbers_of(Some(1)).len()) <= 1);
+        let first_numbers = numbers_of(Some(0));
+        assert!(first_numbers.windows(2).all(|pair| pair[1] == pair[0].wrapping_add(1)));
+        assert!(first_numbers.len().abs_diff(numbers_of(Some(1)).len()) <= 1);
         for _ in 2..8 {
-            assert_eq!(next_entry(&mut waiting).await.len(), ENTRY_CHANGES_MAX);
+            assert_eq!(next_entry(&mut batcher).await.len(), ENTRY_CHANGES_MAX);
         }
-        assert_eq!(next_entry(&mut waiting).await.len(), 4);
-        assert!(waiting.small.left.is_empty());
+        assert_eq!(next_entry(&mut batcher).await.len(), 4);
+        assert!(batcher.small.backlog.is_empty());
     }
 
     #[tokio::test]
     async fn a_large_command_does_not_wait_for_a_backlog_of_small_ones() {
-        let (small, small_arriving) = mpsc::unbounded_channel();
-        let (large, large_arriving) = mpsc::unbounded_channel();
-        let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(large_arriving));
+        let (small, small_receiver) = mpsc::unbounded_channel();
+        let (large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher =
+            Batcher::new(FairQueue::new(small_receiver), FairQueue::new(large_receiver));
         // These commands do not fill an entry exactly, so each entry leaves one behind.
-        (0..200).for_each(|number| submit_changing(&small, Some(1), number, 10));
-        let mut commands = next_entry(&mut waiting).await;
-        submit_changing(&large, Some(2), 0, ENTRY_CHANGES_MAX);
-        assert_eq!(next_entry(&mut waiting).await, [(Some(2), 0)]);
-        commands.extend(next_entry(&mut waiting).await);
+        (0..200).for_each(|number| submit_with_changes(&small, Some(1), number, 10));
+        let mut commands = next_entry(&mut batcher).await;
+        submit_with_changes(&large, Some(2), 0, ENTRY_CHANGES_MAX);
+        assert_eq!(next_entry(&mut batcher).await, [(Some(2), 0)]);
+        commands.extend(next_entry(&mut batcher).await);
         assert!((0..).zip(commands).all(|(number, command)| command == (Some(1), number)));
     }
 
     #[tokio::test]
-    async fn small_entries_go_one_at_a_time_and_large_ones_do_not() {
-        let (proposals, arriving) = mpsc::unbounded_channel();
-        let (_large, large_arriving) = mpsc::unbounded_channel();
-        let mut waiting = Waiting::new(Turns::new(arriving), Turns::new(large_arriving));
-        for (count, under_way_max) in [(127, 1), (128, ENTRIES_UNDER_WAY), (1, 1)] {
+    async fn only_large_entries_are_pipelined() {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let (_large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(receiver), FairQueue::new(large_receiver));
+        for (count, inflight_max) in [(127, 1), (128, INFLIGHT_ENTRIES_MAX), (1, 1)] {
             for _ in 0..count {
                 submit(&proposals, None, 0);
             }
-            assert_eq!(next_entry(&mut waiting).await.len(), count);
-            assert_eq!(waiting.under_way_max, under_way_max);
+            assert_eq!(next_entry(&mut batcher).await.len(), count);
+            assert_eq!(batcher.inflight_max, inflight_max);
         }
     }
 
     #[tokio::test]
-    async fn clients_that_leave_together_with_many_messages_share_no_large_entry() {
-        let (_small, small_arriving) = mpsc::unbounded_channel();
-        let (proposals, arriving) = mpsc::unbounded_channel();
-        let mut waiting = Waiting::new(Turns::new(small_arriving), Turns::new(arriving));
+    async fn commands_with_many_changes_are_split_across_entries() {
+        let (_small, small_receiver) = mpsc::unbounded_channel();
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(small_receiver), FairQueue::new(receiver));
         for client in 0..20 {
-            submit_changing(&proposals, Some(client), 0, 250);
+            submit_with_changes(&proposals, Some(client), 0, 250);
         }
         for _ in 0..10 {
-            assert_eq!(next_entry(&mut waiting).await.len(), 2);
+            assert_eq!(next_entry(&mut batcher).await.len(), 2);
         }
     }
 }

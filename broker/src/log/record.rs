@@ -15,7 +15,7 @@ use serde::de::Error;
 /// The size from which a record shares its body with its encoding instead of keeping two copies.
 const LARGE_BYTES: usize = 64 << 10;
 /// The number of keys and properties in a typical message.
-const ENTRIES_USUAL: usize = 16;
+const TYPICAL_ENTRY_COUNT: usize = 16;
 /// The memory overhead of one decoded key or property, regardless of its length.
 const ENTRY_BYTES: usize = 112;
 
@@ -53,27 +53,27 @@ impl Record {
 
     /// Returns the extra memory used by keys and properties beyond the typical number.
     pub(crate) fn decoded_bytes(&self) -> usize {
-        (self.keys.len() + self.properties.len()).saturating_sub(ENTRIES_USUAL) * ENTRY_BYTES
+        (self.keys.len() + self.properties.len()).saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
     }
 
     /// Iterates over `all`. Records with nonzero [`Self::decoded_bytes`] keep only their encoding
     /// until they are yielded.
     pub(crate) fn decode_lazily<T>(
-        mut all: Vec<T>,
+        mut items: Vec<T>,
         record: fn(&mut T) -> &mut Self,
     ) -> impl Iterator<Item = T> {
-        let clear = |one: &mut T| {
-            let record = record(one);
+        let clear = |item: &mut T| {
+            let record = record(item);
             (record.decoded_bytes() > 0).then(|| std::mem::take(&mut record.message)).is_some()
         };
-        let cleared = Vec::from_iter(all.iter_mut().map(clear));
-        all.into_iter().zip(cleared).map(move |(mut one, is_cleared)| {
-            let record = record(&mut one);
+        let cleared = Vec::from_iter(items.iter_mut().map(clear));
+        items.into_iter().zip(cleared).map(move |(mut item, is_cleared)| {
+            let record = record(&mut item);
             if is_cleared {
                 // Decoding cannot fail, because the bytes are the encoding of a message.
                 record.message = wire::Message::decode(record.bytes.clone()).unwrap_or_default();
             }
-            one
+            item
         })
     }
 
@@ -108,9 +108,9 @@ mod tests {
 
     #[test]
     fn messages_that_are_decoded_lazily_are_the_same() {
-        let all = [0, 1000].map(|count| {
+        let records = [0, 1000].map(|count| {
             Record::new(wire::Message { keys: vec!["k".to_owned(); count], ..Default::default() })
         });
-        assert!(Record::decode_lazily(all.to_vec(), |record| record).eq(all));
+        assert!(Record::decode_lazily(records.to_vec(), |record| record).eq(records));
     }
 }

@@ -12,12 +12,12 @@ use std::sync::atomic::Ordering;
 use raftmq_env::sync::RwLock;
 
 use super::SERIES_MAX;
-use super::page::Page;
+use super::page::MetricsPage;
 use crate::state::SharedState;
 use crate::state::State;
 
 /// The upper bounds in bytes of the size histogram buckets, matching RocketMQ.
-const SIZES: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
+const SIZE_BUCKETS: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
 /// The label value of the overflow series, which aggregates the topics and groups beyond the series
 /// limit. No real topic or group can have this name or the ID `OTHERS_ID`.
 const OTHERS: &str = "(others)";
@@ -25,30 +25,30 @@ const OTHERS_ID: u32 = u32::MAX;
 
 /// The key that identifies a series within a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Counted {
+pub(crate) struct SeriesKey {
     topic_id: u32,
     group_id: Option<u32>,
     /// An optional extra label, as a name and a value.
-    kind: Option<(&'static str, &'static str)>,
+    extra_label: Option<(&'static str, &'static str)>,
 }
 
-impl Counted {
+impl SeriesKey {
     /// Returns the key for the messages of a topic.
     pub(crate) fn topic(topic_id: u32) -> Self {
-        Self { topic_id, group_id: None, kind: None }
+        Self { topic_id, group_id: None, extra_label: None }
     }
 
     /// Returns the key for the messages that a consumer group receives from a topic.
     pub(crate) fn consumed((group_id, topic_id): (u32, u32)) -> Self {
-        Self { topic_id, group_id: Some(group_id), kind: None }
+        Self { topic_id, group_id: Some(group_id), extra_label: None }
     }
 
     /// Returns the key with an extra label.
-    pub(crate) fn with(self, label: &'static str, value: &'static str) -> Self {
-        Self { kind: Some((label, value)), ..self }
+    pub(crate) fn with_label(self, label: &'static str, value: &'static str) -> Self {
+        Self { extra_label: Some((label, value)), ..self }
     }
 
-    fn others(self) -> Self {
+    fn overflow_key(self) -> Self {
         Self { topic_id: OTHERS_ID, group_id: self.group_id.map(|_| OTHERS_ID), ..self }
     }
 
@@ -62,7 +62,7 @@ impl Counted {
             labels.push(("consumer_group", group.or_else(others)?));
         }
         // Message type names are upper case elsewhere, but lower case in labels.
-        labels.extend(self.kind.map(|(label, value)| (label, value.to_lowercase())));
+        labels.extend(self.extra_label.map(|(label, value)| (label, value.to_lowercase())));
         labels.push(("is_system", "false".to_owned()));
         Some(labels)
     }
@@ -72,85 +72,85 @@ impl Counted {
 #[derive(Debug, Default)]
 pub(crate) struct Counters(RwLock<BTreeMap<&'static str, Metric>>);
 
-type Metric = BTreeMap<Counted, Arc<Count>>;
+type Metric = BTreeMap<SeriesKey, Arc<Series>>;
 
 #[derive(Debug, Default)]
-struct Count {
+struct Series {
     total: AtomicU64,
     /// The per-bucket counts, if the series is a histogram. The last bucket has no upper bound.
-    sizes: [AtomicU64; SIZES.len() + 1],
+    buckets: [AtomicU64; SIZE_BUCKETS.len() + 1],
 }
 
 impl Counters {
     /// Increments the named counters of a series.
-    pub(crate) fn add(&self, counted: Counted, counts: &[(&'static str, u64)]) {
+    pub(crate) fn add(&self, key: SeriesKey, counts: &[(&'static str, u64)]) {
         for (name, count) in counts {
-            self.count(name, counted).total.fetch_add(*count, Ordering::Relaxed);
+            self.series(name, key).total.fetch_add(*count, Ordering::Relaxed);
         }
     }
 
     /// Records sizes in bytes in the histogram `name`.
-    pub(crate) fn add_sizes(&self, counted: Counted, name: &'static str, sizes: &[usize]) {
-        let count = self.count(name, counted);
+    pub(crate) fn add_sizes(&self, key: SeriesKey, name: &'static str, sizes: &[usize]) {
+        let series = self.series(name, key);
         for size in sizes {
-            count.total.fetch_add(*size as u64, Ordering::Relaxed);
-            let bucket = SIZES.partition_point(|bound| bound < size);
-            count.sizes[bucket].fetch_add(1, Ordering::Relaxed);
+            series.total.fetch_add(*size as u64, Ordering::Relaxed);
+            let bucket = SIZE_BUCKETS.partition_point(|bound| bound < size);
+            series.buckets[bucket].fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn count(&self, name: &'static str, counted: Counted) -> Arc<Count> {
-        let known = self.0.read().get(name).and_then(|metric| {
-            let others = || metric.get(&counted.others()).filter(|_| metric.len() >= SERIES_MAX);
-            metric.get(&counted).or_else(others).cloned()
+    fn series(&self, name: &'static str, key: SeriesKey) -> Arc<Series> {
+        let existing = self.0.read().get(name).and_then(|metric| {
+            let others = || metric.get(&key.overflow_key()).filter(|_| metric.len() >= SERIES_MAX);
+            metric.get(&key).or_else(others).cloned()
         });
-        known.unwrap_or_else(|| {
+        existing.unwrap_or_else(|| {
             let mut all = self.0.write();
             let metric = all.entry(name).or_default();
             let is_full = metric.len() >= SERIES_MAX;
-            metric.entry(if is_full { counted.others() } else { counted }).or_default().clone()
+            metric.entry(if is_full { key.overflow_key() } else { key }).or_default().clone()
         })
     }
 
     /// Writes the counters to `page` and removes the series of deleted topics and groups.
-    pub(crate) fn write(&self, state: &SharedState, page: &mut Page) {
+    pub(crate) fn write(&self, state: &SharedState, page: &mut MetricsPage) {
         // Work on a copy, so that the scrape does not block updates.
         let all = self.0.read().clone();
         for (name, metric) in all {
             let last = metric.last_key_value();
-            let has_others = last.is_some_and(|(counted, _)| counted.topic_id == OTHERS_ID);
-            page.note_cut(name, has_others && metric.len() >= SERIES_MAX);
+            let has_others = last.is_some_and(|(key, _)| key.topic_id == OTHERS_ID);
+            page.set_truncated(name, has_others && metric.len() >= SERIES_MAX);
             let metric = Vec::from_iter(metric);
-            let labels = state.find_all(&metric, |state, (counted, _)| [counted.labels(state)]);
-            for ((counted, count), labels) in metric.iter().zip(labels) {
+            let labels = state.flat_map_in_steps(&metric, |state, (key, _)| [key.labels(state)]);
+            for ((key, series), labels) in metric.iter().zip(labels) {
                 if let Some(labels) = labels {
                     let labels = labels.iter().map(|(label, value)| (*label, value.as_str()));
-                    count.write(name, &Vec::from_iter(labels), page);
+                    series.write(name, &Vec::from_iter(labels), page);
                 } else if let Some(metric) = self.0.write().get_mut(name) {
-                    metric.remove(counted);
+                    metric.remove(key);
                 }
             }
         }
     }
 }
 
-impl Count {
-    fn write(&self, name: &'static str, labels: &[(&str, &str)], page: &mut Page) {
+impl Series {
+    fn write(&self, name: &'static str, labels: &[(&str, &str)], page: &mut MetricsPage) {
         let total = self.total.load(Ordering::Relaxed);
-        let sizes = self.sizes.each_ref().map(|count| count.load(Ordering::Relaxed));
+        let sizes = self.buckets.each_ref().map(|count| count.load(Ordering::Relaxed));
         let count: u64 = sizes.iter().sum();
         if count == 0 {
-            return page.add_line((name, "counter"), "", labels, total);
+            return page.add_sample((name, "counter"), "", labels, total);
         }
         let metric = (name, "histogram");
-        page.add_line(metric, "_sum", labels, total);
-        page.add_line(metric, "_count", labels, count);
-        let bounds = SIZES.iter().map(usize::to_string).chain(["+Inf".to_owned()]);
-        let mut up_to = 0;
+        page.add_sample(metric, "_sum", labels, total);
+        page.add_sample(metric, "_count", labels, count);
+        let bounds = SIZE_BUCKETS.iter().map(usize::to_string).chain(["+Inf".to_owned()]);
+        let mut cumulative = 0;
         for (bound, sizes) in bounds.zip(sizes) {
-            up_to += sizes;
+            cumulative += sizes;
             let labels = [labels, &[("le", bound.as_str())]].concat();
-            page.add_line(metric, "_bucket", &labels, up_to);
+            page.add_sample(metric, "_bucket", &labels, cumulative);
         }
     }
 }
@@ -165,7 +165,7 @@ mod tests {
 
     /// Renders the counters against a state that has a single topic, `t`, with ID 1.
     fn page(counters: &Counters) -> String {
-        let (state, mut page) = (SharedState::default(), Page::new(&[]));
+        let (state, mut page) = (SharedState::default(), MetricsPage::new(&[]));
         let record = TopicRecord { id: 1, name: "t".to_owned(), ..Default::default() };
         let topic = Topic {
             record: record.into(),
@@ -179,11 +179,12 @@ mod tests {
     }
 
     #[test]
-    fn counters_of_what_is_gone_go_with_it() {
+    fn series_of_deleted_topics_and_groups_are_removed() {
         let counters = Counters::default();
-        counters.add(Counted::topic(1).with("message_type", "FIFO"), &[("in", 1), ("out", 2)]);
-        counters.add(Counted::topic(2), &[("in", 3)]);
-        counters.add(Counted::consumed((1, 1)), &[("in", 4)]);
+        counters
+            .add(SeriesKey::topic(1).with_label("message_type", "FIFO"), &[("in", 1), ("out", 2)]);
+        counters.add(SeriesKey::topic(2), &[("in", 3)]);
+        counters.add(SeriesKey::consumed((1, 1)), &[("in", 4)]);
         let page = page(&counters);
         let labels = r#"{,topic="t",message_type="fifo",is_system="false"}"#;
         assert!(page.contains(&format!("in{labels} 1")), "{page}");
@@ -192,10 +193,10 @@ mod tests {
     }
 
     #[test]
-    fn above_the_limit_the_others_are_counted_together() {
+    fn series_beyond_the_limit_are_aggregated() {
         let counters = Counters::default();
         for topic_id in 0..SERIES_MAX as u32 + 5 {
-            counters.add(Counted::topic(topic_id), &[("in", 1)]);
+            counters.add(SeriesKey::topic(topic_id), &[("in", 1)]);
         }
         assert_eq!(counters.0.read()["in"].len(), SERIES_MAX + 1);
         let page = page(&counters);
@@ -204,9 +205,9 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_adds_up() {
+    fn histogram_buckets_are_cumulative() {
         let counters = Counters::default();
-        counters.add_sizes(Counted::topic(1), "size", &[1024, 1025, 5 << 20]);
+        counters.add_sizes(SeriesKey::topic(1), "size", &[1024, 1025, 5 << 20]);
         let page = page(&counters);
         for (bound, count) in [("1024", 1), ("4096", 2), ("4194304", 2), ("+Inf", 3)] {
             let end = format!("is_system=\"false\",le=\"{bound}\"}} {count}\n");

@@ -3,14 +3,14 @@
 //!
 //! Counters and histograms are recorded where the events occur. [`Counters`] holds the per-topic
 //! and per-group series, and the global `metrics` recorder holds all other series. The `gauges`
-//! module computes gauges at scrape time, and [`Page`] renders the output.
+//! module computes gauges at scrape time, and [`MetricsPage`] renders the output.
 
 mod counters;
 mod page;
 
-pub(crate) use self::counters::Counted;
 pub(crate) use self::counters::Counters;
-pub(crate) use self::page::Page;
+pub(crate) use self::counters::SeriesKey;
+pub(crate) use self::page::MetricsPage;
 
 /// The maximum number of per-topic, per-group or per-client series in one metric. More would make
 /// Prometheus scrapes too slow.

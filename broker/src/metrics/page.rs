@@ -6,33 +6,33 @@ use std::fmt::Write;
 /// The output of one scrape. It is rebuilt each time, so the series of a deleted topic, group or
 /// client disappear, whereas the global recorder would keep them forever.
 #[derive(Debug)]
-pub(crate) struct Page {
+pub(crate) struct MetricsPage {
     /// The formatted labels common to all series.
     common: String,
     /// The formatted lines by metric name, which keeps the series of each metric contiguous.
     metrics: BTreeMap<&'static str, String>,
 }
 
-impl Page {
+impl MetricsPage {
     pub(crate) fn new(common: &[(&str, &str)]) -> Self {
-        let common = common.iter().map(|label| text(*label)).collect::<Vec<_>>().join(",");
+        let common = common.iter().map(|label| format_label(*label)).collect::<Vec<_>>().join(",");
         Self { common, metrics: BTreeMap::new() }
     }
 
     /// Adds a gauge sample.
-    pub(crate) fn add(&mut self, name: &'static str, labels: &[(&str, &str)], value: u64) {
-        self.add_line((name, "gauge"), "", labels, value);
+    pub(crate) fn add_gauge(&mut self, name: &'static str, labels: &[(&str, &str)], value: u64) {
+        self.add_sample((name, "gauge"), "", labels, value);
     }
 
     /// Reports whether a limit caused topics, groups or messages to be omitted from `metric` or
     /// aggregated.
-    pub(crate) fn note_cut(&mut self, metric: &str, is_cut: bool) {
-        self.add("raftmq_metrics_cut", &[("metric", metric)], is_cut.into());
+    pub(crate) fn set_truncated(&mut self, metric: &str, is_truncated: bool) {
+        self.add_gauge("raftmq_metrics_cut", &[("metric", metric)], is_truncated.into());
     }
 
     /// Adds a sample to the metric with the given name and type. `suffix`, such as `_sum`, is
     /// appended to the name.
-    pub(crate) fn add_line(
+    pub(crate) fn add_sample(
         &mut self,
         (name, kind): (&'static str, &str),
         suffix: &str,
@@ -43,7 +43,7 @@ impl Page {
         lines.push_str(&format!("{name}{suffix}{{{}", self.common));
         for label in labels {
             lines.push(',');
-            lines.push_str(&text(*label));
+            lines.push_str(&format_label(*label));
         }
         // Writing to a `String` cannot fail.
         let _ = writeln!(lines, "}} {value}");
@@ -54,7 +54,7 @@ impl Page {
     }
 }
 
-fn text((label, value): (&str, &str)) -> String {
+fn format_label((label, value): (&str, &str)) -> String {
     let escaped = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
     format!("{label}=\"{escaped}\"")
 }
@@ -64,11 +64,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn series_of_one_metric_stand_together_and_labels_are_escaped() {
-        let mut page = Page::new(&[("cluster", "c")]);
-        page.add("b", &[("name", "a\"\\")], 1);
-        page.add("a", &[], 2);
-        page.add_line(("b", "gauge"), "_more", &[("name", "x"), ("other", "y")], 3);
+    fn series_are_grouped_by_metric_and_labels_are_escaped() {
+        let mut page = MetricsPage::new(&[("cluster", "c")]);
+        page.add_gauge("b", &[("name", "a\"\\")], 1);
+        page.add_gauge("a", &[], 2);
+        page.add_sample(("b", "gauge"), "_more", &[("name", "x"), ("other", "y")], 3);
         let text = page.into_text();
         let lines = [
             "# TYPE a gauge",

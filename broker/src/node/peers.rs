@@ -23,62 +23,63 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 
 use super::Node;
-use super::call_stream::CallStream;
 use super::memory::UNREAD_BYTES_MAX;
+use super::request_stream::PeerRequestStream;
 
 /// The header that names the target broker group of a request, because an address may have been
 /// reassigned to a node of another group.
-const BROKER_GROUP_ID: &str = "raftmq-group";
+const BROKER_GROUP_ID_HEADER: &str = "raftmq-group";
 /// The number of connections per node, so that requests do not all share one TCP stream.
-const CHANNELS: usize = 2;
+const CHANNELS_PER_PEER: usize = 2;
 /// The maximum size of a message between nodes: a 16 MiB send request plus its envelope.
 pub(crate) const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
 
 /// A client for the forwarding service of another node.
-pub(crate) type Peer = RelayClient<ToBrokerGroup>;
+pub(crate) type Peer = RelayClient<BrokerGroupChannel>;
 /// A channel that tags each request with the ID of the target broker group.
-pub(crate) type ToBrokerGroup = InterceptedService<Channel, ForBrokerGroup>;
+pub(crate) type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
 
 /// Wraps `message` in a gRPC request with the given timeout.
-pub(crate) fn in_time<T>(limit: Duration, message: T) -> Request<T> {
+pub(crate) fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(limit);
+    request.set_timeout(timeout);
     request
 }
 
 /// The connection pool, keyed by peer address.
 #[derive(Default)]
-pub(crate) struct Peers {
+pub(crate) struct PeerPool {
     channels: Mutex<HashMap<String, Channels>>,
-    call_streams: Mutex<HashMap<String, Arc<CallStream>>>,
+    request_streams: Mutex<HashMap<String, Arc<PeerRequestStream>>>,
 }
 
 /// The connections to one node, used round-robin.
 struct Channels {
-    made: Vec<Channel>,
+    connections: Vec<Channel>,
     next: usize,
 }
 
 impl Node {
     /// Returns a forwarding client for the peer at `address`, or `None` if the address is invalid.
     pub(crate) fn peer(&self, address: &str) -> Option<Peer> {
-        let client = RelayClient::new(self.to_peer(address)?);
+        let client = RelayClient::new(self.peer_channel(address)?);
         Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
     }
 
     /// Returns the shared request stream to the peer at `address`, reopening it if it has closed.
-    pub(crate) fn call_stream(&self, address: &str) -> Option<Arc<CallStream>> {
-        let mut streams = self.peers.call_streams.lock();
-        if streams.get(address).is_none_or(|stream| stream.end().is_some()) {
-            streams.insert(address.to_owned(), Arc::new(CallStream::open(self.peer(address)?)));
+    pub(crate) fn request_stream(&self, address: &str) -> Option<Arc<PeerRequestStream>> {
+        let mut streams = self.peers.request_streams.lock();
+        if streams.get(address).is_none_or(|stream| stream.close_reason().is_some()) {
+            streams
+                .insert(address.to_owned(), Arc::new(PeerRequestStream::open(self.peer(address)?)));
         }
         streams.get(address).cloned()
     }
 
     /// Returns a channel to the peer at `address`, for use with any gRPC service.
-    pub(crate) fn to_peer(&self, address: &str) -> Option<ToBrokerGroup> {
-        let own = ForBrokerGroup::new(self.raft.broker_group_id());
-        Some(InterceptedService::new(self.peers.channel(address)?, own))
+    pub(crate) fn peer_channel(&self, address: &str) -> Option<BrokerGroupChannel> {
+        let interceptor = BrokerGroupTag::new(self.raft.broker_group_id());
+        Some(InterceptedService::new(self.peers.channel(address)?, interceptor))
     }
 
     /// Fetches the status of the peer at `address`. The status is polled repeatedly, so this uses a
@@ -95,38 +96,41 @@ impl Node {
         let channel =
             self.peers.channel(address).ok_or_else(|| "the address is invalid".to_owned())?;
         let mut client = PeerClient::new(channel);
-        let request = in_time(timeout, wire::NodeStatusRequest {});
+        let request = request_with_timeout(timeout, wire::NodeStatusRequest {});
         match tokio::time::timeout(timeout, client.node_status(request)).await {
             Ok(Ok(status)) => Ok(status.into_inner()),
             // The channel enforces the same timeout and reports `Cancelled` if it fires first.
-            Ok(Err(refusal)) if refusal.code() != Code::Cancelled => {
-                Err(format!("{:?}: {}", refusal.code(), refusal.message()))
+            Ok(Err(status)) if status.code() != Code::Cancelled => {
+                Err(format!("{:?}: {}", status.code(), status.message()))
             }
             Ok(Err(_)) | Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
         }
     }
 
     /// Returns a channel to the leader of another broker group.
-    pub(crate) fn to_leader(&self, broker_group: &wire::BrokerGroup) -> Option<ToBrokerGroup> {
+    pub(crate) fn leader_channel(
+        &self,
+        broker_group: &wire::BrokerGroup,
+    ) -> Option<BrokerGroupChannel> {
         let channel = self.peers.channel(&broker_group.leader_peer_address)?;
-        Some(InterceptedService::new(channel, ForBrokerGroup::new(broker_group.group_id)))
+        Some(InterceptedService::new(channel, BrokerGroupTag::new(broker_group.group_id)))
     }
 
     /// Returns a channel to a name server, for requests of the client API.
-    pub(crate) fn name_server(&self, address: &str) -> Option<Channel> {
+    pub(crate) fn name_server_channel(&self, address: &str) -> Option<Channel> {
         self.peers.channel(address)
     }
 
     /// Returns a client for the broker-facing service of a name server.
-    pub(crate) fn registry(&self, address: &str) -> Option<NameServerClient<Channel>> {
+    pub(crate) fn name_server_client(&self, address: &str) -> Option<NameServerClient<Channel>> {
         Some(NameServerClient::new(self.peers.channel(address)?))
     }
 }
 
-impl Peers {
+impl PeerPool {
     fn channel(&self, address: &str) -> Option<Channel> {
-        let mut all = self.channels.lock();
-        if !all.contains_key(address) {
+        let mut pool = self.channels.lock();
+        if !pool.contains_key(address) {
             let endpoint = Endpoint::from_shared(format!("http://{address}"))
                 .ok()?
                 .connect_timeout(Duration::from_millis(500))
@@ -139,20 +143,20 @@ impl Peers {
                 .initial_stream_window_size(256 << 10)
                 .initial_connection_window_size(2 * UNREAD_BYTES_MAX as u32);
             let connect = || net::connect_checked(&endpoint);
-            let made = std::iter::repeat_with(connect).take(CHANNELS).collect();
-            all.insert(address.to_owned(), Channels { made, next: 0 });
+            let connections = std::iter::repeat_with(connect).take(CHANNELS_PER_PEER).collect();
+            pool.insert(address.to_owned(), Channels { connections, next: 0 });
         }
-        let channels = all.get_mut(address)?;
-        channels.next = (channels.next + 1) % channels.made.len();
-        Some(channels.made[channels.next].clone())
+        let channels = pool.get_mut(address)?;
+        channels.next = (channels.next + 1) % channels.connections.len();
+        Some(channels.connections[channels.next].clone())
     }
 }
 
 /// A client interceptor that tags requests with the ID of the target broker group.
 #[derive(Clone)]
-pub(crate) struct ForBrokerGroup(MetadataValue<Ascii>);
+pub(crate) struct BrokerGroupTag(MetadataValue<Ascii>);
 
-impl ForBrokerGroup {
+impl BrokerGroupTag {
     fn new(broker_group_id: u64) -> Self {
         let value = format!("{broker_group_id:016x}");
         // Hexadecimal digits are always a valid header value.
@@ -160,30 +164,30 @@ impl ForBrokerGroup {
     }
 }
 
-impl Interceptor for ForBrokerGroup {
+impl Interceptor for BrokerGroupTag {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        request.metadata_mut().insert(BROKER_GROUP_ID, self.0.clone());
+        request.metadata_mut().insert(BROKER_GROUP_ID_HEADER, self.0.clone());
         Ok(request)
     }
 }
 
 /// A server interceptor that rejects requests addressed to a different broker group.
 #[derive(Clone)]
-pub(crate) struct OnlyOwnBrokerGroup {
+pub(crate) struct BrokerGroupCheck {
     pub(crate) node: Node,
     /// Whether the caller's connection is protected from eviction when the port is at its
     /// connection limit.
-    pub(crate) keeps_connections: bool,
+    pub(crate) protects_connections: bool,
 }
 
-impl Interceptor for OnlyOwnBrokerGroup {
+impl Interceptor for BrokerGroupCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        match request.metadata().get(BROKER_GROUP_ID) {
+        match request.metadata().get(BROKER_GROUP_ID_HEADER) {
             Some(broker_group)
-                if *broker_group == ForBrokerGroup::new(self.node.raft.broker_group_id()).0 =>
+                if *broker_group == BrokerGroupTag::new(self.node.raft.broker_group_id()).0 =>
             {
-                if self.keeps_connections {
-                    net::keep_connection(&request);
+                if self.protects_connections {
+                    net::protect_connection(&request);
                 }
                 Ok(request)
             }

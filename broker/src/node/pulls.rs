@@ -18,20 +18,23 @@ impl WaitingPulls {
     pub(crate) fn wake(&self, queues: &[(u32, u32)]) {
         let waiting = self.0.lock();
         if !waiting.is_empty() {
-            queues.iter().filter_map(|queue| waiting.get(queue)).for_each(|it| it.notify_waiters());
+            queues
+                .iter()
+                .filter_map(|queue| waiting.get(queue))
+                .for_each(|signal| signal.notify_waiters());
         }
     }
 
     /// Registers a waiter on `queue` until the returned guard is dropped.
-    pub(crate) fn at(self: &Arc<Self>, queue: (u32, u32)) -> WaitingPull {
+    pub(crate) fn register(self: &Arc<Self>, queue: (u32, u32)) -> WaitingPull {
         let arrived = self.0.lock().entry(queue).or_default().clone();
-        WaitingPull { all: self.clone(), queue, arrived }
+        WaitingPull { registry: self.clone(), queue, arrived }
     }
 }
 
 /// A registration in [`WaitingPulls`], removed on drop.
 pub(crate) struct WaitingPull {
-    all: Arc<WaitingPulls>,
+    registry: Arc<WaitingPulls>,
     queue: (u32, u32),
     /// Notified when messages arrive in the queue.
     pub(crate) arrived: Arc<Notify>,
@@ -39,7 +42,7 @@ pub(crate) struct WaitingPull {
 
 impl Drop for WaitingPull {
     fn drop(&mut self) {
-        let mut waiting = self.all.0.lock();
+        let mut waiting = self.registry.0.lock();
         // The last waiter removes the entry: only this guard and the map hold a reference.
         if Arc::strong_count(&self.arrived) == 2 {
             waiting.remove(&self.queue);
@@ -49,39 +52,39 @@ impl Drop for WaitingPull {
 
 /// Offset commits from pull requests that are not in the log yet, by `(group_id, topic_id)`.
 #[derive(Debug, Default)]
-pub(crate) struct PulledCommits(Mutex<BTreeMap<(u32, u32), Noted>>);
+pub(crate) struct PullCommitBuffer(Mutex<BTreeMap<(u32, u32), BufferedOffsets>>);
 
 /// The pending offset commits of one consumer group in one topic.
 #[derive(Debug, Default)]
-pub(crate) struct Noted {
+pub(crate) struct BufferedOffsets {
     /// The group's most recent offset reset when these commits were recorded.
     pub(crate) reset_at: u64,
     /// The offsets to commit, by queue ID.
     pub(crate) offsets: BTreeMap<u32, u64>,
 }
 
-impl PulledCommits {
-    pub(crate) fn note(&self, ids: (u32, u32), reset_at: u64, queue_id: u32, offset: u64) {
+impl PullCommitBuffer {
+    pub(crate) fn record(&self, ids: (u32, u32), reset_at: u64, queue_id: u32, offset: u64) {
         let mut all = self.0.lock();
-        let noted = all.entry(ids).or_default();
-        if noted.reset_at != reset_at {
-            *noted = Noted { reset_at, offsets: BTreeMap::new() };
+        let pending = all.entry(ids).or_default();
+        if pending.reset_at != reset_at {
+            *pending = BufferedOffsets { reset_at, offsets: BTreeMap::new() };
         }
-        noted.offsets.insert(queue_id, offset);
+        pending.offsets.insert(queue_id, offset);
     }
 
     /// Discards the pending commit of one queue.
-    pub(crate) fn forget(&self, ids: (u32, u32), queue_id: u32) {
-        if let Some(noted) = self.0.lock().get_mut(&ids) {
-            noted.offsets.remove(&queue_id);
+    pub(crate) fn discard(&self, ids: (u32, u32), queue_id: u32) {
+        if let Some(pending) = self.0.lock().get_mut(&ids) {
+            pending.offsets.remove(&queue_id);
         }
     }
 
-    pub(crate) fn take(&self, ids: (u32, u32)) -> Option<Noted> {
+    pub(crate) fn take(&self, ids: (u32, u32)) -> Option<BufferedOffsets> {
         self.0.lock().remove(&ids)
     }
 
-    pub(crate) fn take_all(&self) -> BTreeMap<(u32, u32), Noted> {
+    pub(crate) fn take_all(&self) -> BTreeMap<(u32, u32), BufferedOffsets> {
         std::mem::take(&mut self.0.lock())
     }
 }

@@ -7,7 +7,7 @@
 //! stored atomically and may exceed that capacity, so an oversized batch is admitted when the
 //! bucket is full and leaves the bucket in debt.
 //!
-//! `produce::send` rejects throttled sends, and `consume::receive` delays throttled receives.
+//! `produce::try_acquire_send` rejects throttled sends, and `consume::try_acquire_receive` delays throttled receives.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,11 +17,11 @@ use raftmq_env::time::Instant;
 
 /// The bucket count at which full buckets are first evicted. A full bucket is equivalent to a new
 /// one.
-const BUCKETS_SWEPT_AT: usize = 1024;
+const SWEEP_THRESHOLD_MIN: usize = 1024;
 
 /// The token buckets for sends, by topic ID, and for receives, by consumer group ID.
 #[derive(Debug, Default)]
-pub struct Rates {
+pub struct RateLimiter {
     sends: Mutex<Buckets>,
     receives: Mutex<Buckets>,
 }
@@ -31,7 +31,7 @@ struct Buckets {
     by_id: HashMap<u32, Bucket>,
     /// The bucket count that triggers the next sweep. It is twice the count after the last sweep,
     /// so that not every insertion scans all buckets.
-    swept_at: usize,
+    sweep_threshold: usize,
 }
 
 /// The token bucket of one topic or consumer group.
@@ -41,13 +41,13 @@ struct Bucket {
     rate_max: u32,
     /// The available tokens. Negative after an oversized batch.
     tokens: f64,
-    filled: Instant,
+    refilled_at: Instant,
 }
 
-impl Rates {
+impl RateLimiter {
     /// Takes `count` tokens for a send to a topic and returns whether the send is allowed. A
     /// `rate_max` of 0 means unlimited.
-    pub(crate) fn send(&self, topic_id: u32, rate_max: u32, count: usize) -> bool {
+    pub(crate) fn try_acquire_send(&self, topic_id: u32, rate_max: u32, count: usize) -> bool {
         rate_max == 0 || {
             let (mut sends, now) = (self.sends.lock(), Instant::now());
             sends.bucket(topic_id, rate_max, now).take_all(count)
@@ -55,11 +55,11 @@ impl Rates {
     }
 
     /// Takes up to `count` tokens for a receive and returns the number taken. Use
-    /// [`Self::received`] to refund unused tokens.
+    /// [`Self::refund_receive`] to refund unused tokens.
     ///
     /// # Errors
     /// Returns the time until the next token is available if the bucket is empty.
-    pub(crate) fn receive(
+    pub(crate) fn try_acquire_receive(
         &self,
         group_id: u32,
         rate_max: u32,
@@ -74,7 +74,13 @@ impl Rates {
 
     /// Refunds the unused tokens of a receive that was granted `allowed` messages and delivered
     /// `count`.
-    pub(crate) fn received(&self, group_id: u32, rate_max: u32, allowed: usize, count: usize) {
+    pub(crate) fn refund_receive(
+        &self,
+        group_id: u32,
+        rate_max: u32,
+        allowed: usize,
+        count: usize,
+    ) {
         if rate_max != 0 && allowed != count {
             let (mut receives, now) = (self.receives.lock(), Instant::now());
             receives.bucket(group_id, rate_max, now).tokens += allowed as f64 - count as f64;
@@ -85,48 +91,48 @@ impl Rates {
 impl Buckets {
     /// Returns the bucket for `id`, refilled up to `now`.
     fn bucket(&mut self, id: u32, rate_max: u32, now: Instant) -> &mut Bucket {
-        let swept_at = self.swept_at.max(BUCKETS_SWEPT_AT);
-        if self.by_id.len() >= swept_at && !self.by_id.contains_key(&id) {
+        let sweep_threshold = self.sweep_threshold.max(SWEEP_THRESHOLD_MIN);
+        if self.by_id.len() >= sweep_threshold && !self.by_id.contains_key(&id) {
             self.by_id.retain(|_, bucket| {
-                bucket.fill(now);
+                bucket.refill(now);
                 bucket.tokens < f64::from(bucket.rate_max)
             });
-            self.swept_at = 2 * self.by_id.len();
+            self.sweep_threshold = 2 * self.by_id.len();
         }
-        let full = Bucket { rate_max, tokens: f64::from(rate_max), filled: now };
+        let full = Bucket { rate_max, tokens: f64::from(rate_max), refilled_at: now };
         let bucket = self.by_id.entry(id).or_insert(full);
         if bucket.rate_max != rate_max {
             *bucket = full;
         }
-        bucket.fill(now);
+        bucket.refill(now);
         bucket
     }
 }
 
 impl Bucket {
-    fn fill(&mut self, now: Instant) {
-        let passed = now.saturating_duration_since(self.filled);
+    fn refill(&mut self, now: Instant) {
+        let elapsed = now.saturating_duration_since(self.refilled_at);
         let (rate, burst) = (f64::from(self.rate_max), f64::from(self.rate_max));
-        self.tokens = (self.tokens + passed.as_secs_f64() * rate).min(burst);
-        self.filled = now;
+        self.tokens = (self.tokens + elapsed.as_secs_f64() * rate).min(burst);
+        self.refilled_at = now;
     }
 
     fn take_all(&mut self, count: usize) -> bool {
         let count = count as f64;
-        let goes = self.tokens >= count.min(f64::from(self.rate_max));
-        if goes {
+        let is_allowed = self.tokens >= count.min(f64::from(self.rate_max));
+        if is_allowed {
             self.tokens -= count;
         }
-        goes
+        is_allowed
     }
 
     fn take_some(&mut self, count: usize) -> Result<usize, Duration> {
         if self.tokens < 1.0 {
             return Err(Duration::from_secs_f64((1.0 - self.tokens) / f64::from(self.rate_max)));
         }
-        let taken = count.min(self.tokens as usize);
-        self.tokens -= taken as f64;
-        Ok(taken)
+        let granted = count.min(self.tokens as usize);
+        self.tokens -= granted as f64;
+        Ok(granted)
     }
 }
 
@@ -137,7 +143,7 @@ mod tests {
     const ID: u32 = 7;
 
     #[test]
-    fn a_burst_is_one_second_and_then_the_rate_holds() {
+    fn burst_is_limited_to_one_second_of_tokens() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         let mut taken = 0;
         // Send as fast as the limit allows for five seconds.
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_larger_than_the_limit_goes_and_is_owed() {
+    fn oversized_batch_is_admitted_and_leaves_a_debt() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         assert!(buckets.bucket(ID, 10, start).take_all(35));
         let at = |s: f64| start + Duration::from_secs_f64(s);
@@ -163,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receive_gets_what_is_left_or_a_time() {
+    fn receive_gets_the_remaining_tokens_or_a_wait_time() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         assert_eq!(buckets.bucket(ID, 10, start).take_some(8), Ok(8));
         assert_eq!(buckets.bucket(ID, 10, start).take_some(8), Ok(2));
@@ -173,28 +179,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_received_is_given_back() {
-        let rates = Rates::default();
-        assert_eq!(rates.receive(ID, 10, 32), Ok(10));
-        rates.received(ID, 10, 10, 0);
-        assert_eq!(rates.receive(ID, 10, 32), Ok(10));
-        assert!(rates.receive(ID, 10, 32).is_err());
+    fn unused_receive_tokens_are_refunded() {
+        let limiter = RateLimiter::default();
+        assert_eq!(limiter.try_acquire_receive(ID, 10, 32), Ok(10));
+        limiter.refund_receive(ID, 10, 10, 0);
+        assert_eq!(limiter.try_acquire_receive(ID, 10, 32), Ok(10));
+        assert!(limiter.try_acquire_receive(ID, 10, 32).is_err());
     }
 
     #[test]
-    fn a_new_limit_counts_at_once_and_none_is_none() {
-        let rates = Rates::default();
-        assert!(rates.send(ID, 1, 1));
-        assert!(!rates.send(ID, 1, 1));
-        assert!(rates.send(ID, 5, 5));
-        assert!(!rates.send(ID, 5, 1));
-        assert!(rates.send(ID, 0, 1_000_000));
+    fn changed_limit_applies_immediately_and_zero_is_unlimited() {
+        let limiter = RateLimiter::default();
+        assert!(limiter.try_acquire_send(ID, 1, 1));
+        assert!(!limiter.try_acquire_send(ID, 1, 1));
+        assert!(limiter.try_acquire_send(ID, 5, 5));
+        assert!(!limiter.try_acquire_send(ID, 5, 1));
+        assert!(limiter.try_acquire_send(ID, 0, 1_000_000));
     }
 
     #[test]
     fn full_buckets_are_dropped() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
-        for id in 0..BUCKETS_SWEPT_AT as u32 {
+        for id in 0..SWEEP_THRESHOLD_MIN as u32 {
             buckets.bucket(id, 10, start).take_all(1);
         }
         buckets.bucket(u32::MAX, 10, start + Duration::from_secs(1));
@@ -203,7 +209,7 @@ mod tests {
 
     #[test]
     fn many_buckets_in_use_are_not_swept_for_each_new_one() {
-        const COUNT: u32 = BUCKETS_SWEPT_AT as u32;
+        const COUNT: u32 = SWEEP_THRESHOLD_MIN as u32;
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         for id in 0..=COUNT {
             buckets.bucket(id, 10, start).take_all(1);
@@ -211,10 +217,10 @@ mod tests {
         // All buckets are full again by now, so a sweep would evict them.
         let later = start + Duration::from_secs(1);
         buckets.bucket(u32::MAX, 10, later);
-        assert_eq!(buckets.by_id.len(), BUCKETS_SWEPT_AT + 2);
+        assert_eq!(buckets.by_id.len(), SWEEP_THRESHOLD_MIN + 2);
         for id in COUNT..=2 * COUNT {
             buckets.bucket(id, 10, later);
         }
-        assert!(buckets.by_id.len() < BUCKETS_SWEPT_AT);
+        assert!(buckets.by_id.len() < SWEEP_THRESHOLD_MIN);
     }
 }

@@ -2,7 +2,7 @@
 //! share a message id.
 //!
 //! RocketMQ stores a retried send twice, often in different queues. RaftMQ would deduplicate the
-//! second copy, and `SendMessages::store_changed` would then store it after the rest of its batch.
+//! second copy, and `SendMessages::store_with_new_ids` would then store it after the rest of its batch.
 //! The consumer groups' offsets would then refer to different messages than in the source cluster.
 
 use raftmq_proto::names::COPY_OF;
@@ -12,18 +12,18 @@ use crate::log::Record;
 use crate::node::Node;
 use crate::state::command;
 use crate::state::command::NewMessage;
-use crate::state::command::Release;
-use crate::state::finding;
+use crate::state::command::Visibility;
+use crate::state::key_index;
 
 /// A guard that reserves message ids, so that concurrent copies cannot use them.
-pub(super) struct Claimed<'a> {
+pub(super) struct IdClaim<'a> {
     node: &'a Node,
     ids: Vec<(u32, String)>,
 }
 
-impl Drop for Claimed<'_> {
+impl Drop for IdClaim<'_> {
     fn drop(&mut self) {
-        let mut copies = self.node.copies.lock();
+        let mut copies = self.node.pending_copies.lock();
         for id in &self.ids {
             copies.remove(id);
         }
@@ -38,47 +38,50 @@ pub(super) fn is_copy(record: &Record) -> bool {
 /// message. Consumers still see the original id.
 ///
 /// `messages` must correspond to `records`. Hold the returned guard until the messages are stored.
-pub(super) async fn separate<'a>(
+pub(super) async fn disambiguate_ids<'a>(
     node: &'a Node,
     topic_id: u32,
     records: &[Record],
     messages: &mut [NewMessage],
-) -> Claimed<'a> {
-    let mut claimed = Claimed { node, ids: Vec::new() };
+) -> IdClaim<'a> {
+    let mut guard = IdClaim { node, ids: Vec::new() };
     let hashes = Vec::from_iter(records.iter().map(|record| command::content_hash(record)));
     // Claim the ids before reading the state store: an id that is no longer claimed has already
     // been stored.
-    let mut claim = |(record, own): (&Record, &u64)| {
+    let mut claim = |(record, hash): (&Record, &u64)| {
         let id = (topic_id, record.message_id.clone());
-        *node.copies.lock().entry(id.clone()).or_insert_with(|| {
-            claimed.ids.push(id);
-            *own
+        *node.pending_copies.lock().entry(id.clone()).or_insert_with(|| {
+            guard.ids.push(id);
+            *hash
         })
     };
     let claims = Vec::from_iter(records.iter().zip(&hashes).map(&mut claim));
-    let own_id = |at: usize| format!("{}-{:x}", records[at].message_id, hashes[at]);
-    let ids =
-        Vec::from_iter((0..records.len()).map(|at| [records[at].message_id.clone(), own_id(at)]));
+    let unique_id = |index: usize| format!("{}-{:x}", records[index].message_id, hashes[index]);
+    let ids = Vec::from_iter(
+        (0..records.len()).map(|index| [records[index].message_id.clone(), unique_id(index)]),
+    );
     let now_ms = node.state.read().time_ms;
     let find = move |store: &StateStore| {
-        let find = |id: String| finding::in_window(store, topic_id, id.as_bytes(), now_ms);
+        let find = |id: String| key_index::find_duplicate(store, topic_id, id.as_bytes(), now_ms);
         Vec::from_iter(ids.into_iter().map(|ids| ids.map(find)))
     };
-    for (at, [with_id, with_own_id]) in node.raft.look_up(find).await.into_iter().enumerate() {
+    for (index, [with_id, with_unique_id]) in
+        node.raft.query_state(find).await.into_iter().enumerate()
+    {
         // This is not a real copy: an application has re-sent a copied message as a delayed or
         // transactional one.
-        if messages[at].release != Release::AtOnce {
+        if messages[index].visibility != Visibility::Immediate {
             continue;
         }
         let first = match with_id {
             Some(stored) => content_hash_at(node, topic_id, stored.position).await,
-            None => Some(claims[at]),
+            None => Some(claims[index]),
         };
-        if first != Some(hashes[at]) || with_own_id.is_some() {
-            messages[at].message_id = own_id(at).into();
+        if first != Some(hashes[index]) || with_unique_id.is_some() {
+            messages[index].message_id = unique_id(index).into();
         }
     }
-    claimed
+    guard
 }
 
 /// Returns the content hash of the message at `position`, or `None` if it is not in a queue or
@@ -94,16 +97,16 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::broker::assemble_alone;
-    use crate::call::Call;
-    use crate::call::Caller;
+    use crate::broker::single_node_fixture;
     use crate::produce::SendMessages;
+    use crate::request::BrokerRequest;
+    use crate::request::RequestContext;
     use crate::state::command::Command;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn copies_with_one_id_keep_their_order_and_are_stored_once() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn copies_sharing_an_id_keep_their_order_and_are_stored_once() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let topic =
             wire::CreateTopic { name: "t".to_owned(), queue_count: 3, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
@@ -121,15 +124,19 @@ mod tests {
             };
             let messages = ids.into_iter().enumerate().map(copy).collect();
             let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
-            let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();
-            assert_eq!(Vec::from_iter(stored.iter().map(|it| it.offset)), [0, 1, 2], "{ids:?}");
+            let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+            assert_eq!(
+                Vec::from_iter(stored.iter().map(|message| message.offset)),
+                [0, 1, 2],
+                "{ids:?}"
+            );
         };
         // The second round repeats the requests.
         for _ in 0..2 {
             tokio::join!(send(0, ["same", "same", "a"]), send(1, ["same", "b", "c"]));
             send(2, ["a", "d", "e"]).await;
         }
-        assert!(node.copies.lock().is_empty());
+        assert!(node.pending_copies.lock().is_empty());
         raft.shutdown().await;
     }
 }

@@ -41,12 +41,13 @@ pub(crate) fn properties<'a>(
     message: &'a wire::Message,
     keys: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let own = message.properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let user_properties =
+        message.properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     let fields = [
         ("UNIQ_KEY", Some(message.message_id.as_str())),
         ("TAGS", message.tag.as_deref()),
         ("KEYS", Some(keys).filter(|keys| !keys.is_empty())),
         (SHARDING_KEY, message.message_group.as_deref()),
     ];
-    own.chain(fields.into_iter().filter_map(|(name, value)| Some((name, value?))))
+    user_properties.chain(fields.into_iter().filter_map(|(name, value)| Some((name, value?))))
 }

@@ -18,5 +18,5 @@ pub(crate) mod transaction;
 pub(crate) use self::recall::Recall;
 pub(crate) use self::send::SendMessages;
 pub(crate) use self::send::Stored;
-pub(crate) use self::send::queue;
+pub(crate) use self::send::choose_queue;
 pub(crate) use self::transaction::EndTransaction;

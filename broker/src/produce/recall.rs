@@ -4,14 +4,14 @@ use raftmq_proto::raftmq as wire;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Refusal;
-use crate::call::Subject;
-use crate::call::handle;
-use crate::metrics::Counted;
+use crate::metrics::SeriesKey;
 use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
 use crate::state::CommandReply;
 use crate::state::command::Command;
 
@@ -23,25 +23,25 @@ pub(crate) struct Recall {
     pub(crate) recall_handle: String,
 }
 
-impl Call for Recall {
+impl BrokerRequest for Recall {
     const NAME: &'static str = "recall";
     /// The id of the recalled message.
-    type Answer = String;
+    type Response = String;
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::topic(&self.topic)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<String, Failure> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
         let topic_id = node.topic_id(&self.topic)?;
         let timer = handle::decode_recall(&self.recall_handle)
-            .filter(|(of_topic, _)| *of_topic == topic_id)
+            .filter(|(handle_topic_id, _)| *handle_topic_id == topic_id)
             .map(|(_, timer)| timer)
-            .ok_or_else(|| Refusal::ForeignRecallHandle(self.topic.clone()))?;
+            .ok_or_else(|| RequestError::ForeignRecallHandle(self.topic.clone()))?;
         let command = Command::Recall(wire::Recall { topic_id, timer: Some(timer) });
         match node.proposer.propose(&command).await? {
             CommandReply::Recalled { message_id } => {
-                node.counters.add(Counted::topic(topic_id), &[("raftmq_recalled_total", 1)]);
+                node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);
                 Ok(String::from_utf8_lossy(&message_id).into_owned())
             }
             CommandReply::Rejected(rejection) => Err(rejection.into()),

@@ -21,38 +21,38 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route;
-use raftmq_proto::route::ClientQueue;
+use raftmq_proto::route::RemotingQueue;
 use raftmq_raft_store::ProposeError;
 use serde::Deserialize;
 use serde::Serialize;
 
 use super::copies;
 use super::message;
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Fault;
-use crate::call::Flaw;
-use crate::call::Limit;
-use crate::call::Refusal;
-use crate::call::Subject;
-use crate::call::check_label;
-use crate::call::handle;
-use crate::call::has_control;
 use crate::consume::lite_topics;
 use crate::log::Record;
 use crate::log::clock;
-use crate::metrics::Counted;
+use crate::metrics::SeriesKey;
 use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::InvalidLabel;
+use crate::request::InvalidMessage;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
+use crate::request::has_control_chars;
+use crate::request::validate_label;
 use crate::state;
+use crate::state::ApplyError;
 use crate::state::CommandReply;
-use crate::state::Rejection;
 use crate::state::Sent;
 use crate::state::command;
 use crate::state::command::Command;
 use crate::state::command::NewMessage;
-use crate::state::command::Release;
-use crate::state::finding;
+use crate::state::command::Visibility;
+use crate::state::key_index;
 
 /// The maximum delay before the first transaction check of a half message.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -89,13 +89,13 @@ pub(crate) struct Stored {
     pub(crate) new_id: String,
 }
 
-impl Call for SendMessages {
+impl BrokerRequest for SendMessages {
     const NAME: &'static str = "send";
-    const CREATES: bool = true;
+    const AUTO_CREATE: bool = true;
     /// One result per message.
-    type Answer = Vec<Stored>;
+    type Response = Vec<Stored>;
 
-    fn shares_stream(&self) -> bool {
+    fn is_multiplexed(&self) -> bool {
         true
     }
 
@@ -103,63 +103,66 @@ impl Call for SendMessages {
         self.messages.iter().map(Record::decoded_bytes).sum()
     }
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::topic(&self.topic)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
     }
 
-    fn stores_in(&self) -> Option<&str> {
+    fn target_topic(&self) -> Option<&str> {
         Some(&self.topic)
     }
 
-    fn check(&self, node: &Node) -> Result<(), Refusal> {
+    fn validate(&self, node: &Node) -> Result<(), RequestError> {
         let now_ms = clock::not_before(node.state.read().time_ms);
-        let keys = self.messages.iter().map(|message| command::key_count(&message.keys)).sum();
+        let keys =
+            self.messages.iter().map(|message| command::indexed_key_count(&message.keys)).sum();
         if keys > KEYS_MAX {
-            return Err(Fault::ManyKeys(keys).into());
+            return Err(InvalidMessage::ManyKeys(keys).into());
         }
         for message in &self.messages {
             check_message(message, now_ms, node.config.delay_max)?;
             if self.queue_id.is_some() {
-                names::topic(&message.topic).map_err(|error| Refusal::topic_name(&error))?;
+                names::validate_topic(&message.topic)
+                    .map_err(|error| RequestError::topic_name(&error))?;
                 continue;
             }
             if message.topic != self.topic {
-                return Err(Fault::SeveralTopics.into());
+                return Err(InvalidMessage::SeveralTopics.into());
             }
-            check_texts(message)?;
+            check_grpc_fields(message)?;
         }
         Ok(())
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<Vec<Stored>, Failure> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<Stored>, HandleError> {
         let started = Instant::now();
         let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
-        let _room = node.room.take(&sizes)?;
+        let _room = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id;
         let mut messages = choose_queues(node, self, &topic).await?;
-        let claimed = match self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
+        let id_claim = match self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
             true => Some(
-                Box::pin(copies::separate(node, topic_id, &self.messages, &mut messages)).await,
+                Box::pin(copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages))
+                    .await,
             ),
             false => None,
         };
         let mut sent = store(node, topic_id, messages).await?;
-        drop(claimed);
+        drop(id_claim);
         let mut new_ids = BTreeMap::new();
-        if self.queue_id.is_some() && sent.iter().any(|sent| sent.repeated) {
-            new_ids = Box::pin(self.store_changed(node, &topic, &mut sent)).await?;
+        if self.queue_id.is_some() && sent.iter().any(|sent| sent.is_duplicate) {
+            new_ids = Box::pin(self.store_with_new_ids(node, &topic, &mut sent)).await?;
         }
-        let repeated = sent.iter().filter(|sent| sent.repeated).count() as u64;
-        node.traffic.took(sizes.len() as u64 - repeated, started.elapsed());
-        count(node, topic_id, self, &sizes, repeated);
+        let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
+        node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
+        record_send_metrics(node, topic_id, self, &sizes, duplicates);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
-        let stored = sent.into_iter().enumerate().map(|(at, sent)| Stored {
+        let stored = sent.into_iter().enumerate().map(|(index, sent)| Stored {
             topic_id,
             queue_id: sent.queue_id,
             offset: sent.offset,
             recall_handle: sent.timer.map_or_else(String::new, recall_handle),
-            new_id: new_ids.remove(&at).unwrap_or_default(),
+            new_id: new_ids.remove(&index).unwrap_or_default(),
         });
         Ok(stored.collect())
     }
@@ -177,36 +180,40 @@ impl SendMessages {
     /// A remoting client keeps the message id in an object that the application may refill and send
     /// again. A message whose content differs from the first message with its id is therefore a new
     /// message.
-    async fn store_changed(
+    async fn store_with_new_ids(
         &self,
         node: &Node,
         topic: &wire::TopicRecord,
         sent: &mut [Sent],
-    ) -> Result<BTreeMap<usize, String>, Failure> {
+    ) -> Result<BTreeMap<usize, String>, HandleError> {
         let mut new_ids = BTreeMap::<usize, String>::new();
         // Derive the new id from the content hash, so that a retry is deduplicated. If the message
         // with that id is gone too, retries cannot be recognized, so the second pass uses the
         // current time.
-        for is_known in [false, true] {
+        for is_second_pass in [false, true] {
             let mut changed = BTreeMap::new();
-            for (at, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
-                let id = new_ids.get(&at).unwrap_or(&message.message_id);
-                if sent.repeated && is_changed(node, topic.id, id, message, sent).await {
-                    let own =
-                        if is_known { clock::now_ms() } else { command::content_hash(message) };
-                    changed.insert(at, format!("{id}-{own:x}"));
+            for (index, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
+                let id = new_ids.get(&index).unwrap_or(&message.message_id);
+                if sent.is_duplicate && differs_from_stored(node, topic.id, id, message, sent).await
+                {
+                    let suffix = if is_second_pass {
+                        clock::now_ms()
+                    } else {
+                        command::content_hash(message)
+                    };
+                    changed.insert(index, format!("{id}-{suffix:x}"));
                 }
             }
             if changed.is_empty() {
                 break;
             }
             let mut messages = choose_queues(node, self, topic).await?;
-            let again = changed.iter().map(|(at, id)| NewMessage {
+            let resent = changed.iter().map(|(index, id)| NewMessage {
                 message_id: id.clone().into(),
-                ..std::mem::take(&mut messages[*at])
+                ..std::mem::take(&mut messages[*index])
             });
-            let again = store(node, topic.id, again.collect()).await?;
-            changed.keys().zip(again).for_each(|(at, stored)| sent[*at] = stored);
+            let resent = store(node, topic.id, resent.collect()).await?;
+            changed.keys().zip(resent).for_each(|(index, stored)| sent[*index] = stored);
             new_ids.extend(changed);
         }
         Ok(new_ids)
@@ -215,18 +222,24 @@ impl SendMessages {
 
 /// Returns whether the message that was first stored with this id has different content or no
 /// longer exists.
-async fn is_changed(node: &Node, topic_id: u32, id: &str, message: &Record, sent: &Sent) -> bool {
+async fn differs_from_stored(
+    node: &Node,
+    topic_id: u32,
+    id: &str,
+    message: &Record,
+    sent: &Sent,
+) -> bool {
     let store = node.raft.store();
     let timer = match sent.timer {
         // This is a half message, which has a timer unless it was rolled back.
         None if sent.offset == state::NO_OFFSET => {
-            let half = finding::half(store, topic_id, id.as_bytes());
+            let half = key_index::half_message(store, topic_id, id.as_bytes());
             half.and_then(|half| half.timer)
         }
         timer => timer,
     };
     let entry = match &timer {
-        Some(timer) if finding::is_recalled(store, timer) => return true,
+        Some(timer) if key_index::is_recalled(store, timer) => return true,
         Some(timer) => state::timer(store, timer).map(|(_, entry)| entry),
         None => node.index_entry(topic_id, sent.queue_id, sent.offset).await,
     };
@@ -236,21 +249,21 @@ async fn is_changed(node: &Node, topic_id: u32, id: &str, message: &Record, sent
         return timer.is_none();
     };
     let first = node.read_one(&entry).await;
-    first.is_ok_and(|it| command::content_hash(&it) != command::content_hash(message))
+    first.is_ok_and(|stored| command::content_hash(&stored) != command::content_hash(message))
 }
 
 async fn store(
     node: &Node,
     topic_id: u32,
     messages: Vec<NewMessage>,
-) -> Result<Vec<Sent>, Failure> {
+) -> Result<Vec<Sent>, HandleError> {
     let command = Command::Send(command::Send { topic_id, messages });
     match node.proposer.propose(&command).await? {
         CommandReply::Sent(sent) => Ok(sent),
         // The lite topic expired or the topic moved. A retry recreates the lite topic or finds the
         // topic's new broker group.
-        CommandReply::Rejected(Rejection::LiteTopicGone | Rejection::TopicMoved) => {
-            Err(Failure::Elsewhere(ProposeError::Unknown))
+        CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
         }
         CommandReply::Rejected(rejection) => Err(rejection.into()),
         other => panic!("unexpected reply to a send: {other:?}"),
@@ -262,13 +275,13 @@ async fn choose_queues(
     node: &Node,
     send: &SendMessages,
     topic: &wire::TopicRecord,
-) -> Result<Vec<NewMessage>, Failure> {
+) -> Result<Vec<NewMessage>, HandleError> {
     let is_ordered = route::is_ordered(&topic.message_types, topic.compacted);
     let names: BTreeSet<String> =
-        send.messages.iter().filter_map(|it| it.lite_topic.clone()).collect();
+        send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
     let lite_ids = lite_topics::queue_ids(node, topic.id, &names).await?;
     let now_ms = clock::not_before(node.state.read().time_ms);
-    let messages = send.messages.iter().enumerate().map(|(at, record)| {
+    let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
         // Messages are also ordered within a lite topic, and per key in a compacted topic.
         let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
@@ -277,24 +290,24 @@ async fn choose_queues(
         // A migrated copy must stay in its queue, because consumer offsets are copied per queue.
         let is_copy = !topic.compacted && copies::is_copy(record);
         NewMessage {
-            queue_id: match (lite_id, send.queue_ids.get(at).copied().or(send.queue_id)) {
+            queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
                 (Some(queue_id), _) => *queue_id,
                 // Honor the client's queue unless the message is ordered. An ordered message goes
                 // to the queue of its message group, as for gRPC producers.
                 (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
-                    ClientQueue::of(queue_id).number_within(topic.queue_count)
+                    RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
                 }
-                (None, _) => queue(topic, message_group_hash, record.priority),
+                (None, _) => choose_queue(topic, message_group_hash, record.priority),
             },
             tag_hash: command::tag_hash(record.tag.as_deref()),
             message_group_hash,
             key_hashes: command::key_hashes(&record.keys),
-            release: match key {
-                Some(key) => Release::Newest {
+            visibility: match key {
+                Some(key) => Visibility::Compacted {
                     key_hash: command::second_key_hash(key),
-                    deletes: message::deletes_key(record),
+                    is_tombstone: message::deletes_key(record),
                 },
-                None => release(node, record, now_ms),
+                None => visibility(node, record, now_ms),
             },
             message_id: record.message_id.clone().into(),
             record: record.bytes().clone(),
@@ -305,54 +318,58 @@ async fn choose_queues(
 }
 
 /// Returns when the message becomes visible to consumers.
-fn release(node: &Node, record: &Record, now_ms: u64) -> Release {
+fn visibility(node: &Node, record: &Record, now_ms: u64) -> Visibility {
     if record.message_type() == MessageType::Transaction {
         let check_after_ms = match record.check_after_ms {
             0 => node.config.transaction_timeout.as_millis() as u64,
-            own => own,
+            requested_ms => requested_ms,
         };
-        return Release::OnCommit(now_ms + check_after_ms);
+        return Visibility::OnCommit(now_ms + check_after_ms);
     }
     match record.deliver_after_ms {
-        0 => record.deliver_at_ms.map_or(Release::AtOnce, Release::At),
-        after_ms => Release::At(now_ms.saturating_add(after_ms)),
+        0 => record.deliver_at_ms.map_or(Visibility::Immediate, Visibility::Delayed),
+        after_ms => Visibility::Delayed(now_ms.saturating_add(after_ms)),
     }
 }
 
 /// Chooses the queue for a message. A priority maps to the queue with that id, and higher queues
 /// are consumed first. A message group is hashed to a queue, independently of the client's
 /// language. Other messages are spread round-robin.
-pub(crate) fn queue(
+pub(crate) fn choose_queue(
     topic: &wire::TopicRecord,
     message_group_hash: u64,
     priority: Option<u32>,
 ) -> u32 {
     match priority {
         Some(priority) => priority.min(topic.queue_count - 1),
-        None if message_group_hash != 0 => state::Splits::of(topic).queue(message_group_hash),
+        None if message_group_hash != 0 => state::Splits::new(topic).queue(message_group_hash),
         None => NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count,
     }
 }
 
 /// Checks that the topic accepts the messages, charges them to its rate limit, and returns the
 /// topic.
-fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, Refusal> {
+fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, RequestError> {
     let name = send.topic.as_str();
     let state = node.state.read();
-    let topic = state.topic(name).ok_or_else(|| Refusal::TopicNotFound(name.to_owned()))?;
+    let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
     let mut types = send.messages.iter().map(|message| message.message_type());
     let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.compacted;
-    if let Some(message_type) = types.find(|it| checked && !topic.takes(*it)) {
-        return Err(Refusal::MessageType {
+    if let Some(message_type) = types.find(|message_type| checked && !topic.accepts(*message_type))
+    {
+        return Err(RequestError::MessageType {
             topic: name.to_owned(),
             message_type: message_type.as_str_name().to_owned(),
             taken: type_names(&topic.record.message_types),
         });
     }
-    send.messages.iter().try_for_each(|it| check_for(&topic.record, it))?;
+    send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
     let (topic_id, rate_max) = (topic.record.id, topic.record.send_rate_max);
-    if !node.rates.send(topic_id, rate_max, send.messages.len()) {
-        return Err(Refusal::over_limit(Limit::SendRate { topic: name.to_owned(), max: rate_max }));
+    if !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len()) {
+        return Err(RequestError::over_limit(Limit::SendRate {
+            topic: name.to_owned(),
+            max: rate_max,
+        }));
     }
     Ok(topic.record.clone())
 }
@@ -364,17 +381,23 @@ fn type_names(numbers: &[i32]) -> String {
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn count(node: &Node, topic_id: u32, send: &SendMessages, sizes: &[usize], repeated: u64) {
+fn record_send_metrics(
+    node: &Node,
+    topic_id: u32,
+    send: &SendMessages,
+    sizes: &[usize],
+    duplicates: u64,
+) {
     // The messages of one request almost always have the same type.
     let message_type =
         send.messages.first().map_or("", |message| message.message_type().as_str_name());
-    let counted = Counted::topic(topic_id).with("message_type", message_type);
-    let (count, bytes) = (sizes.len() as u64 - repeated, sizes.iter().sum::<usize>() as u64);
+    let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
+    let (count, bytes) = (sizes.len() as u64 - duplicates, sizes.iter().sum::<usize>() as u64);
     let counts = [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
     node.counters.add(counted, &counts);
     node.counters.add_sizes(counted, "rocketmq_message_size", sizes);
-    if repeated > 0 {
-        metrics::counter!("raftmq_repeated_sends_total").increment(repeated);
+    if duplicates > 0 {
+        metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
     }
 }
 
@@ -382,30 +405,42 @@ fn count(node: &Node, topic_id: u32, send: &SendMessages, sizes: &[usize], repea
 ///
 /// # Errors
 /// Returns the first violation found.
-fn check_message(message: &wire::Message, now_ms: u64, delay_max: Duration) -> Result<(), Fault> {
+fn check_message(
+    message: &wire::Message,
+    now_ms: u64,
+    delay_max: Duration,
+) -> Result<(), InvalidMessage> {
     if message.body.len() > BODY_BYTES_MAX {
-        return Err(Fault::LargeBody(message.body.len()));
+        return Err(InvalidMessage::LargeBody(message.body.len()));
     }
     check_size(message)?;
-    if check_label(&message.message_id).is_err() {
-        return Err(Fault::NoId);
+    if validate_label(&message.message_id).is_err() {
+        return Err(InvalidMessage::NoId);
     }
     if message.message_id.len() > MESSAGE_ID_BYTES_MAX {
-        return Err(Fault::LongId(message.message_id.len()));
+        return Err(InvalidMessage::LongId(message.message_id.len()));
     }
     let (seconds, seconds_max) = (message.check_after_ms.div_ceil(1000), CHECK_AFTER_MAX.as_secs());
     if seconds > seconds_max {
-        return Err(Fault::RecoveryDuration { seconds, seconds_max });
+        return Err(InvalidMessage::RecoveryDuration { seconds, seconds_max });
     }
     if message.born_ms.is_some_and(|born_ms| born_ms > TIME_MS_MAX) {
-        return Err(Fault::CreationTime);
+        return Err(InvalidMessage::CreationTime);
     }
     let latest_ms = now_ms.saturating_add(delay_max.as_millis() as u64).min(TIME_MS_MAX);
     if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms) {
-        return Err(Fault::DeliveryTime(delay_max.as_secs()));
+        return Err(InvalidMessage::DeliveryTime(delay_max.as_secs()));
     }
-    message.message_group.as_deref().map_or(Ok(()), check_label).map_err(Fault::MessageGroup)?;
-    message.lite_topic.as_deref().map_or(Ok(()), check_label).map_err(Fault::LiteTopic)?;
+    message
+        .message_group
+        .as_deref()
+        .map_or(Ok(()), validate_label)
+        .map_err(InvalidMessage::MessageGroup)?;
+    message
+        .lite_topic
+        .as_deref()
+        .map_or(Ok(()), validate_label)
+        .map_err(InvalidMessage::LiteTopic)?;
     check_one_kind(message)
 }
 
@@ -414,18 +449,18 @@ fn check_message(message: &wire::Message, now_ms: u64, delay_max: Duration) -> R
 ///
 /// # Errors
 /// Returns the first violation found.
-fn check_texts(message: &wire::Message) -> Result<(), Fault> {
+fn check_grpc_fields(message: &wire::Message) -> Result<(), InvalidMessage> {
     let mut texts = message.properties.iter().flat_map(|(key, value)| [key, value]);
-    if texts.any(|text| has_control(text)) {
-        return Err(Fault::Property);
+    if texts.any(|text| has_control_chars(text)) {
+        return Err(InvalidMessage::Property);
     }
     // An empty tag means no tag.
     if let Some(tag) = message.tag.as_deref().filter(|tag| !tag.is_empty()) {
-        check_tag(tag).map_err(Fault::Tag)?;
+        check_tag(tag).map_err(InvalidMessage::Tag)?;
     }
     // An empty key is accepted, although no query can find it.
-    if message.keys.iter().any(|key| !key.is_empty() && check_label(key).is_err()) {
-        return Err(Fault::Key);
+    if message.keys.iter().any(|key| !key.is_empty() && validate_label(key).is_err()) {
+        return Err(InvalidMessage::Key);
     }
     Ok(())
 }
@@ -433,35 +468,38 @@ fn check_texts(message: &wire::Message) -> Result<(), Fault> {
 /// Validates the rules that depend on the topic.
 ///
 /// # Errors
-/// Returns `Fault::KeyCount` if a message for a compacted topic does not have exactly one key, or
-/// `Fault::NoBody` if a message for any other topic has an empty body.
-fn check_for(topic: &wire::TopicRecord, message: &wire::Message) -> Result<(), Fault> {
+/// Returns `InvalidMessage::KeyCount` if a message for a compacted topic does not have exactly one key, or
+/// `InvalidMessage::NoBody` if a message for any other topic has an empty body.
+fn check_for_topic(
+    topic: &wire::TopicRecord,
+    message: &wire::Message,
+) -> Result<(), InvalidMessage> {
     let key_count = message.keys.iter().filter(|key| !key.is_empty()).count();
     match topic.compacted {
         true if key_count != 1 => {
-            Err(Fault::KeyCount { topic: topic.name.clone(), count: key_count })
+            Err(InvalidMessage::KeyCount { topic: topic.name.clone(), count: key_count })
         }
-        false if message.body.is_empty() => Err(Fault::NoBody),
+        false if message.body.is_empty() => Err(InvalidMessage::NoBody),
         _ => Ok(()),
     }
 }
 
-fn check_tag(tag: &str) -> Result<(), Flaw> {
+fn check_tag(tag: &str) -> Result<(), InvalidLabel> {
     // Tag filters use `|` in their separator.
-    if tag.contains('|') { Err(Flaw::Bar) } else { check_label(tag) }
+    if tag.contains('|') { Err(InvalidLabel::Bar) } else { validate_label(tag) }
 }
 
-fn check_size(message: &wire::Message) -> Result<(), Fault> {
+fn check_size(message: &wire::Message) -> Result<(), InvalidMessage> {
     let keys = message.keys.join(" ");
     // In the remoting encoding, a separator byte follows each name and each value.
     let bytes: usize =
         message::properties(message, &keys).map(|(name, value)| name.len() + value.len() + 2).sum();
-    if bytes > PROPERTY_BYTES_MAX { Err(Fault::LargeProperties(bytes)) } else { Ok(()) }
+    if bytes > PROPERTY_BYTES_MAX { Err(InvalidMessage::LargeProperties(bytes)) } else { Ok(()) }
 }
 
 /// Checks that the message has at most one of: transaction, delivery time, message group, lite
 /// topic and priority.
-fn check_one_kind(message: &wire::Message) -> Result<(), Fault> {
+fn check_one_kind(message: &wire::Message) -> Result<(), InvalidMessage> {
     let kinds = [
         (message.message_type() == MessageType::Transaction, "a transaction"),
         (message.deliver_at_ms.is_some(), "a delivery time"),
@@ -471,7 +509,7 @@ fn check_one_kind(message: &wire::Message) -> Result<(), Fault> {
     ];
     let mut kinds = kinds.iter().filter(|(has, _)| *has).map(|(_, kind)| (*kind).to_owned());
     match (kinds.next(), kinds.next()) {
-        (Some(one), Some(other)) => Err(Fault::Conflict(one, other)),
+        (Some(one), Some(other)) => Err(InvalidMessage::Conflict(one, other)),
         _ => Ok(()),
     }
 }
@@ -479,12 +517,12 @@ fn check_one_kind(message: &wire::Message) -> Result<(), Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
 
     const NOW_MS: u64 = 1_000_000;
     const DAY: Duration = Duration::from_secs(86_400);
 
-    fn fault(change: impl FnOnce(&mut wire::Message)) -> Option<Fault> {
+    fn violation(change: impl FnOnce(&mut wire::Message)) -> Option<InvalidMessage> {
         let mut message = wire::Message {
             topic: "orders".into(),
             message_id: "01".into(),
@@ -492,64 +530,89 @@ mod tests {
             ..Default::default()
         };
         change(&mut message);
-        check_texts(&message).and_then(|()| check_message(&message, NOW_MS, DAY)).err()
+        check_grpc_fields(&message).and_then(|()| check_message(&message, NOW_MS, DAY)).err()
     }
 
     #[test]
-    fn every_bad_field_is_named() {
-        assert_eq!(fault(|_| ()), None);
+    fn each_invalid_field_yields_its_specific_error() {
+        assert_eq!(violation(|_| ()), None);
         let body = vec![0; BODY_BYTES_MAX + 1];
-        assert_eq!(fault(|it| it.body = body.into()), Some(Fault::LargeBody(BODY_BYTES_MAX + 1)));
+        assert_eq!(
+            violation(|message| message.body = body.into()),
+            Some(InvalidMessage::LargeBody(BODY_BYTES_MAX + 1))
+        );
         let id = "a".repeat(MESSAGE_ID_BYTES_MAX + 1);
-        assert_eq!(fault(|it| it.message_id = id), Some(Fault::LongId(MESSAGE_ID_BYTES_MAX + 1)));
-        assert_eq!(fault(|it| it.message_id = " ".into()), Some(Fault::NoId));
+        assert_eq!(
+            violation(|message| message.message_id = id),
+            Some(InvalidMessage::LongId(MESSAGE_ID_BYTES_MAX + 1))
+        );
+        assert_eq!(
+            violation(|message| message.message_id = " ".into()),
+            Some(InvalidMessage::NoId)
+        );
         // Remoting consumers would parse the text after the separator as another property.
-        assert_eq!(fault(|it| it.message_id = "a\u{2}TAGS\u{1}b".into()), Some(Fault::NoId));
-        assert_eq!(fault(|it| it.tag = Some("a|b".into())), Some(Fault::Tag(Flaw::Bar)));
-        assert_eq!(fault(|it| it.tag = Some("  ".into())), Some(Fault::Tag(Flaw::Blank)));
-        assert_eq!(fault(|it| it.tag = Some("".into())), None);
-        assert_eq!(fault(|it| it.keys = vec![" ".into()]), Some(Fault::Key));
-        assert_eq!(fault(|it| it.keys = vec!["".into()]), None);
-        let blank = Some(Fault::MessageGroup(Flaw::Blank));
-        assert_eq!(fault(|it| it.message_group = Some(" ".into())), blank);
+        assert_eq!(
+            violation(|message| message.message_id = "a\u{2}TAGS\u{1}b".into()),
+            Some(InvalidMessage::NoId)
+        );
+        assert_eq!(
+            violation(|message| message.tag = Some("a|b".into())),
+            Some(InvalidMessage::Tag(InvalidLabel::Bar))
+        );
+        assert_eq!(
+            violation(|message| message.tag = Some("  ".into())),
+            Some(InvalidMessage::Tag(InvalidLabel::Blank))
+        );
+        assert_eq!(violation(|message| message.tag = Some("".into())), None);
+        assert_eq!(violation(|message| message.keys = vec![" ".into()]), Some(InvalidMessage::Key));
+        assert_eq!(violation(|message| message.keys = vec!["".into()]), None);
+        let blank = Some(InvalidMessage::MessageGroup(InvalidLabel::Blank));
+        assert_eq!(violation(|message| message.message_group = Some(" ".into())), blank);
         let far_ms = NOW_MS + DAY.as_millis() as u64 + 1;
-        let far = Some(Fault::DeliveryTime(DAY.as_secs()));
-        assert_eq!(fault(|it| it.deliver_at_ms = Some(far_ms)), far);
-        assert_eq!(fault(|it| it.deliver_at_ms = Some(far_ms - 1)), None);
-        assert_eq!(fault(|it| it.born_ms = Some(TIME_MS_MAX)), None);
-        assert_eq!(fault(|it| it.born_ms = Some(TIME_MS_MAX + 1)), Some(Fault::CreationTime));
-        let long = fault(|it| it.check_after_ms = 3_600_001);
-        assert_eq!(long, Some(Fault::RecoveryDuration { seconds: 3601, seconds_max: 3600 }));
+        let far = Some(InvalidMessage::DeliveryTime(DAY.as_secs()));
+        assert_eq!(violation(|message| message.deliver_at_ms = Some(far_ms)), far);
+        assert_eq!(violation(|message| message.deliver_at_ms = Some(far_ms - 1)), None);
+        assert_eq!(violation(|message| message.born_ms = Some(TIME_MS_MAX)), None);
+        assert_eq!(
+            violation(|message| message.born_ms = Some(TIME_MS_MAX + 1)),
+            Some(InvalidMessage::CreationTime)
+        );
+        let long = violation(|message| message.check_after_ms = 3_600_001);
+        assert_eq!(
+            long,
+            Some(InvalidMessage::RecoveryDuration { seconds: 3601, seconds_max: 3600 })
+        );
     }
 
     #[test]
-    fn a_compacted_topic_needs_a_key_and_any_other_a_body() {
-        let fault = |compacted, body: &'static [u8], keys: &[&str]| {
+    fn compacted_topics_require_a_key_and_other_topics_a_body() {
+        let violation = |compacted, body: &'static [u8], keys: &[&str]| {
             let topic = wire::TopicRecord { name: "t".into(), compacted, ..Default::default() };
             let keys = keys.iter().map(|key| (*key).to_owned()).collect();
             let message = wire::Message { body: body.into(), keys, ..Default::default() };
-            check_for(&topic, &message).err()
+            check_for_topic(&topic, &message).err()
         };
-        assert_eq!((fault(false, b"a", &[]), fault(true, b"", &["k", ""])), (None, None));
-        assert_eq!(fault(false, b"", &["k"]), Some(Fault::NoBody));
+        assert_eq!((violation(false, b"a", &[]), violation(true, b"", &["k", ""])), (None, None));
+        assert_eq!(violation(false, b"", &["k"]), Some(InvalidMessage::NoBody));
         for keys in [&[][..], &["k", "l"]] {
             let count = keys.len();
-            let expected = Fault::KeyCount { topic: "t".into(), count };
-            assert_eq!(fault(true, b"a", keys), Some(expected));
+            let expected = InvalidMessage::KeyCount { topic: "t".into(), count };
+            assert_eq!(violation(true, b"a", keys), Some(expected));
         }
     }
 
     #[test]
-    fn a_message_has_one_kind() {
-        let both = fault(|it| {
-            it.deliver_at_ms = Some(NOW_MS + 1);
-            it.message_group = Some("g".into());
+    fn conflicting_message_types_are_rejected() {
+        let both = violation(|message| {
+            message.deliver_at_ms = Some(NOW_MS + 1);
+            message.message_group = Some("g".into());
         });
-        let conflict = |one: &str, other: &str| Some(Fault::Conflict(one.into(), other.into()));
+        let conflict =
+            |one: &str, other: &str| Some(InvalidMessage::Conflict(one.into(), other.into()));
         assert_eq!(both, conflict("a delivery time", "a message group"));
-        let both = fault(|it| {
-            it.set_message_type(MessageType::Transaction);
-            it.priority = Some(1);
+        let both = violation(|message| {
+            message.set_message_type(MessageType::Transaction);
+            message.priority = Some(1);
         });
         assert_eq!(both, conflict("a transaction", "a priority"));
     }
@@ -565,13 +628,13 @@ mod tests {
         };
         let (topic, messages) = (topic.to_owned(), vec![Record::new(message)]);
         let send = SendMessages::new(topic, messages, Some(0));
-        send.carry_out(node, &Caller::for_test(node)).await.unwrap()[0].offset
+        send.handle(node, &RequestContext::for_test(node)).await.unwrap()[0].offset
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_is_sent_with_the_id_of_another_message_is_stored_and_counts_once() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn message_with_a_reused_id_is_stored_and_rate_limited_once() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         for (name, send_rate_max) in [("limited", 2), ("t", 0)] {
             let (name, queue_count) = (name.to_owned(), 1);
             let topic =
@@ -592,9 +655,9 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_copy_stays_in_its_queue_whatever_its_message_group() {
-        let (node, raft, _directory) = assemble_alone().await;
-        node.until_leading().await;
+    async fn copy_stays_in_its_queue_regardless_of_its_message_group() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
         let topic = wire::CreateTopic {
             name: "t".to_owned(),
             queue_count: 2,
@@ -613,7 +676,7 @@ mod tests {
             message.properties.insert(names::COPY_OF.to_owned(), "b:0:0".to_owned());
             let messages = vec![Record::new(message)];
             let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
-            let stored = send.carry_out(&node, &Caller::for_test(&node)).await.unwrap();
+            let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
             assert_eq!(stored[0].queue_id, queue_id);
         }
         raft.shutdown().await;
@@ -623,14 +686,14 @@ mod tests {
     fn properties_have_limits() {
         let put = |value: &str| {
             let value = value.to_owned();
-            fault(move |it| drop(it.properties.insert("k".into(), value)))
+            violation(move |message| drop(message.properties.insert("k".into(), value)))
         };
         assert_eq!(put("v"), None);
-        assert_eq!(put("\u{7}"), Some(Fault::Property));
+        assert_eq!(put("\u{7}"), Some(InvalidMessage::Property));
         // Each space stands for a separator byte.
-        let most = PROPERTY_BYTES_MAX - "UNIQ_KEY 01 k  ".len();
-        assert_eq!(put(&"v".repeat(most)), None);
-        let large = Some(Fault::LargeProperties(PROPERTY_BYTES_MAX + 1));
-        assert_eq!(put(&"v".repeat(most + 1)), large);
+        let max_length = PROPERTY_BYTES_MAX - "UNIQ_KEY 01 k  ".len();
+        assert_eq!(put(&"v".repeat(max_length)), None);
+        let large = Some(InvalidMessage::LargeProperties(PROPERTY_BYTES_MAX + 1));
+        assert_eq!(put(&"v".repeat(max_length + 1)), large);
     }
 }

@@ -8,21 +8,21 @@ use bytes::Bytes;
 use futures::StreamExt;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
-use raftmq_proto::raftmq::ended_record::How;
+use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Refusal;
-use crate::call::Subject;
-use crate::metrics::Counted;
+use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::node::notices::Notice;
-use crate::node::notices::Recipient;
-use crate::state::Check;
+use crate::node::notifications::Notification;
+use crate::node::notifications::Recipient;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
 use crate::state::CommandReply;
+use crate::state::TransactionCheck;
 use crate::state::command::Command;
 
 /// The property that holds the producer group of a remoting client's half message. Any producer in
@@ -30,7 +30,7 @@ use crate::state::command::Command;
 const PRODUCER_GROUP: &str = "PGROUP";
 /// The maximum number of concurrent transaction checks. An unresponsive node stalls each check for
 /// a while.
-const CHECKS_AT_ONCE: usize = 32;
+const CONCURRENT_CHECKS_MAX: usize = 32;
 
 /// A request to commit or roll back a transaction. It is rejected if the transaction is unknown or
 /// already has the opposite outcome.
@@ -42,22 +42,22 @@ pub(crate) struct EndTransaction {
     pub(crate) commit: bool,
 }
 
-impl Call for EndTransaction {
+impl BrokerRequest for EndTransaction {
     const NAME: &'static str = "end-transaction";
-    type Answer = ();
+    type Response = ();
 
-    fn subject(&self) -> Subject<'_> {
-        Subject::topic(&self.topic)
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
     }
 
-    fn check(&self, _: &Node) -> Result<(), Refusal> {
+    fn validate(&self, _: &Node) -> Result<(), RequestError> {
         match self.transaction_id.trim().is_empty() {
-            true => Err(Refusal::NoTransactionId),
+            true => Err(RequestError::NoTransactionId),
             false => Ok(()),
         }
     }
 
-    async fn carry_out(&self, node: &Node, _: &Caller) -> Result<(), Failure> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
         let resolution = match self.commit {
             true => TransactionResolution::Commit,
             false => TransactionResolution::Rollback,
@@ -69,7 +69,9 @@ impl Call for EndTransaction {
             resolution: resolution.into(),
         });
         match node.proposer.propose(&command).await? {
-            CommandReply::Ended(ended) => Ok(self.check_end(node, topic_id, &ended)?),
+            CommandReply::TransactionEnded(ended) => {
+                Ok(self.check_outcome(node, topic_id, &ended)?)
+            }
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             other => panic!("unexpected reply to ending a transaction: {other:?}"),
         }
@@ -79,45 +81,50 @@ impl Call for EndTransaction {
 impl EndTransaction {
     /// Checks that the transaction's recorded outcome is the requested one, and updates the
     /// metrics.
-    fn check_end(
+    fn check_outcome(
         &self,
         node: &Node,
         topic_id: u32,
-        ended: &wire::EndedRecord,
-    ) -> Result<(), Refusal> {
-        let was_committed = ended.how() == How::Committed;
+        ended: &wire::TransactionOutcomeRecord,
+    ) -> Result<(), RequestError> {
+        let was_committed = ended.how() == Outcome::Committed;
         if was_committed == self.commit {
             let name = match was_committed {
                 true => "rocketmq_commit_messages_total",
                 false => "rocketmq_rollback_messages_total",
             };
-            node.counters.add(Counted::topic(topic_id), &[(name, 1)]);
+            node.counters.add(SeriesKey::topic(topic_id), &[(name, 1)]);
             return Ok(());
         }
-        let how = match ended.how() {
-            How::Committed => "committed",
-            How::RolledBack => "rolled back",
-            How::GivenUp => "rolled back (no producer responded to the last check)",
-            How::Unknown => "ended",
+        let outcome = match ended.how() {
+            Outcome::Committed => "committed",
+            Outcome::RolledBack => "rolled back",
+            Outcome::GivenUp => "rolled back (no producer responded to the last check)",
+            Outcome::Unknown => "ended",
         };
-        let (transaction_id, how) = (self.transaction_id.clone(), how.to_owned());
-        Err(Refusal::TransactionEnded { transaction_id, how, ended_ms: ended.ended_ms })
+        let (transaction_id, outcome) = (self.transaction_id.clone(), outcome.to_owned());
+        Err(RequestError::TransactionEnded {
+            transaction_id,
+            how: outcome,
+            ended_ms: ended.ended_ms,
+        })
     }
 }
 
-pub(crate) fn count_given_up(node: &Node, topic_id: u32) {
-    node.counters.add(Counted::topic(topic_id), &[("raftmq_transactions_given_up_total", 1)]);
+pub(crate) fn count_abandoned(node: &Node, topic_id: u32) {
+    node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_transactions_given_up_total", 1)]);
 }
 
 /// Sends a transaction check for each half message to a producer, which may be connected to any
 /// node. If no producer is reachable, the next scheduled check tries again.
-pub(crate) async fn check_back(node: Node, checks: Vec<Check>) {
+pub(crate) async fn send_checks(node: Node, checks: Vec<TransactionCheck>) {
     let checks = futures::stream::iter(checks);
-    checks.for_each_concurrent(CHECKS_AT_ONCE, |check| check_one(&node, check)).await;
+    checks.for_each_concurrent(CONCURRENT_CHECKS_MAX, |check| send_check(&node, check)).await;
 }
 
-async fn check_one(node: &Node, check: Check) {
-    let topic = node.state.read().topics.get(&check.topic_id).map(|it| it.record.name.clone());
+async fn send_check(node: &Node, check: TransactionCheck) {
+    let topic =
+        node.state.read().topics.get(&check.topic_id).map(|topic| topic.record.name.clone());
     let Some(topic) = topic else { return };
     let message = match node.read_one(&check.entry).await {
         Ok(message) => message,
@@ -131,8 +138,9 @@ async fn check_one(node: &Node, check: Check) {
         Some(producer_group) => Recipient::ProducerIn(producer_group.clone()),
         None => Recipient::ProducerOf(topic),
     };
-    let notice = Notice::CheckTransaction { transaction_id, message: Box::new(message) };
-    let outcome = match node.notify(&recipient, &notice).await {
+    let notification =
+        Notification::CheckTransaction { transaction_id, message: Box::new(message) };
+    let outcome = match node.notify(&recipient, &notification).await {
         true => "asked",
         false => "no_producer",
     };

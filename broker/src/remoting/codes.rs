@@ -2,64 +2,68 @@
 
 pub(super) use raftmq_proto::remoting::codes::*;
 
-use crate::call::Refusal;
-use crate::state::Rejection;
+use crate::request::RequestError;
+use crate::state::ApplyError;
 
 /// The response code and remark of a rejected request (compare `MQBrokerException` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refused {
+pub(super) struct RemotingError {
     pub(super) code: i32,
-    pub(super) text: String,
+    pub(super) remark: String,
     /// The outcome label in the request metrics.
     pub(super) outcome: &'static str,
 }
 
-impl Refused {
-    pub(super) fn new(code: i32, text: String) -> Self {
-        Self { code, text, outcome: outcome(code) }
+impl RemotingError {
+    pub(super) fn new(code: i32, remark: String) -> Self {
+        Self { code, remark, outcome: outcome_label(code) }
     }
 }
 
-impl From<Refusal> for Refused {
-    fn from(refusal: Refusal) -> Self {
-        let refused = Self::new(code(&refusal), refusal.to_string());
+impl From<RequestError> for RemotingError {
+    fn from(error: RequestError) -> Self {
+        let converted = Self::new(response_code(&error), error.to_string());
         // These response codes suggest a broker failure, but most of the errors are not the
         // broker's fault, so the metrics use a different outcome.
-        match refusal {
-            Refusal::OverLimit(_) => Self { outcome: "too_many_requests", ..refused },
-            Refusal::Unreadable(_) | Refusal::Rejected(Rejection::TopicMoved) => refused,
-            _ if refused.code == SYSTEM_ERROR => Self { outcome: "bad_request", ..refused },
-            _ => refused,
+        match error {
+            RequestError::OverLimit(_) => Self { outcome: "too_many_requests", ..converted },
+            RequestError::Unreadable(_) | RequestError::Rejected(ApplyError::TopicMoved) => {
+                converted
+            }
+            _ if converted.code == SYSTEM_ERROR => Self { outcome: "bad_request", ..converted },
+            _ => converted,
         }
     }
 }
 
 /// Returns the error for an invalid request. Clients see `SYSTEM_ERROR`, and the metrics count
 /// `bad_request`.
-pub(super) fn malformed(text: impl Into<String>) -> Refused {
-    Refused { outcome: "bad_request", ..Refused::new(SYSTEM_ERROR, text.into()) }
+pub(super) fn bad_request(remark: impl Into<String>) -> RemotingError {
+    RemotingError { outcome: "bad_request", ..RemotingError::new(SYSTEM_ERROR, remark.into()) }
 }
 
-fn code(refusal: &Refusal) -> i32 {
-    match refusal {
-        Refusal::TopicNotFound(_) | Refusal::Rejected(Rejection::TopicNotFound) => TOPIC_NOT_EXIST,
-        Refusal::GroupNotFound(_) | Refusal::Rejected(Rejection::GroupNotFound) => {
+fn response_code(error: &RequestError) -> i32 {
+    match error {
+        RequestError::TopicNotFound(_) | RequestError::Rejected(ApplyError::TopicNotFound) => {
+            TOPIC_NOT_EXIST
+        }
+        RequestError::GroupNotFound(_) | RequestError::Rejected(ApplyError::GroupNotFound) => {
             SUBSCRIPTION_GROUP_NOT_EXIST
         }
-        Refusal::Message(_)
-        | Refusal::TooLarge(_)
-        | Refusal::TopicName(_)
-        | Refusal::MessageType { .. } => MESSAGE_ILLEGAL,
-        Refusal::ForeignClient(_)
-        | Refusal::NotSigned
-        | Refusal::WrongSignature(_)
-        | Refusal::UserDisabled(_)
-        | Refusal::NotAllowed { .. }
-        | Refusal::NotSuper(_) => NO_PERMISSION,
-        Refusal::Filter(_) => SUBSCRIPTION_PARSE_FAILED,
-        Refusal::NoOffset { .. } => QUERY_NOT_FOUND,
-        Refusal::OffsetOutside { .. } => PULL_OFFSET_MOVED,
-        Refusal::OverLimit(_) | Refusal::DiskFull(_) | Refusal::Unavailable(_) => {
+        RequestError::Message(_)
+        | RequestError::TooLarge(_)
+        | RequestError::TopicName(_)
+        | RequestError::MessageType { .. } => MESSAGE_ILLEGAL,
+        RequestError::ForeignClient(_)
+        | RequestError::NotSigned
+        | RequestError::WrongSignature(_)
+        | RequestError::UserDisabled(_)
+        | RequestError::NotAllowed { .. }
+        | RequestError::NotSuper(_) => NO_PERMISSION,
+        RequestError::Filter(_) => SUBSCRIPTION_PARSE_FAILED,
+        RequestError::NoOffset { .. } => QUERY_NOT_FOUND,
+        RequestError::OffsetOutside { .. } => PULL_OFFSET_MOVED,
+        RequestError::OverLimit(_) | RequestError::DiskFull(_) | RequestError::Unavailable(_) => {
             SERVICE_NOT_AVAILABLE
         }
         _ => SYSTEM_ERROR,
@@ -67,7 +71,7 @@ fn code(refusal: &Refusal) -> i32 {
 }
 
 /// Returns the metric label for a request code.
-pub(super) fn name(code: i32) -> &'static str {
+pub(super) fn request_label(code: i32) -> &'static str {
     match code {
         SEND_MESSAGE | SEND_MESSAGE_V2 => "send_message",
         SEND_BATCH_MESSAGE => "send_batch_message",
@@ -96,7 +100,7 @@ pub(super) fn name(code: i32) -> &'static str {
 }
 
 /// Returns the metric label for a response code.
-pub(super) fn outcome(code: i32) -> &'static str {
+pub(super) fn outcome_label(code: i32) -> &'static str {
     match code {
         SUCCESS => "success",
         PULL_NOT_FOUND | PULL_RETRY_IMMEDIATELY | PULL_OFFSET_MOVED => "pull_not_found",
@@ -114,21 +118,21 @@ pub(super) fn outcome(code: i32) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call::Limit;
+    use crate::request::Limit;
 
     #[test]
-    fn limits_and_faults_of_clients_do_not_count_as_failures_of_the_broker() {
-        let refused = |refusal: Refusal| {
-            let refused = Refused::from(refusal);
-            (refused.code, refused.outcome)
+    fn client_errors_and_limits_are_not_counted_as_broker_failures() {
+        let code_and_outcome = |error: RequestError| {
+            let converted = RemotingError::from(error);
+            (converted.code, converted.outcome)
         };
-        let over_limit = refused(Refusal::OverLimit(Limit::Answers));
+        let over_limit = code_and_outcome(RequestError::OverLimit(Limit::Answers));
         assert_eq!(over_limit, (SERVICE_NOT_AVAILABLE, "too_many_requests"));
-        let disk_full = refused(Refusal::DiskFull(String::new()));
+        let disk_full = code_and_outcome(RequestError::DiskFull(String::new()));
         assert_eq!(disk_full, (SERVICE_NOT_AVAILABLE, "service_not_available"));
-        assert_eq!(refused(Refusal::Unreadable(7)), (SYSTEM_ERROR, "error"));
-        let invalid = refused(Refusal::Invalid(String::new()));
+        assert_eq!(code_and_outcome(RequestError::Unreadable(7)), (SYSTEM_ERROR, "error"));
+        let invalid = code_and_outcome(RequestError::Invalid(String::new()));
         assert_eq!(invalid, (SYSTEM_ERROR, "bad_request"));
-        assert_eq!(malformed("a namespace").outcome, "bad_request");
+        assert_eq!(bad_request("a namespace").outcome, "bad_request");
     }
 }

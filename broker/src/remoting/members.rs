@@ -17,60 +17,60 @@ use serde_json::json;
 
 use super::admin;
 use super::codes;
-use super::codes::Refused;
-use super::codes::malformed;
+use super::codes::RemotingError;
+use super::codes::bad_request;
 use super::consume::SQL;
-use super::consume::parse;
+use super::consume::parse_filter;
 use super::message;
-use super::message::At;
+use super::message::ClientLocation;
 use super::physical_offset::PhysicalOffset;
 use super::session::Session;
-use crate::call::Caller;
-use crate::call::Refusal;
-use crate::call::Subject;
-use crate::call::has_control;
-use crate::consume::Placed;
+use crate::consume::QueuedMessage;
 use crate::log::Record;
 use crate::node::clients::ClientKind;
+use crate::node::clients::ConsumeFrom;
 use crate::node::clients::Member;
 use crate::node::clients::Profile;
-use crate::node::clients::Start;
 use crate::node::clients::TopicFilter;
-use crate::node::notices::Notice;
-use crate::node::notices::Question;
-use crate::service::members::Members;
+use crate::node::notifications::ClientQuery;
+use crate::node::notifications::Notification;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::has_control_chars;
+use crate::service::members::ListMembers;
 
 /// The maximum number of consumer groups, producer groups, or subscriptions per group in a
 /// heartbeat.
-const NAMED_MAX: usize = 4096;
+const HEARTBEAT_ENTRIES_MAX: usize = 4096;
 /// The maximum wait for a heartbeat that the client sent to another node before this request.
 /// Clients time out after 1 s.
-const INTRODUCED_WITHIN: Duration = Duration::from_millis(800);
-const INTRODUCED_PAUSE: Duration = Duration::from_millis(20);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(800);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The body of a `HEART_BEAT` request (`HeartbeatData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Heartbeat {
+struct HeartbeatData {
     #[serde(rename = "clientID")]
     client_id: String,
     #[serde(default)]
-    producer_data_set: Vec<Producer>,
+    producer_data_set: Vec<ProducerData>,
     #[serde(default)]
-    consumer_data_set: Vec<Consumer>,
+    consumer_data_set: Vec<ConsumerData>,
 }
 
 /// A producer group in a heartbeat (`ProducerData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Producer {
+struct ProducerData {
     group_name: String,
 }
 
 /// A consumer group in a heartbeat (`ConsumerData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Consumer {
+struct ConsumerData {
     group_name: String,
     /// The name or ordinal of a `ConsumeType` constant.
     #[serde(default)]
@@ -82,13 +82,13 @@ struct Consumer {
     #[serde(default)]
     consume_from_where: Option<Scalar>,
     #[serde(default)]
-    subscription_data_set: Vec<Subscription>,
+    subscription_data_set: Vec<SubscriptionData>,
 }
 
 /// A consumer's subscription to one topic (`SubscriptionData` in RocketMQ).
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Subscription {
+struct SubscriptionData {
     topic: String,
     #[serde(default)]
     sub_string: String,
@@ -133,7 +133,7 @@ impl<'de> Deserialize<'de> for Scalar {
     }
 }
 
-impl Subscription {
+impl SubscriptionData {
     fn is_sql(&self) -> bool {
         self.expression_type.as_deref() == Some(SQL)
     }
@@ -141,15 +141,15 @@ impl Subscription {
 
 /// Returns whether `chosen` is the Java enum constant with the given name. C++ clients send the
 /// ordinal instead.
-fn is(chosen: &Option<Scalar>, name: &str, number: i64) -> bool {
+fn is_enum_constant(chosen: &Option<Scalar>, name: &str, ordinal: i64) -> bool {
     match chosen {
-        Some(Scalar::Number(chosen)) => *chosen == number,
+        Some(Scalar::Number(chosen)) => *chosen == ordinal,
         Some(Scalar::Text(chosen)) => chosen == name,
         None => false,
     }
 }
 
-impl Consumer {
+impl ConsumerData {
     fn into_member(self) -> (String, Member) {
         let filters = self.subscription_data_set.into_iter().map(|subscription| {
             let version = subscription.sub_version.as_ref().and_then(|version| match version {
@@ -164,12 +164,16 @@ impl Consumer {
             (subscription.topic, filter)
         });
         let member = Member {
-            pushes: is(&self.consume_type, "CONSUME_PASSIVELY", 1),
-            broadcasts: is(&self.message_model, "BROADCASTING", 0),
+            pushes: is_enum_constant(&self.consume_type, "CONSUME_PASSIVELY", 1),
+            broadcasts: is_enum_constant(&self.message_model, "BROADCASTING", 0),
             start: match &self.consume_from_where {
-                from if is(from, "CONSUME_FROM_FIRST_OFFSET", 4) => Start::First,
-                from if is(from, "CONSUME_FROM_TIMESTAMP", 5) => Start::Timestamp,
-                _ => Start::Last,
+                from if is_enum_constant(from, "CONSUME_FROM_FIRST_OFFSET", 4) => {
+                    ConsumeFrom::First
+                }
+                from if is_enum_constant(from, "CONSUME_FROM_TIMESTAMP", 5) => {
+                    ConsumeFrom::Timestamp
+                }
+                _ => ConsumeFrom::Last,
             },
             filters: filters.collect(),
             // Pop mode is set later, by an assignment or pop request.
@@ -184,44 +188,46 @@ impl Consumer {
 /// automatic group creation is enabled.
 pub(super) async fn heartbeat(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<Frame, Refused> {
-    let heartbeat: Heartbeat = super::json(&request.body)?;
-    check(&heartbeat)?;
+) -> Result<Frame, RemotingError> {
+    let heartbeat: HeartbeatData = super::parse_json(&request.body)?;
+    validate(&heartbeat)?;
     let groups: BTreeMap<String, Member> =
-        heartbeat.consumer_data_set.into_iter().map(Consumer::into_member).collect();
+        heartbeat.consumer_data_set.into_iter().map(ConsumerData::into_member).collect();
     for group in groups.keys() {
-        let subject = Subject::group(group);
-        match session.service.ensure(caller, subject).await {
+        let subject = Resources::group(group);
+        match session.service.ensure_exists(caller, subject).await {
             // A missing group is reported when the client pulls.
-            Ok(()) | Err(Refusal::GroupNotFound(_)) => (),
-            Err(refusal) => return Err(refusal.into()),
+            Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+            Err(error) => return Err(error.into()),
         }
     }
-    let producer_groups = heartbeat.producer_data_set.into_iter().map(|it| it.group_name).collect();
-    groups.keys().for_each(|group| session.note_joined(group));
+    let producer_groups =
+        heartbeat.producer_data_set.into_iter().map(|producer| producer.group_name).collect();
+    groups.keys().for_each(|group| session.record_joined(group));
     let profile = profile(session, request, groups, producer_groups);
-    introduce(session, caller, &heartbeat.client_id, language(request), profile)?;
+    register(session, caller, &heartbeat.client_id, language(request), profile)?;
     Ok(request.response(codes::SUCCESS))
 }
 
 /// Registers the sender of a request-reply message so that the reply can reach it. The message may
 /// precede the first heartbeat, which the Go client sends only after 30 s.
-pub(super) fn sender(
+pub(super) fn register_requester(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
     client_id: &str,
     producer_group: &str,
-) -> Result<(), Refused> {
-    let are_names = !client_id.is_empty() && is_name(client_id) && is_name(producer_group);
-    if session.is_identified() || !are_names {
+) -> Result<(), RemotingError> {
+    let has_valid_names =
+        !client_id.is_empty() && is_safe_name(client_id) && is_safe_name(producer_group);
+    if session.is_identified() || !has_valid_names {
         return Ok(());
     }
     let producer_groups = [producer_group.to_owned()].into();
     let profile = profile(session, request, BTreeMap::new(), producer_groups);
-    introduce(session, caller, client_id, language(request), profile)
+    register(session, caller, client_id, language(request), profile)
 }
 
 /// Builds the profile of the client that sent `request`.
@@ -234,7 +240,7 @@ fn profile(
     Profile {
         kind: ClientKind::Classic,
         language: language(request).to_owned(),
-        address: session.address.to_string(),
+        address: session.peer_address.to_string(),
         version: request.version,
         release: String::new(),
         groups,
@@ -243,48 +249,50 @@ fn profile(
     }
 }
 
-fn introduce(
+fn register(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     client_id: &str,
     language: &str,
     profile: Profile,
-) -> Result<(), Refused> {
-    let caller = session.caller_called(caller, client_id, language);
+) -> Result<(), RemotingError> {
+    let caller = session.context_with_identity(caller, client_id, language);
     Ok(session.service.heartbeat(&caller, profile, || session.identify(&caller))?)
 }
 
 /// Returns whether a name is short and safe to display. Control characters could inject escape
 /// sequences into an admin's terminal.
-fn is_name(text: &str) -> bool {
-    text.len() <= LABEL_BYTES_MAX && !has_control(text)
+fn is_safe_name(text: &str) -> bool {
+    text.len() <= LABEL_BYTES_MAX && !has_control_chars(text)
 }
 
 /// Validates the names and sizes in a heartbeat, whose content stays in memory for the lifetime of
 /// the client.
-fn check(heartbeat: &Heartbeat) -> Result<(), Refused> {
+fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
     let consumers = &heartbeat.consumer_data_set;
     let topics = consumers.iter().map(|consumer| consumer.subscription_data_set.len());
-    let named = topics.chain([consumers.len(), heartbeat.producer_data_set.len()]).max();
-    if heartbeat.client_id.is_empty() || !is_name(&heartbeat.client_id) {
-        return Err(malformed(format!(
+    let largest_count = topics.chain([consumers.len(), heartbeat.producer_data_set.len()]).max();
+    if heartbeat.client_id.is_empty() || !is_safe_name(&heartbeat.client_id) {
+        return Err(bad_request(format!(
             "invalid client ID: expected 1 to {LABEL_BYTES_MAX} bytes without control characters"
         )));
     }
-    if named > Some(NAMED_MAX) {
-        return Err(malformed(format!("the heartbeat has more than {NAMED_MAX} groups or topics")));
+    if largest_count > Some(HEARTBEAT_ENTRIES_MAX) {
+        return Err(bad_request(format!(
+            "the heartbeat has more than {HEARTBEAT_ENTRIES_MAX} groups or topics"
+        )));
     }
     let subscriptions = consumers.iter().flat_map(|consumer| &consumer.subscription_data_set);
     for subscription in subscriptions {
         if subscription.sub_string.len() > EXPRESSION_BYTES_MAX {
             let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
-            return Err(malformed(text));
+            return Err(bad_request(text));
         }
-        crate::service::check_names(Subject::topic(&subscription.topic))?;
+        crate::service::validate_names(Resources::topic(&subscription.topic))?;
     }
     let groups = heartbeat.producer_data_set.iter().map(|producer| producer.group_name.as_str());
-    if !groups.into_iter().all(is_name) {
-        return Err(malformed(format!(
+    if !groups.into_iter().all(is_safe_name) {
+        return Err(bad_request(format!(
             "invalid producer group name: expected at most {LABEL_BYTES_MAX} bytes without \
              control characters"
         )));
@@ -303,19 +311,19 @@ fn language(request: &Frame) -> &'static str {
 /// consumer of a client.
 pub(super) async fn unregister(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<Frame, Refused> {
-    let (clients, client_id) = (&session.service.node.clients, request.text("clientID"));
+) -> Result<Frame, RemotingError> {
+    let (clients, client_id) = (&session.service.node.clients, request.field("clientID"));
     let user = caller.access.user.as_deref();
-    let is_own =
-        clients.is_own(client_id, user, &caller.address) && !session.is_of_another(client_id);
-    let known = clients.profile(client_id).filter(|_| is_own);
-    if let Some(mut profile) = known {
-        profile.groups.remove(request.text("consumerGroup"));
-        profile.producer_groups.remove(request.text("producerGroup"));
-        let caller = session.caller_called(caller, client_id, language(request));
-        session.service.introduce(&caller, profile)?;
+    let is_owner = clients.is_owned_by(client_id, user, &caller.address)
+        && !session.has_other_client_id(client_id);
+    let registered = clients.profile(client_id).filter(|_| is_owner);
+    if let Some(mut profile) = registered {
+        profile.groups.remove(request.field("consumerGroup"));
+        profile.producer_groups.remove(request.field("producerGroup"));
+        let caller = session.context_with_identity(caller, client_id, language(request));
+        session.service.register_client(&caller, profile)?;
         session.identify(&caller);
     }
     Ok(request.response(codes::SUCCESS))
@@ -323,53 +331,55 @@ pub(super) async fn unregister(
 
 /// Registers the client as a pop consumer of `group`, which excludes it from client-side
 /// rebalancing.
-pub(super) async fn receives(
+pub(super) async fn register_pop_consumer(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
     client_id: &str,
     group: &str,
-) -> Result<(), Refused> {
+) -> Result<(), RemotingError> {
     let clients = &session.service.node.clients;
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
-    if clients.is_handed(client_id, group) {
+    if clients.client_uses_pop(client_id, group) {
         return Ok(());
     }
     // The client sends heartbeats to the nodes sequentially and this request to any node, so the
     // heartbeat may not have arrived yet.
-    let known = async {
+    let registered = async {
         loop {
             match clients.profile(client_id) {
                 Some(profile) if profile.groups.contains_key(group) => return profile,
-                _ => tokio::time::sleep(INTRODUCED_PAUSE).await,
+                _ => tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await,
             }
         }
     };
-    let known = tokio::time::timeout(INTRODUCED_WITHIN, known).await;
-    let mut profile = known.map_err(|_| {
-        malformed(format!("client {client_id} has not sent a heartbeat for consumer group {group}"))
+    let registered = tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await;
+    let mut profile = registered.map_err(|_| {
+        bad_request(format!(
+            "client {client_id} has not sent a heartbeat for consumer group {group}"
+        ))
     })?;
     let member = profile.groups.entry(group.to_owned()).or_default();
     if !member.receives {
         member.receives = true;
-        let caller = session.caller_called(caller, client_id, language(request));
-        session.service.introduce_to_all(&caller, profile).await?;
+        let caller = session.context_with_identity(caller, client_id, language(request));
+        session.service.register_client_and_wait(&caller, profile).await?;
     }
     Ok(())
 }
 
 /// Handles `CHECK_CLIENT_CONFIG` (`CheckClientRequestBody`), with which a consumer validates its
 /// filter before it starts.
-pub(super) async fn check_config(request: &Frame) -> Result<Frame, Refused> {
+pub(super) async fn check_config(request: &Frame) -> Result<Frame, RemotingError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
-    struct Check {
-        subscription_data: Option<Subscription>,
+    struct CheckClientBody {
+        subscription_data: Option<SubscriptionData>,
     }
-    let check: Check = super::json(&request.body)?;
+    let check: CheckClientBody = super::parse_json(&request.body)?;
     if let Some(subscription) = check.subscription_data {
-        parse(subscription.is_sql(), &subscription.sub_string).await?;
+        parse_filter(subscription.is_sql(), &subscription.sub_string).await?;
     }
     Ok(request.response(codes::SUCCESS))
 }
@@ -378,17 +388,17 @@ pub(super) async fn check_config(request: &Frame) -> Result<Frame, Refused> {
 /// group's queues (`GetConsumerListByGroupResponseBody`).
 pub(super) async fn list(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<Frame, Refused> {
-    let members = Members { group: request.text("consumerGroup").to_owned() };
+) -> Result<Frame, RemotingError> {
+    let members = ListMembers { group: request.field("consumerGroup").to_owned() };
     let ids = session.service.call(caller, &members).await?;
     if ids.is_empty() {
         // After a restart of all nodes, members are unknown for up to 30 s, until their next
         // heartbeat. An empty list would make the client release its queues, so return an error
         // instead.
-        let Members { group } = members;
-        return Err(malformed(format!("consumer group {group} has no connected members")));
+        let ListMembers { group } = members;
+        return Err(bad_request(format!("consumer group {group} has no connected members")));
     }
     let body = json!({ "consumerIdList": ids }).to_string();
     Ok(request.response(codes::SUCCESS).with_body(body))
@@ -396,26 +406,26 @@ pub(super) async fn list(
 
 /// Encodes a notification as a request to the client. Returns `None` if the protocol has no
 /// equivalent or the client is not authorized to see it.
-pub(super) fn notice(session: &Session, notice: Notice) -> Option<Frame> {
-    match notice {
-        Notice::CheckTransaction { transaction_id, message } => session
+pub(super) fn notification(session: &Session, notification: Notification) -> Option<Frame> {
+    match notification {
+        Notification::CheckTransaction { transaction_id, message } => session
             .may_send(&message.topic)
             .then(|| check_transaction(session, &transaction_id, *message)),
-        Notice::MembersChanged(group) => {
+        Notification::MembersChanged(group) => {
             let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);
             Some(request.with("consumerGroup", group).one_way())
         }
-        Notice::Reply { reply, sent_ms } => Some(push_reply(session, *reply, sent_ms)),
-        Notice::OffsetsReset { group, topic, offsets } => {
-            Some(admin::reset_notice(session, &group, &topic, &offsets))
+        Notification::Reply { reply, sent_ms } => Some(push_reply(session, *reply, sent_ms)),
+        Notification::OffsetsReset { group, topic, offsets } => {
+            Some(admin::reset_notification(session, &group, &topic, &offsets))
         }
-        Notice::Question { number, question: Question { code, fields, body } } => {
+        Notification::Question { number, question: ClientQuery { code, fields, body } } => {
             let mut request = Frame::request(code).with_body(body);
             request.opaque = number;
             fields.iter().for_each(|(name, value)| request.fields.set(name, value));
             Some(request)
         }
-        Notice::LiteTopicTaken(_) => None,
+        Notification::LiteTopicTaken(_) => None,
     }
 }
 
@@ -426,11 +436,12 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     // The producer echoes the physical offset, which only needs to identify the topic.
     let topic_id = session.service.node.topic_id(&topic).unwrap_or(0);
     let stored_ms = message.born_ms.unwrap_or(0);
-    let placed = Placed { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
-    let physical_offset = PhysicalOffset::new(topic_id, 0, 0).number();
+    let queued =
+        QueuedMessage { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
+    let physical_offset = PhysicalOffset::new(topic_id, 0, 0).encode();
     let (mut half, mut body) =
-        (super::consume::record(session, &topic, topic_id, &placed), Vec::new());
-    if placed.message.message_id != transaction_id {
+        (super::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
+    if queued.message.message_id != transaction_id {
         // The Go client responds with this property rather than the ID in the header. If the
         // application reused a message object, the property still holds the previous transaction's
         // ID.
@@ -443,7 +454,7 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
         .with("commitLogOffset", physical_offset)
         .with("msgId", transaction_id)
         .with("transactionId", transaction_id)
-        .with("offsetMsgId", record::offset_id(session.local_address, physical_offset));
+        .with("offsetMsgId", record::offset_message_id(session.local_address, physical_offset));
     request.one_way().with_body(body)
 }
 
@@ -451,21 +462,21 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
 fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     let (topic, born_ms) = (reply.topic.clone(), reply.born_ms.unwrap_or(sent_ms));
     let born_host = reply.born_host.clone();
-    let placed = Placed {
+    let queued = QueuedMessage {
         message: reply,
         queue_id: 0,
         offset: 0,
         stored_ms: sent_ms,
         is_dead_letter: false,
     };
-    let at = At {
+    let location = ClientLocation {
         topic: &topic,
         queue_id: 0,
         physical_offset: 0,
-        node: session.local_address,
+        store_host: session.local_address,
         cluster: &session.service.node.config.cluster,
     };
-    let record = message::to_client(&placed, &at);
+    let record = message::to_client(&queued, &location);
     let request = Frame::request(codes::PUSH_REPLY_MESSAGE_TO_CLIENT)
         // Java clients require these three fields but do not use them.
         .with("producerGroup", "")
@@ -486,7 +497,7 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
 /// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
-    if let Ok(heartbeat) = super::json::<Heartbeat>(body) {
+    if let Ok(heartbeat) = super::parse_json::<HeartbeatData>(body) {
         for consumer in heartbeat.consumer_data_set {
             consumer.into_member();
         }
@@ -498,7 +509,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_in_cpp_send_numbers_for_names_and_a_text_for_a_number() {
+    fn cpp_heartbeat_with_ordinals_and_a_string_version_is_parsed() {
         let consumer = json!({
             "groupName": "g",
             "consumeType": 1,
@@ -506,14 +517,14 @@ mod tests {
             "consumeFromWhere": 4,
             "subscriptionDataSet": [{ "topic": "t", "subString": "*", "subVersion": "7" }],
         });
-        let consumer: Consumer = serde_json::from_value(consumer).unwrap();
+        let consumer: ConsumerData = serde_json::from_value(consumer).unwrap();
         let (_, member) = consumer.into_member();
         assert!(member.pushes && member.broadcasts);
-        assert_eq!((member.start, member.filters["t"].version), (Start::First, 7));
+        assert_eq!((member.start, member.filters["t"].version), (ConsumeFrom::First, 7));
     }
 
     #[test]
-    fn what_clients_call_themselves_is_safe_to_show() {
+    fn empty_client_ids_and_control_characters_are_rejected() {
         for (client_id, group, is_safe) in [
             ("10.0.0.1@1", "é", true),
             ("a\nb", "g", false),
@@ -523,7 +534,7 @@ mod tests {
             let heartbeat =
                 json!({ "clientID": client_id, "producerDataSet": [{ "groupName": group }] });
             let heartbeat = serde_json::from_value(heartbeat).unwrap();
-            assert_eq!(check(&heartbeat).is_ok(), is_safe, "{client_id:?} {group:?}");
+            assert_eq!(validate(&heartbeat).is_ok(), is_safe, "{client_id:?} {group:?}");
         }
     }
 }

@@ -15,12 +15,12 @@
 //!
 //! `session` owns a connection, authenticates its requests and dispatches them to the handlers in
 //! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler returns a response frame
-//! or a `Refused`, which holds a RocketMQ response code.
+//! or a `RemotingError`, which holds a RocketMQ response code.
 //!
 //! # Concurrency
 //!
 //! Each connection has one task that reads requests and writes responses. Requests run in separate
-//! tasks, so responses can be sent in any order. Only the requests that `turns` sequences are
+//! tasks, so responses can be sent in any order. Only the requests that `ordering` sequences are
 //! handled in arrival order. Semaphores limit the in-flight requests of a connection, and requests
 //! and unsent responses count against the node's memory budget.
 
@@ -29,13 +29,13 @@ mod codes;
 mod consume;
 mod members;
 mod message;
+mod ordering;
 mod permissions;
 mod physical_offset;
 mod pop;
 mod produce;
 mod route;
 mod session;
-mod turns;
 
 use raftmq_listener::Connection;
 use raftmq_listener::Listener;
@@ -46,32 +46,32 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::codes::Refused;
+use self::codes::RemotingError;
 use crate::service::Service;
 
 /// The maximum number of connections queued for a session. Each one waits only briefly.
-const WAITING_MAX: usize = 64;
+const PENDING_CONNECTIONS_MAX: usize = 64;
 
 /// Creates the channel through which the gRPC port passes on connections that use the remoting
 /// protocol.
 pub(crate) fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>) {
-    mpsc::channel(WAITING_MAX)
+    mpsc::channel(PENDING_CONNECTIONS_MAX)
 }
 
 /// Serves the dedicated port of the broker name with the given index until `stop` is cancelled.
 pub(crate) async fn serve(
     service: Service,
     listener: Listener,
-    name: u32,
+    broker_index: u32,
     stop: CancellationToken,
 ) {
-    let connections = listener.into_classic().filter_map(Result::ok);
-    serve_all(service, connections, Some(name), stop).await;
+    let connections = listener.into_remoting_incoming().filter_map(Result::ok);
+    serve_all(service, connections, Some(broker_index), stop).await;
 }
 
 /// Serves remoting clients that connected to the gRPC port. The port implies no broker name, so
 /// their requests must include one.
-pub(crate) async fn serve_others(
+pub(crate) async fn serve_shared_port(
     service: Service,
     connections: mpsc::Receiver<Connection>,
     stop: CancellationToken,
@@ -80,20 +80,20 @@ pub(crate) async fn serve_others(
 }
 
 /// Parses a JSON request body.
-fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Refused> {
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, RemotingError> {
     serde_json::from_slice(body)
-        .map_err(|error| codes::malformed(format!("invalid request body: {error}")))
+        .map_err(|error| codes::bad_request(format!("invalid request body: {error}")))
 }
 
 async fn serve_all(
     service: Service,
     mut connections: impl tokio_stream::Stream<Item = Connection> + Unpin,
-    name: Option<u32>,
+    broker_index: Option<u32>,
     stop: CancellationToken,
 ) {
     let sessions = TaskTracker::new();
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
-        sessions.spawn(session::serve(service.clone(), connection, name, stop.clone()));
+        sessions.spawn(session::serve(service.clone(), connection, broker_index, stop.clone()));
     }
     drop(connections);
     sessions.close();

@@ -1,7 +1,7 @@
 //! Maps each remoting request code to its entry in the permission table (`service::permissions`).
 
 use super::codes;
-use crate::call::RequestName;
+use crate::request::RequestName;
 
 /// Pairs a request code with the service method whose permission the request requires.
 pub(super) fn request_name(code: i32) -> RequestName {

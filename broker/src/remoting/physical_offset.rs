@@ -38,7 +38,7 @@ impl PhysicalOffset {
         Self { topic_bits, is_retry: false, queue_id, offset }
     }
 
-    pub(super) fn number(self) -> i64 {
+    pub(super) fn encode(self) -> i64 {
         let topic = u64::from(self.topic_bits << 1 | u32::from(self.is_retry));
         (topic << (OFFSET_BITS + QUEUE_BITS)
             | u64::from(self.queue_id) << OFFSET_BITS
@@ -46,7 +46,7 @@ impl PhysicalOffset {
     }
 
     /// Decodes the result of [`Self::number`]. Returns `None` for a negative number.
-    pub(super) fn parse(physical_offset: i64) -> Option<Self> {
+    pub(super) fn decode(physical_offset: i64) -> Option<Self> {
         let number = u64::try_from(physical_offset).ok()?;
         let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;
         let queue_id = (number >> OFFSET_BITS) as u32 & ((1 << QUEUE_BITS) - 1);
@@ -54,7 +54,7 @@ impl PhysicalOffset {
     }
 
     /// Returns the names of all topics whose IDs match `topic_bits`.
-    pub(super) fn topics(self, node: &Node) -> Vec<String> {
+    pub(super) fn candidate_topics(self, node: &Node) -> Vec<String> {
         let state = node.state.read();
         let last = state.topics.last_key_value().map_or(0, |(id, _)| *id);
         let ids = (self.topic_bits..=last).step_by(1 << TOPIC_BITS);
@@ -67,17 +67,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_comes_back() {
+    fn physical_offset_round_trips() {
         let last = (1 << OFFSET_BITS) - 1;
         let positions = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
         for (topic_id, queue_id, offset, is_retry) in positions {
             let position =
                 PhysicalOffset { is_retry, ..PhysicalOffset::new(topic_id, queue_id, offset) };
-            let number = position.number();
+            let number = position.encode();
             assert!(number >= 0);
-            assert_eq!(PhysicalOffset::parse(number), Some(position));
+            assert_eq!(PhysicalOffset::decode(number), Some(position));
             assert_eq!((position.queue_id, position.offset), (queue_id, offset));
         }
-        assert_eq!(PhysicalOffset::parse(-1), None);
+        assert_eq!(PhysicalOffset::decode(-1), None);
     }
 }

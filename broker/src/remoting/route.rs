@@ -5,32 +5,35 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route;
 
 use super::codes;
-use super::codes::Refused;
+use super::codes::RemotingError;
 use super::session::Session;
-use crate::call::Refusal;
+use crate::request::RequestError;
 
 /// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`. A topic that would be created
 /// on first use is reported as if it already existed.
-pub(super) fn of_topic(session: &Session, request: &Frame) -> Result<Frame, Refused> {
-    let (node, topic) = (&session.service.node, request.text("topic"));
-    let known = node.state.read().topic(topic).map(|topic| topic.record.queue_count);
-    let comes = |topic: &str| {
-        names::is_routed_early(topic)
-            || node.config.auto_create_topics && names::new_topic(topic).is_ok()
+pub(super) fn topic_route(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
+    let (node, topic) = (&session.service.node, request.field("topic"));
+    let existing = node.state.read().topic(topic).map(|topic| topic.record.queue_count);
+    let is_auto_created = |topic: &str| {
+        names::is_routable_before_creation(topic)
+            || node.config.auto_create_topics && names::validate_new_topic(topic).is_ok()
     };
-    let queue_count = match known {
+    let queue_count = match existing {
         Some(queue_count) => queue_count,
-        None if comes(topic) => raftmq_proto::route::to_be_created(topic).queue_count,
-        None => return Err(Refusal::TopicNotFound(topic.to_owned()).into()),
+        None if is_auto_created(topic) => {
+            raftmq_proto::route::auto_created_topic(topic).queue_count
+        }
+        None => return Err(RequestError::TopicNotFound(topic.to_owned()).into()),
     };
     let broker_group = node.route_without_topics();
-    let body = route::topic(&[(&broker_group, queue_count)], request.reads_standard_json());
+    let body =
+        route::topic_route_data(&[(&broker_group, queue_count)], request.accepts_standard_json());
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
 /// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
-pub(super) fn clusters(session: &Session, request: &Frame) -> Result<Frame, Refused> {
+pub(super) fn cluster_info(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
     let broker_group = session.service.node.route_without_topics();
-    let body = route::clusters(&[&broker_group], request.reads_standard_json());
+    let body = route::cluster_info(&[&broker_group], request.accepts_standard_json());
     Ok(request.response(codes::SUCCESS).with_body(body))
 }

@@ -16,44 +16,44 @@ use serde::Serialize;
 
 use super::Service;
 use crate::admin::groups::ATTEMPTS_DEFAULT;
-use crate::background::definitions::new_id;
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Limit;
-use crate::call::Refusal;
-use crate::call::Subject;
+use crate::background::metadata_sync::new_id;
 use crate::consume;
 use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::state::ApplyError;
 use crate::state::CommandReply;
-use crate::state::Rejection;
 use crate::state::command::Command;
-use crate::state::definitions::DEFAULTS;
+use crate::state::metadata::AUTO_CREATED_VERSION;
 
 /// The topic count at which automatic creation of topics and consumer groups stops. A client that
 /// generates names must not exhaust the memory of every node or bloat the routes sent to name
 /// servers.
-const CREATED_MAX: usize = 100_000;
+const AUTO_CREATE_MAX: usize = 100_000;
 /// The maximum wait for this node to apply a creation that the leader has made.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request whose only effect is the automatic creation of its topic and consumer group.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Create {
+pub(super) struct AutoCreate {
     topic: Option<String>,
     group: Option<String>,
 }
 
-impl Call for Create {
+impl BrokerRequest for AutoCreate {
     const NAME: &'static str = "create";
-    const CREATES: bool = true;
-    type Answer = ();
+    const AUTO_CREATE: bool = true;
+    type Response = ();
 
-    fn subject(&self) -> Subject<'_> {
-        Subject { topic: self.topic.as_deref(), group: self.group.as_deref() }
+    fn resources(&self) -> Resources<'_> {
+        Resources { topic: self.topic.as_deref(), group: self.group.as_deref() }
     }
 
-    async fn carry_out(&self, _: &Node, _: &Caller) -> Result<(), Failure> {
+    async fn handle(&self, _: &Node, _: &RequestContext) -> Result<(), HandleError> {
         Ok(())
     }
 }
@@ -64,76 +64,79 @@ impl Service {
     /// # Errors
     /// Fails if a resource does not exist and cannot be created automatically, or if this node does
     /// not apply the creation in time.
-    pub(crate) async fn ensure(
+    pub(crate) async fn ensure_exists(
         &self,
-        caller: &Caller,
-        subject: Subject<'_>,
-    ) -> Result<(), Refusal> {
-        self.node.allow(&caller.access, subject)?;
-        super::check_names(subject)?;
-        let Some(missing) = self.find_missing(subject) else { return Ok(()) };
+        context: &RequestContext,
+        resources: Resources<'_>,
+    ) -> Result<(), RequestError> {
+        self.node.authorize(&context.access, resources)?;
+        super::validate_names(resources)?;
+        let Some(missing) = self.find_missing(resources) else { return Ok(()) };
         // Always go through the leader, which also has resources that were created a moment ago.
-        self.call(caller, &missing).await?;
+        self.call(context, &missing).await?;
         // Wait for the local apply, so that later responses from this node include the resources.
-        let applied = self.node.until_applied(|state| {
+        let applied = self.node.wait_for_applied(|state| {
             let topic = missing.topic.as_ref().is_none_or(|name| state.topic(name).is_some());
             let group = missing.group.as_ref().is_none_or(|name| state.group(name).is_some());
             (topic && group).then_some(())
         });
         tokio::time::timeout(APPLIED_TIMEOUT, applied).await.map_err(|_| {
-            Refusal::Unavailable("this node has not applied the new topic or group yet".to_owned())
+            RequestError::Unavailable(
+                "this node has not applied the new topic or group yet".to_owned(),
+            )
         })
     }
 
     /// Returns a creation request for the resources that this node does not have, if any.
-    fn find_missing(&self, subject: Subject<'_>) -> Option<Create> {
+    fn find_missing(&self, resources: Resources<'_>) -> Option<AutoCreate> {
         let state = self.node.state.read();
-        let topic = subject.topic.filter(|name| state.topic(name).is_none());
-        let group = subject.group.filter(|name| state.group(name).is_none());
-        let missing = Create { topic: topic.map(str::to_owned), group: group.map(str::to_owned) };
+        let topic = resources.topic.filter(|name| state.topic(name).is_none());
+        let group = resources.group.filter(|name| state.group(name).is_none());
+        let missing =
+            AutoCreate { topic: topic.map(str::to_owned), group: group.map(str::to_owned) };
         (missing.topic.is_some() || missing.group.is_some()).then_some(missing)
     }
 }
 
 /// Checks that a missing topic may be created automatically.
-fn check_new_topic(node: &Node, name: &str) -> Result<(), Refusal> {
-    match is_own_topic(node, name)
-        || node.config.auto_create_topics && names::new_topic(name).is_ok()
+fn check_new_topic(node: &Node, name: &str) -> Result<(), RequestError> {
+    match is_system_topic(node, name)
+        || node.config.auto_create_topics && names::validate_new_topic(name).is_ok()
     {
         true => Ok(()),
-        false => Err(Refusal::TopicNotFound(name.to_owned())),
+        false => Err(RequestError::TopicNotFound(name.to_owned())),
     }
 }
 
 /// Returns whether `name` is a system topic that is created for remoting clients regardless of the
 /// configuration, such as the retry topic of an existing group.
-fn is_own_topic(node: &Node, name: &str) -> bool {
+fn is_system_topic(node: &Node, name: &str) -> bool {
     let group = names::group_of_topic(name);
     let cluster = name.strip_suffix(names::REPLY_TOPIC_SUFFIX);
-    names::is_own_topic(name)
+    names::is_broker_managed_topic(name)
         && cluster.is_none_or(|cluster| cluster == node.config.cluster)
         && group.is_none_or(|group| node.state.read().group(group).is_some())
 }
 
-fn check_new_group(node: &Node, name: &str) -> Result<(), Refusal> {
-    names::new_consumer_group(name).map_err(|error| Refusal::group_name(&error))?;
+fn check_new_group(node: &Node, name: &str) -> Result<(), RequestError> {
+    names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
     // In RocketMQ, the group that the admin tools use to read messages always exists.
     match node.config.auto_create_groups || name == names::TOOLS_GROUP {
         true => Ok(()),
-        false => Err(Refusal::GroupNotFound(name.to_owned())),
+        false => Err(RequestError::GroupNotFound(name.to_owned())),
     }
 }
 
 /// Checks that the limit allows one more topic or group to be created automatically.
-fn check_count(topics: usize, groups: usize) -> Result<(), Refusal> {
+fn check_count(topics: usize, groups: usize) -> Result<(), RequestError> {
     // Each group may later need a retry topic and a dead-letter topic.
-    if topics + 2 * groups < CREATED_MAX {
+    if topics + 2 * groups < AUTO_CREATE_MAX {
         return Ok(());
     }
-    Err(Refusal::over_limit(Limit::Topics { topics, groups }))
+    Err(RequestError::over_limit(Limit::Topics { topics, groups }))
 }
 
-fn check_room(node: &Node) -> Result<(), Refusal> {
+fn check_capacity(node: &Node) -> Result<(), RequestError> {
     let state = node.state.read();
     check_count(state.topics.len(), state.groups.len())
 }
@@ -141,18 +144,18 @@ fn check_room(node: &Node) -> Result<(), Refusal> {
 /// Creates a topic unless it exists. Must run on the leader.
 ///
 /// # Errors
-/// Returns [`Failure::Refused`] if the topic is missing and may not be created, or
-/// [`Failure::Elsewhere`] if it may or may not have been created.
-pub(super) async fn topic(node: &Node, name: &str) -> Result<(), Failure> {
+/// Returns [`HandleError::Rejected`] if the topic is missing and may not be created, or
+/// [`HandleError::RetryOnLeader`] if it may or may not have been created.
+pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleError> {
     if node.state.read().topic(name).is_some() {
         return Ok(());
     }
     check_new_topic(node, name)?;
-    if is_own_topic(node, name) {
-        return consume::own_topic(node, name).await.map(drop);
+    if is_system_topic(node, name) {
+        return consume::ensure_internal_topic(node, name).await.map(drop);
     }
-    check_room(node)?;
-    let topic = route::to_be_created(name);
+    check_capacity(node)?;
+    let topic = route::auto_created_topic(name);
     let command = Command::CreateTopic(wire::CreateTopic {
         name: topic.name,
         queue_count: topic.queue_count,
@@ -166,12 +169,12 @@ pub(super) async fn topic(node: &Node, name: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails under the same conditions as [`topic`].
-pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
+pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleError> {
     if node.state.read().group(name).is_some() {
         return Ok(());
     }
     check_new_group(node, name)?;
-    check_room(node)?;
+    check_capacity(node)?;
     let command = Command::CreateGroup(wire::CreateGroup {
         name: name.to_owned(),
         max_attempts: ATTEMPTS_DEFAULT,
@@ -180,13 +183,13 @@ pub(super) async fn group(node: &Node, name: &str) -> Result<(), Failure> {
     create(node, "consumer group", name, command).await
 }
 
-async fn create(node: &Node, what: &str, name: &str, command: Command) -> Result<(), Failure> {
-    let times = wire::Times { id: new_id(), ..DEFAULTS };
-    match node.proposer.propose(&Command::At(Box::new(command), times)).await? {
+async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result<(), HandleError> {
+    let version = wire::MetadataVersion { id: new_id(), ..AUTO_CREATED_VERSION };
+    match node.proposer.propose(&Command::Versioned(Box::new(command), version)).await? {
         // A concurrent request created it first.
-        CommandReply::Rejected(Rejection::Exists(_)) => (),
-        CommandReply::Rejected(rejection) => return Err(rejection.into()),
-        _ => tracing::info!(kind = what, name, "auto-created a resource on first use"),
+        CommandReply::Rejected(ApplyError::Exists(_)) => (),
+        CommandReply::Rejected(error) => return Err(error.into()),
+        _ => tracing::info!(kind = kind, name, "auto-created a resource on first use"),
     }
     Ok(())
 }
@@ -194,24 +197,27 @@ async fn create(node: &Node, what: &str, name: &str, command: Command) -> Result
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::assemble_alone_with;
+    use crate::broker::single_node_fixture_with;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn no_group_is_created_with_the_name_of_a_topic_for_dead_letters() {
+    async fn groups_with_reserved_topic_prefixes_are_not_auto_created() {
         let (node, raft, _directory) =
-            assemble_alone_with(|config| config.auto_create_groups = true).await;
-        node.until_leading().await;
-        assert!(group(&node, "readers").await.is_ok());
+            single_node_fixture_with(|config| config.auto_create_groups = true).await;
+        node.wait_for_leadership().await;
+        assert!(ensure_group(&node, "readers").await.is_ok());
         for name in ["%DLQ%readers", "%RETRY%readers"] {
-            let refused = group(&node, name).await;
-            assert!(matches!(refused, Err(Failure::Refused(Refusal::GroupName(_)))), "{name}");
+            let result = ensure_group(&node, name).await;
+            assert!(
+                matches!(result, Err(HandleError::Rejected(RequestError::GroupName(_)))),
+                "{name}"
+            );
         }
         raft.shutdown().await;
     }
 
     #[test]
-    fn clients_cannot_create_topics_without_end() {
-        assert!(check_count(CREATED_MAX - 3, 1).is_ok());
-        assert!(matches!(check_count(CREATED_MAX - 2, 1), Err(Refusal::OverLimit(_))));
+    fn auto_creation_stops_at_the_limit() {
+        assert!(check_count(AUTO_CREATE_MAX - 3, 1).is_ok());
+        assert!(matches!(check_count(AUTO_CREATE_MAX - 2, 1), Err(RequestError::OverLimit(_))));
     }
 }

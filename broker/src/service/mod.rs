@@ -1,24 +1,24 @@
 //! The protocol-independent entry point for client requests.
 //!
-//! Each protocol decodes a request into a [`Call`] and passes it to [`Service`]. Any node accepts
+//! Each protocol decodes a request into a [`BrokerRequest`] and passes it to [`Service`]. Any node accepts
 //! any request, and authorizes and validates it. The leader then executes the request, and a
 //! follower forwards it to the leader over the peer port.
 //!
 //! While there is no leader, a request waits until one is elected or its deadline is near. A
 //! request with an unknown outcome is retried, so handlers must tolerate duplicates. Retries stop
-//! once [`LEADERS_LOST_MAX`] leaders have failed while handling the request, because the request
+//! once [`LEADER_FAILURES_MAX`] leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
-//! Admin requests follow different rules; see [`operator`].
+//! Admin requests follow different rules; see [`admin_api`].
 
 pub(crate) mod access;
+pub(crate) mod admin_api;
 pub(crate) mod create;
+mod forward;
 pub(crate) mod members;
-pub(crate) mod operator;
 mod permissions;
 mod pull;
-mod relay;
-pub(crate) mod traffic;
+pub(crate) mod throughput;
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -33,136 +33,146 @@ use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::members::Telling;
-use self::pull::Unreported;
-pub(crate) use self::relay::RelayService;
+pub(crate) use self::forward::ForwardService;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use self::relay::fuzz;
-use crate::call::Call;
-use crate::call::Caller;
-use crate::call::Failure;
-use crate::call::Limit;
-use crate::call::Refusal;
-use crate::call::Subject;
+pub(crate) use self::forward::fuzz;
+use self::members::PendingRegistrations;
+use self::pull::ReadLeases;
 use crate::log::proposer;
 use crate::node::Node;
-use crate::node::memory::too_many_answers;
-use crate::state::definitions::Kind;
+use crate::node::memory::response_budget_exceeded;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::state::metadata::Kind;
 
 /// The margin before its deadline at which a pending request fails, so that the client still gets
 /// the error.
-const ANSWER_BEFORE: Duration = Duration::from_millis(150);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(150);
 /// The maximum number of concurrent requests, which bounds their memory usage.
-const CALLS_MAX: usize = 20_000;
+const REQUESTS_MAX: usize = 20_000;
 /// The maximum number of concurrent long polls. They have a separate limit, so that many idle
 /// consumers cannot lock out producers.
-const WAITING_MAX: usize = 20_000;
+const LONG_POLLS_MAX: usize = 20_000;
 /// The time for which a stopping node keeps long polls open. Otherwise messages that the leader is
 /// just delivering would be lost in transit and redelivered only after their invisible time.
-const LAST_MESSAGES_WITHIN: Duration = Duration::from_secs(1);
+const LONG_POLL_SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// The number of leaders whose connection breaks while handling a request, after which the request
 /// is no longer retried.
-const LEADERS_LOST_MAX: usize = 2;
+const LEADER_FAILURES_MAX: usize = 2;
 /// The initial retry backoff while the leader is unchanged. It doubles with each retry.
-const RETRY_AFTER: Duration = Duration::from_millis(30);
+const BACKOFF_MIN: Duration = Duration::from_millis(30);
 /// The maximum retry backoff.
-const RETRY_AFTER_MAX: Duration = Duration::from_millis(480);
+const BACKOFF_MAX: Duration = Duration::from_millis(480);
 
 /// Admits client requests and routes them to the leader. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Service {
     pub(crate) node: Node,
-    calls: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
-    telling: Arc<Telling>,
-    unreported: Arc<Unreported>,
+    request_permits: Arc<Semaphore>,
+    long_poll_permits: Arc<Semaphore>,
+    pending_registrations: Arc<PendingRegistrations>,
+    read_leases: Arc<ReadLeases>,
 }
 
 impl Service {
     pub(crate) fn new(node: Node) -> Self {
-        let places = |count| Arc::new(Semaphore::new(count));
-        let (calls, waiting) = (places(CALLS_MAX), places(WAITING_MAX));
-        Self { node, calls, waiting, telling: Arc::default(), unreported: Arc::default() }
+        let semaphore = |count| Arc::new(Semaphore::new(count));
+        let (request_permits, long_poll_permits) =
+            (semaphore(REQUESTS_MAX), semaphore(LONG_POLLS_MAX));
+        Self {
+            node,
+            request_permits,
+            long_poll_permits,
+            pending_registrations: Arc::default(),
+            read_leases: Arc::default(),
+        }
     }
 
     /// Authorizes and validates a request, then executes it on the leader.
     ///
     /// # Errors
-    /// Returns the error of the checks or the handler, or [`Refusal::Unavailable`] if no leader
+    /// Returns the error of the checks or the handler, or [`RequestError::Unavailable`] if no leader
     /// responds before the deadline.
-    pub(crate) fn call<'a, C: Call>(
+    pub(crate) fn call<'a, C: BrokerRequest>(
         &'a self,
-        caller: &'a Caller,
-        call: &'a C,
-    ) -> BoxFuture<'a, Result<C::Answer, Refusal>> {
+        context: &'a RequestContext,
+        request: &'a C,
+    ) -> BoxFuture<'a, Result<C::Response, RequestError>> {
         // Boxing keeps this large future out of the type of every caller, where the compiler would
         // process it again each time.
-        Box::pin(self.check_and_bring(caller, call))
+        Box::pin(self.admit_and_execute(context, request))
     }
 
-    async fn check_and_bring<C: Call>(
+    async fn admit_and_execute<C: BrokerRequest>(
         &self,
-        caller: &Caller,
-        call: &C,
-    ) -> Result<C::Answer, Refusal> {
-        self.node.allow(&caller.access, call.subject())?;
-        check_names(call.subject())?;
-        call.check(&self.node)?;
-        let _held = self.node.memory.hold_decoded(&caller.address, call.decoded_bytes())?;
-        let Some(nothing) = call.nothing() else {
-            let _place = self.place(false)?;
-            return self.until_answered(caller, call).await;
+        context: &RequestContext,
+        request: &C,
+    ) -> Result<C::Response, RequestError> {
+        self.node.authorize(&context.access, request.resources())?;
+        validate_names(request.resources())?;
+        request.validate(&self.node)?;
+        let _memory_permit =
+            self.node.memory.reserve_decoded(&context.address, request.decoded_bytes())?;
+        let Some(empty_response) = request.empty_response() else {
+            let _permit = self.acquire_permit(false)?;
+            return self.execute_with_retry(context, request).await;
         };
-        if !caller.answer.has_room() {
-            return Err(too_many_answers());
+        if !context.response_permit.has_capacity() {
+            return Err(response_budget_exceeded());
         }
-        let _place = self.place(true)?;
-        let answer = tokio::select! {
+        let _permit = self.acquire_permit(true)?;
+        let response = tokio::select! {
             biased;
-            answer = self.until_answered(caller, call) => answer?,
-            () = self.until_waits_end() => nothing,
+            result = self.execute_with_retry(context, request) => result?,
+            () = self.wait_for_long_poll_shutdown() => empty_response,
         };
         // The user's permissions may have changed during the long poll.
-        self.node.allow(&caller.access, call.subject())?;
-        Ok(answer)
+        self.node.authorize(&context.access, request.resources())?;
+        Ok(response)
     }
 
     /// Completes when long polls must end because the node is stopping. Otherwise they would delay
     /// shutdown and then fail.
-    async fn until_waits_end(&self) {
+    async fn wait_for_long_poll_shutdown(&self) {
         self.node.stop.cancelled().await;
-        tokio::time::sleep(LAST_MESSAGES_WITHIN).await;
+        tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
     }
 
-    fn place(&self, waits: bool) -> Result<OwnedSemaphorePermit, Refusal> {
-        let (places, limit) = match waits {
-            true => (&self.waiting, Limit::Polls { max: WAITING_MAX }),
-            false => (&self.calls, Limit::Requests { max: CALLS_MAX }),
+    fn acquire_permit(&self, is_long_poll: bool) -> Result<OwnedSemaphorePermit, RequestError> {
+        let (permits, limit) = match is_long_poll {
+            true => (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX }),
+            false => (&self.request_permits, Limit::Requests { max: REQUESTS_MAX }),
         };
-        places.clone().try_acquire_owned().map_err(|_| Refusal::over_limit(limit))
+        permits.clone().try_acquire_owned().map_err(|_| RequestError::over_limit(limit))
     }
 
-    async fn until_answered<C: Call>(
+    async fn execute_with_retry<C: BrokerRequest>(
         &self,
-        caller: &Caller,
-        call: &C,
-    ) -> Result<C::Answer, Refusal> {
-        let give_up = caller.deadline.checked_sub(ANSWER_BEFORE).unwrap_or(caller.deadline);
+        context: &RequestContext,
+        request: &C,
+    ) -> Result<C::Response, RequestError> {
+        let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
         let mut leadership = self.node.leadership.clone();
-        let mut lost = Vec::new();
-        let mut retry_after = RETRY_AFTER;
+        let mut failed_leaders = Vec::new();
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let known = leadership.borrow_and_update().clone();
-            match &known {
+            let leader = leadership.borrow_and_update().clone();
+            match &leader {
                 // A leader that has lost its quorum never completes the request, so apply the same
                 // timeout as when there is no leader.
                 Leadership::Local { .. } => {
-                    let outcome =
-                        tokio::time::timeout_at(give_up, carry_out(&self.node, caller, call));
+                    let outcome = tokio::time::timeout_at(
+                        deadline,
+                        handle_as_leader(&self.node, context, request),
+                    );
                     match outcome.await {
-                        Ok(Ok(answer)) => return Ok(answer),
-                        Ok(Err(Failure::Refused(refusal))) => return Err(refusal),
-                        Ok(Err(Failure::Elsewhere(error))) => {
+                        Ok(Ok(response)) => return Ok(response),
+                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                        Ok(Err(HandleError::RetryOnLeader(error))) => {
                             tracing::debug!(%error, "retrying the request");
                         }
                         Err(_) => tracing::debug!("request timed out on the leader"),
@@ -172,25 +182,25 @@ impl Service {
                 // even after a new one is elected.
                 Leadership::Remote { peer_address, .. } => tokio::select! {
                     biased;
-                    answer = relay::ask(&self.node, peer_address, caller, call) => match answer {
-                        Ok(Ok(answer)) => return Ok(answer),
-                        Ok(Err(Failure::Refused(refusal))) => return Err(refusal),
-                        Ok(Err(Failure::Elsewhere(error))) => {
+                    result = forward::forward_to_leader(&self.node, peer_address, context, request) => match result {
+                        Ok(Ok(response)) => return Ok(response),
+                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                        Ok(Err(HandleError::RetryOnLeader(error))) => {
                             tracing::debug!(%error, "peer did not execute the forwarded request");
                         }
                         Err(status) => {
                             tracing::debug!(%status, "failed to forward the request");
                             // Only transport errors have a source; a status from the leader has
                             // none.
-                            if status.source().is_some() && !lost.contains(&known) {
-                                lost.push(known.clone());
+                            if status.source().is_some() && !failed_leaders.contains(&leader) {
+                                failed_leaders.push(leader.clone());
                             }
-                            if lost.len() >= LEADERS_LOST_MAX {
-                                return Err(leaders_lost());
+                            if failed_leaders.len() >= LEADER_FAILURES_MAX {
+                                return Err(leader_failures_error());
                             }
                         }
                     },
-                    () = until_changed(&mut leadership, &known) => {
+                    () = wait_for_leader_change(&mut leadership, &leader) => {
                         tracing::debug!("leader changed during a forwarded request");
                         continue;
                     }
@@ -198,16 +208,16 @@ impl Service {
                 Leadership::None => (),
             }
             // Wait for a leader change, or back off briefly in case the failure was transient.
-            let until = give_up.min(Instant::now() + retry_after);
+            let retry_at = deadline.min(Instant::now() + backoff);
             tokio::select! {
-                () = until_changed(&mut leadership, &known) => retry_after = RETRY_AFTER,
-                () = tokio::time::sleep_until(until) => {
-                    retry_after = RETRY_AFTER_MAX.min(retry_after * 2);
+                () = wait_for_leader_change(&mut leadership, &leader) => backoff = BACKOFF_MIN,
+                () = tokio::time::sleep_until(retry_at) => {
+                    backoff = BACKOFF_MAX.min(backoff * 2);
                 }
             }
-            if Instant::now() >= give_up {
+            if Instant::now() >= deadline {
                 metrics::counter!("raftmq_requests_without_leader_total").increment(1);
-                return Err(not_in_time(&self.node, &known));
+                return Err(timeout_error(&self.node, &leader));
             }
         }
     }
@@ -218,13 +228,17 @@ impl Service {
 /// A leader whose process was paused may have been replaced and have stale state. It therefore
 /// confirms its leadership before returning an error that depends on the state. For example, a
 /// consumer resets its offset when that offset is rejected.
-async fn carry_out<C: Call>(node: &Node, caller: &Caller, call: &C) -> Result<C::Answer, Failure> {
-    let not_leading = || Failure::Elsewhere(ProposeError::NotLeader);
+async fn handle_as_leader<C: BrokerRequest>(
+    node: &Node,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
+    let not_leading = || HandleError::RetryOnLeader(ProposeError::NotLeader);
     let term = node.leading_term().ok_or_else(not_leading)?;
-    let outcome = carry_out_by_state(node, caller, call).await;
-    let is_to_be_confirmed =
-        matches!(&outcome, Err(Failure::Refused(refusal)) if refusal.depends_on_state());
-    if is_to_be_confirmed
+    let outcome = handle_unconfirmed(node, context, request).await;
+    let needs_confirmation =
+        matches!(&outcome, Err(HandleError::Rejected(error)) if error.depends_on_state());
+    if needs_confirmation
         && (Box::pin(node.raft.confirm_leadership()).await.is_err()
             || node.leading_term() != Some(term))
     {
@@ -233,60 +247,64 @@ async fn carry_out<C: Call>(node: &Node, caller: &Caller, call: &C) -> Result<C:
     outcome
 }
 
-async fn carry_out_by_state<C: Call>(
+async fn handle_unconfirmed<C: BrokerRequest>(
     node: &Node,
-    caller: &Caller,
-    call: &C,
-) -> Result<C::Answer, Failure> {
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
     // Wait for the metadata sync. Another broker group may have deleted the topic, and messages
     // stored now would be deleted with it.
-    if let Some(topic) = call.stores_in()
+    if let Some(topic) = request.target_topic()
         && !node.is_synced()
     {
         let is_shared = node.state.read().is_shared(Kind::Topic, topic);
-        if is_shared && !Box::pin(node.until_synced()).await {
-            return Err(Failure::Elsewhere(ProposeError::NotLeader));
+        if is_shared && !Box::pin(node.wait_for_sync()).await {
+            return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
         }
     }
-    if let Some(topic) = call.stores_in()
+    if let Some(topic) = request.target_topic()
         && let Some(broker_group_id) = node.moved_to(topic).await
     {
-        return Box::pin(relay::ask_broker_group(node, broker_group_id, caller, call)).await;
+        return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
+            .await;
     }
-    if C::CREATES {
-        let Subject { topic, group } = call.subject();
+    if C::AUTO_CREATE {
+        let Resources { topic, group } = request.resources();
         if let Some(topic) = topic {
-            create::topic(node, topic).await?;
+            create::ensure_topic(node, topic).await?;
         }
         if let Some(group) = group {
-            create::group(node, group).await?;
+            create::ensure_group(node, group).await?;
         }
     }
-    proposer::for_client(&caller.address, call.carry_out(node, caller)).await
+    proposer::for_client(&context.address, request.handle(node, context)).await
 }
 
 /// Validates the topic and consumer group names of a request.
-pub(crate) fn check_names(subject: Subject<'_>) -> Result<(), Refusal> {
-    if let Some(topic) = subject.topic {
-        names::topic(topic).map_err(|error| Refusal::topic_name(&error))?;
+pub(crate) fn validate_names(resources: Resources<'_>) -> Result<(), RequestError> {
+    if let Some(topic) = resources.topic {
+        names::validate_topic(topic).map_err(|error| RequestError::topic_name(&error))?;
     }
-    if let Some(group) = subject.group {
-        names::consumer_group(group).map_err(|error| Refusal::group_name(&error))?;
+    if let Some(group) = resources.group {
+        names::validate_consumer_group(group).map_err(|error| RequestError::group_name(&error))?;
     }
     Ok(())
 }
 
 /// Waits until the leadership differs from `known`. Never completes if Raft has stopped, because
 /// the process then exits.
-async fn until_changed(leadership: &mut watch::Receiver<Leadership>, known: &Leadership) {
-    if leadership.wait_for(|now| now != known).await.is_err() {
+async fn wait_for_leader_change(
+    leadership: &mut watch::Receiver<Leadership>,
+    previous: &Leadership,
+) {
+    if leadership.wait_for(|current| current != previous).await.is_err() {
         std::future::pending().await
     }
 }
 
-fn not_in_time(node: &Node, known: &Leadership) -> Refusal {
+fn timeout_error(node: &Node, leader: &Leadership) -> RequestError {
     let broker_group = &node.config.broker_group;
-    Refusal::Unavailable(match known {
+    RequestError::Unavailable(match leader {
         Leadership::None => format!(
             "broker group {broker_group} has no leader (a quorum of its nodes must be running); \
              retry later"
@@ -295,9 +313,9 @@ fn not_in_time(node: &Node, known: &Leadership) -> Refusal {
     })
 }
 
-fn leaders_lost() -> Refusal {
-    Refusal::Unavailable(format!(
-        "{LEADERS_LOST_MAX} leaders failed while handling this request; it will not be retried"
+fn leader_failures_error() -> RequestError {
+    RequestError::Unavailable(format!(
+        "{LEADER_FAILURES_MAX} leaders failed while handling this request; it will not be retried"
     ))
 }
 
@@ -307,15 +325,15 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::broker::assemble_alone;
+    use crate::broker::single_node_fixture;
     use crate::consume::Pull;
     use crate::consume::Receive;
-    use crate::lanes::Filter;
+    use crate::dispatch::Filter;
     use crate::produce::Recall;
 
     /// Simulates leaders that crash when they receive a request. `next` returns the leadership
     /// after a given number of crashes.
-    async fn lose_leaders(
+    async fn crash_leaders(
         listener: TcpListener,
         leaders: watch::Sender<Leadership>,
         next: impl Fn(u64) -> Leadership,
@@ -331,7 +349,9 @@ mod tests {
 
     /// Sends a request that any leader would reject while remote leaders crash, and returns the
     /// error.
-    async fn call(next: impl Fn(u64, Leadership) -> Leadership) -> Refusal {
+    async fn call_with_crashing_leaders(
+        next: impl Fn(u64, Leadership) -> Leadership,
+    ) -> RequestError {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
         let remote = |term| {
@@ -339,41 +359,41 @@ mod tests {
             Leadership::Remote { term, node_id: term, peer_address }
         };
         let (leaders, leadership) = watch::channel(remote(0));
-        let (node, _raft, _directory) = assemble_alone().await;
-        let caller = Caller::for_test(&node);
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let context = RequestContext::for_test(&node);
         let service = Service::new(Node { leadership, ..node });
         let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
         tokio::select! {
-            answer = service.call(&caller, &recall) => answer.unwrap_err(),
-            () = lose_leaders(listener, leaders, |count| next(count, remote(count))) => panic!("never"),
+            result = service.call(&context, &recall) => result.unwrap_err(),
+            () = crash_leaders(listener, leaders, |count| next(count, remote(count))) => panic!("never"),
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_call_outlives_a_leader_that_dies() {
-        let here = call(|_, _| Leadership::Local { term: 1 }).await;
-        assert_eq!(here, Refusal::TopicNotFound("t".to_owned()));
+    async fn request_is_retried_after_a_leader_crash() {
+        let error = call_with_crashing_leaders(|_, _| Leadership::Local { term: 1 }).await;
+        assert_eq!(error, RequestError::TopicNotFound("t".to_owned()));
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_that_may_lead_no_more_refuses_nothing_because_of_its_state() {
-        let (node, raft, _directory) = assemble_alone().await;
-        let term = node.until_leading().await;
-        let caller = Caller::for_test(&node);
+    async fn unconfirmed_leader_returns_no_state_dependent_error() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = node.wait_for_leadership().await;
+        let context = RequestContext::for_test(&node);
         let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
-        let outcome = carry_out(&node, &caller, &recall).await;
-        assert!(matches!(outcome, Err(Failure::Refused(Refusal::TopicNotFound(_)))));
+        let outcome = handle_as_leader(&node, &context, &recall).await;
+        assert!(matches!(outcome, Err(HandleError::Rejected(RequestError::TopicNotFound(_)))));
         let (_leaders, leadership) = watch::channel(Leadership::Local { term });
         let node = Node { leadership, ..node };
         raft.shutdown().await;
-        let outcome = carry_out(&node, &caller, &recall).await;
-        assert!(matches!(outcome, Err(Failure::Elsewhere(_))));
+        let outcome = handle_as_leader(&node, &context, &recall).await;
+        assert!(matches!(outcome, Err(HandleError::RetryOnLeader(_))));
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn who_waits_for_messages_is_answered_when_the_node_stops() {
-        let (node, raft, _directory) = assemble_alone().await;
-        let (caller, stop) = (Caller::for_test(&node), node.stop.clone());
+    async fn long_polls_return_empty_when_the_node_stops() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (context, stop) = (RequestContext::for_test(&node), node.stop.clone());
         let (_leaders, leadership) = watch::channel(Leadership::None);
         let service = Service::new(Node { leadership, ..node });
         let wait = Duration::from_secs(9);
@@ -391,22 +411,22 @@ mod tests {
         let pull = Pull::for_test(7, wait);
         stop.cancel();
         let (received, pulled) =
-            tokio::join!(service.call(&caller, &receive), service.call(&caller, &pull));
+            tokio::join!(service.call(&context, &receive), service.call(&context, &pull));
         assert!(received.unwrap().is_empty());
         assert_eq!(pulled.unwrap().next_offset, 7);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn what_a_call_takes_when_it_is_decoded_is_counted() {
+    async fn decoded_request_size_counts_against_the_memory_budget() {
         use raftmq_proto::raftmq as wire;
 
         use crate::log::Record;
         use crate::produce::SendMessages;
-        let (node, raft, _directory) = assemble_alone().await;
-        let (caller, service) = (Caller::for_test(&node), Service::new(node.clone()));
-        let others = node.memory.request(None);
-        others.add(64 << 20);
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (context, service) = (RequestContext::for_test(&node), Service::new(node.clone()));
+        let other_requests = node.memory.request_permit(None);
+        other_requests.add(64 << 20);
         let tags = Vec::from_iter((0..2500).map(|tag| tag.to_string()));
         let filter = Filter::parse(wire::FilterType::Tag, &tags.join("||")).unwrap();
         let pull = Pull { filter, ..Pull::for_test(0, Duration::ZERO) };
@@ -414,14 +434,14 @@ mod tests {
         let message =
             wire::Message { topic, message_id, keys: tags, body: "x".into(), ..Default::default() };
         let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(0));
-        let no_room = Some(Refusal::OverLimit(Limit::RequestBytes));
-        assert_eq!(service.call(&caller, &pull).await.err(), no_room);
-        assert_eq!(service.call(&caller, &send).await.err(), no_room);
+        let over_budget = Some(RequestError::OverLimit(Limit::RequestBytes));
+        assert_eq!(service.call(&context, &pull).await.err(), over_budget);
+        assert_eq!(service.call(&context, &send).await.err(), over_budget);
         raft.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_call_that_ends_each_leader_is_given_up() {
-        assert_eq!(call(|_, next| next).await, leaders_lost());
+    async fn request_that_crashes_every_leader_is_not_retried() {
+        assert_eq!(call_with_crashing_leaders(|_, next| next).await, leader_failures_error());
     }
 }

@@ -4,22 +4,22 @@
 //! `remoting::permissions` maps each remoting request code to one of these methods. The topic and
 //! consumer group to check are supplied where the request is handled; see [`super::access`].
 
-use crate::call::RequestName;
-use crate::call::RequestName::Code;
-use crate::call::RequestName::Method;
-use crate::state::rules::Action;
-use crate::state::rules::Action::Create;
-use crate::state::rules::Action::Delete;
-use crate::state::rules::Action::Get;
-use crate::state::rules::Action::List;
-use crate::state::rules::Action::Pub;
-use crate::state::rules::Action::Sub;
-use crate::state::rules::Action::Update;
+use crate::request::RequestName;
+use crate::request::RequestName::Code;
+use crate::request::RequestName::Method;
+use crate::state::acl::Action;
+use crate::state::acl::Action::Create;
+use crate::state::acl::Action::Delete;
+use crate::state::acl::Action::Get;
+use crate::state::acl::Action::List;
+use crate::state::acl::Action::Pub;
+use crate::state::acl::Action::Sub;
+use crate::state::acl::Action::Update;
 
 /// The permission that a request requires: any one of the listed actions on its topic, on its
 /// consumer group and on the cluster. An empty list requires nothing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Need {
+pub(crate) struct RequiredPermission {
     pub(super) topic: &'static [Action],
     pub(super) group: &'static [Action],
     pub(super) cluster: &'static [Action],
@@ -28,44 +28,45 @@ pub(crate) struct Need {
 }
 
 /// The permission for requests that any authenticated user may make.
-const NOTHING: Need = Need { topic: &[], group: &[], cluster: &[], super_user: false };
-const SUPER_USER: Need = Need { super_user: true, ..NOTHING };
+const ANY_USER: RequiredPermission =
+    RequiredPermission { topic: &[], group: &[], cluster: &[], super_user: false };
+const SUPER_USER: RequiredPermission = RequiredPermission { super_user: true, ..ANY_USER };
 
-const fn topic(topic: &'static [Action]) -> Need {
-    Need { topic, ..NOTHING }
+const fn topic(topic: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { topic, ..ANY_USER }
 }
 
-const fn group(group: &'static [Action]) -> Need {
-    Need { group, ..NOTHING }
+const fn group(group: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { group, ..ANY_USER }
 }
 
 /// Requires one of `actions` on both the topic and the consumer group, if the request names them.
-const fn both(actions: &'static [Action]) -> Need {
-    Need { topic: actions, group: actions, ..NOTHING }
+const fn both(actions: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { topic: actions, group: actions, ..ANY_USER }
 }
 
-const fn cluster(cluster: &'static [Action]) -> Need {
-    Need { cluster, ..NOTHING }
+const fn cluster(cluster: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { cluster, ..ANY_USER }
 }
 
 impl RequestName {
     /// Returns the required permission, or `None` if the method is not in the table. A test in
     /// `broker/src/remoting/session.rs` checks that only unsupported requests lack an entry.
-    pub(crate) fn row(self) -> Option<Need> {
+    pub(crate) fn lookup_permission(self) -> Option<RequiredPermission> {
         let (Method(method) | Code(_, method)) = self;
         Some(match method {
             "query_route" => topic(&[Pub, Sub, Get]),
             // Returns only addresses, which every name server already exposes.
-            "list_broker_groups" => NOTHING,
+            "list_broker_groups" => ANY_USER,
             // Only validates the syntax of a filter.
-            "check_filter" => NOTHING,
+            "check_filter" => ANY_USER,
             // A client can terminate only itself.
-            "notify_client_termination" => NOTHING,
+            "notify_client_termination" => ANY_USER,
 
             "send_message" | "end_transaction" | "recall_message" => topic(&[Pub]),
 
             // The topics are the ones that the client publishes to and gets transaction checks for.
-            "telemetry" => Need { topic: &[Pub], ..group(&[Sub]) },
+            "telemetry" => RequiredPermission { topic: &[Pub], ..group(&[Sub]) },
             "heartbeat" => group(&[Sub]),
 
             "query_assignment"
@@ -81,7 +82,7 @@ impl RequestName {
             // These methods expose message contents.
             "peek_messages" | "find_messages" | "message_history" => both(&[Sub, Get]),
             // Delivers a message to any client that the request names.
-            "consume_directly" => Need { cluster: &[Update], ..both(&[Sub, Get]) },
+            "consume_directly" => RequiredPermission { cluster: &[Update], ..both(&[Sub, Get]) },
 
             "create_topic" => topic(&[Create]),
             "update_topic" => topic(&[Update]),
@@ -89,7 +90,7 @@ impl RequestName {
             "create_group" => group(&[Create]),
             "update_group" | "purge_dead_letters" => group(&[Update]),
             // Redriving publishes to the topic, and the group's consumers can forge dead letters.
-            "redrive_dead_letters" => Need { topic: &[Pub], ..group(&[Update]) },
+            "redrive_dead_letters" => RequiredPermission { topic: &[Pub], ..group(&[Update]) },
             "delete_group" => group(&[Delete]),
             "reset_offset" => both(&[Update]),
 
@@ -115,14 +116,14 @@ impl RequestName {
 
     /// Returns the required permission. Methods that are not in the table are restricted to super
     /// users.
-    pub(super) fn need(self) -> Need {
-        self.row().unwrap_or(SUPER_USER)
+    pub(super) fn required_permission(self) -> RequiredPermission {
+        self.lookup_permission().unwrap_or(SUPER_USER)
     }
 
     /// Returns whether the request only reads names and statistics, without exposing messages or
     /// changing anything.
-    pub(crate) fn tells_figures_only(self) -> bool {
-        let Need { topic, group, cluster, super_user } = self.need();
+    pub(crate) fn reads_metadata_only(self) -> bool {
+        let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
         let mut actions = [topic, group, cluster].into_iter().flatten();
         !super_user && actions.all(|action| matches!(action, Get | List))
     }
@@ -130,7 +131,7 @@ impl RequestName {
     /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
     /// users. These requests are written to the audit log.
     pub(crate) fn is_change(self) -> bool {
-        let Need { topic, group, cluster, super_user } = self.need();
+        let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
         let changes = |actions: &[Action]| {
             actions.iter().any(|action| matches!(action, Create | Update | Delete))
         };
@@ -150,16 +151,22 @@ mod tests {
         let files = FileDescriptorSet::decode(raftmq_proto::DESCRIPTORS).unwrap().file;
         let services = files.iter().flat_map(|file| &file.service);
         let mut count = 0;
-        for service in services.filter(|it| ["MessagingService", "Admin"].contains(&it.name())) {
+        for service in
+            services.filter(|service| ["MessagingService", "Admin"].contains(&service.name()))
+        {
             for method in &service.method {
                 let mut name = String::new();
-                for (at, letter) in method.name().char_indices() {
-                    if letter.is_uppercase() && at > 0 {
+                for (index, letter) in method.name().char_indices() {
+                    if letter.is_uppercase() && index > 0 {
                         name.push('_');
                     }
                     name.push(letter.to_ascii_lowercase());
                 }
-                assert!(Method(name.leak()).row().is_some(), "{} has no entry", method.name());
+                assert!(
+                    Method(name.leak()).lookup_permission().is_some(),
+                    "{} has no entry",
+                    method.name()
+                );
                 count += 1;
             }
         }
@@ -167,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_told_apart_from_messages_and_changes() {
+    fn metadata_reads_exclude_message_reads_and_changes() {
         for (method, expected) in [
             ("describe_group", true),
             ("list_dead_letters", true),
@@ -176,7 +183,7 @@ mod tests {
             ("list_users", false),
             ("unknown", false),
         ] {
-            assert_eq!(Method(method).tells_figures_only(), expected, "{method}");
+            assert_eq!(Method(method).reads_metadata_only(), expected, "{method}");
         }
     }
 }

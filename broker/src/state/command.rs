@@ -62,7 +62,7 @@ pub(crate) const SEND: u8 = 1;
 const ENTRY_HEADER_BYTES: usize = 16;
 const COMMAND_HEADER_BYTES: usize = 8;
 const MESSAGE_HEADER_BYTES: usize = 36;
-const CARRIED_HEADER_BYTES: usize = 24;
+const RELOCATED_HEADER_BYTES: usize = 24;
 
 /// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
 const KEY_HASHES_MAX: usize = u8::MAX as usize;
@@ -71,7 +71,7 @@ const KEY_HASHES_MAX: usize = u8::MAX as usize;
 pub const COMMANDS_MAX: usize = 1024;
 /// The cost, in bytes, of each message, delivery or name that a command changes. Applying one
 /// change takes about as long as writing this many bytes, regardless of its encoded size.
-const CHANGE_BYTES: usize = 1024;
+const CHANGE_COST_BYTES: usize = 1024;
 /// The maximum number of changes per command when the leader can split the work. Each change takes
 /// up to 10 µs to apply and blocks all other requests.
 pub(crate) const CHANGES_MAX: usize = 500;
@@ -88,7 +88,7 @@ pub enum Command {
     DeleteTopic(wire::DeleteTopic),
     CreateGroup(wire::CreateGroup),
     DeleteGroup(wire::DeleteGroup),
-    Checkout(wire::Checkout),
+    Pop(wire::Pop),
     Ack(wire::Ack),
     ChangeInvisible(wire::ChangeInvisible),
     DeadLetter(wire::DeadLetter),
@@ -100,19 +100,19 @@ pub enum Command {
     CommitOffsets(wire::CommitOffsets),
     Subscribe(wire::Subscribe),
     Unsubscribe(wire::Unsubscribe),
-    Fire(wire::Fire),
+    FireTimers(wire::FireTimers),
     Recall(wire::Recall),
     EndTransaction(wire::EndTransaction),
     Redrive(wire::Redrive),
     Discard(wire::Discard),
-    Carry(Carry),
+    Relocate(Relocate),
     UpdateTopic(wire::UpdateTopic),
     UpdateGroup(wire::UpdateGroup),
     CreateLiteTopics(wire::CreateLiteTopics),
     SubscribeLite(wire::SubscribeLite),
     ExpireLiteTopics(wire::ExpireLiteTopics),
     LockQueues(wire::LockQueues),
-    NoteBackup(wire::NoteBackup),
+    RecordBackup(wire::RecordBackup),
     PutUser(wire::PutUser),
     DeleteUser(wire::DeleteUser),
     Drain(wire::Drain),
@@ -124,7 +124,7 @@ pub enum Command {
     PurgeTopic(wire::PurgeTopic),
     /// A command that creates, updates or deletes a topic, consumer group or user, together with
     /// the version (timestamps and unique ID) of that change.
-    At(Box<Command>, wire::Times),
+    Versioned(Box<Command>, wire::MetadataVersion),
 }
 
 impl Command {
@@ -132,7 +132,9 @@ impl Command {
     pub(crate) fn record_bytes(&self) -> usize {
         match self {
             Self::Send(send) => send.messages.iter().map(|message| message.record.len()).sum(),
-            Self::Carry(carry) => carry.records.iter().map(|carried| carried.record.len()).sum(),
+            Self::Relocate(relocate) => {
+                relocate.records.iter().map(|relocated| relocated.record.len()).sum()
+            }
             _ => 0,
         }
     }
@@ -159,7 +161,7 @@ pub struct NewMessage {
     /// The hashes of the message's keys; see [`key_hashes`].
     pub key_hashes: Vec<u64>,
     /// The condition under which the message becomes visible to consumers.
-    pub release: Release,
+    pub visibility: Visibility,
     /// The client-assigned message ID, at most 65,535 bytes.
     pub message_id: Bytes,
     /// The encoded message.
@@ -170,37 +172,37 @@ pub struct NewMessage {
 
 /// The condition under which a message becomes visible to consumers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Release {
+pub enum Visibility {
     /// The message is visible as soon as it is stored.
     #[default]
-    AtOnce,
+    Immediate,
     /// The message becomes visible at the given Unix time in milliseconds.
-    At(u64),
+    Delayed(u64),
     /// The message becomes visible when its transaction commits. The value is the time of the first
     /// transaction check, as Unix time in milliseconds.
     OnCommit(u64),
     /// The message is visible immediately and replaces the previous message with the same key. Only
     /// valid for compacted topics.
-    Newest {
+    Compacted {
         /// The [`second_key_hash`] of the key. The message's `message_group_hash` holds the first
         /// hash.
         key_hash: u64,
         /// Whether the message is a tombstone, which removes its key after a grace period.
-        deletes: bool,
+        is_tombstone: bool,
     },
 }
 
 /// Rewrites message records at the tail of the log, because their timers outlive the segments that
 /// contain them.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Carry {
+pub struct Relocate {
     /// The records to relocate. Never empty.
-    pub records: Vec<Carried>,
+    pub records: Vec<RelocatedRecord>,
 }
 
 /// A message record that is rewritten at the tail of the log.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Carried {
+pub struct RelocatedRecord {
     /// The timer that references the record.
     pub timer: wire::Timer,
     /// The encoded message.
@@ -250,7 +252,7 @@ pub(crate) fn content_hash(message: &wire::Message) -> u64 {
 }
 
 /// Returns an upper bound on the number of hashes that [`key_hashes`] returns for `keys`.
-pub(crate) fn key_count(keys: &[String]) -> usize {
+pub(crate) fn indexed_key_count(keys: &[String]) -> usize {
     keys.len().min(KEY_HASHES_MAX)
 }
 
@@ -274,13 +276,13 @@ pub struct DecodeError(String);
 /// An encoded command body. [`encode_entry`] writes the command header, which avoids copying a
 /// large body just to prepend it.
 #[derive(Debug)]
-pub struct Encoded {
+pub struct EncodedCommand {
     pub(crate) kind: u8,
     pub(crate) body: Bytes,
     pub(crate) changes: usize,
 }
 
-impl Encoded {
+impl EncodedCommand {
     /// Returns the size of the command in an entry, including its header.
     pub(crate) fn size(&self) -> usize {
         COMMAND_HEADER_BYTES + self.body.len()
@@ -289,11 +291,11 @@ impl Encoded {
     /// Returns the cost in bytes that the command adds to an entry: its size or the cost of its
     /// changes, whichever is greater.
     pub(crate) fn cost(&self) -> usize {
-        self.size().max(self.changes * CHANGE_BYTES)
+        self.size().max(self.changes * CHANGE_COST_BYTES)
     }
 
     /// Overrides the number of changes, for a command whose contents do not reveal it.
-    pub(crate) fn changing(self, changes: usize) -> Self {
+    pub(crate) fn with_changes(self, changes: usize) -> Self {
         Self { changes, ..self }
     }
 
@@ -304,14 +306,14 @@ impl Encoded {
 }
 
 /// Encodes one command.
-pub fn encode(command: &Command) -> Encoded {
+pub fn encode(command: &Command) -> EncodedCommand {
     let (kind, body) = match command {
         Command::Send(send) => (SEND, encode_send(send)),
         Command::CreateTopic(message) => (2, message.encode_to_vec().into()),
         Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
         Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
         Command::DeleteGroup(message) => (5, message.encode_to_vec().into()),
-        Command::Checkout(message) => (6, message.encode_to_vec().into()),
+        Command::Pop(message) => (6, message.encode_to_vec().into()),
         Command::Ack(message) => (7, message.encode_to_vec().into()),
         Command::ChangeInvisible(message) => (8, message.encode_to_vec().into()),
         Command::DeadLetter(message) => (9, message.encode_to_vec().into()),
@@ -321,19 +323,19 @@ pub fn encode(command: &Command) -> Encoded {
         Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
         Command::Subscribe(message) => (14, message.encode_to_vec().into()),
         Command::Unsubscribe(message) => (15, message.encode_to_vec().into()),
-        Command::Fire(message) => (16, message.encode_to_vec().into()),
+        Command::FireTimers(message) => (16, message.encode_to_vec().into()),
         Command::Recall(message) => (17, message.encode_to_vec().into()),
         Command::EndTransaction(message) => (18, message.encode_to_vec().into()),
         Command::Redrive(message) => (19, message.encode_to_vec().into()),
         Command::Discard(message) => (20, message.encode_to_vec().into()),
-        Command::Carry(carry) => (21, encode_carry(carry)),
+        Command::Relocate(relocate) => (21, encode_relocate(relocate)),
         Command::UpdateTopic(message) => (22, message.encode_to_vec().into()),
         Command::UpdateGroup(message) => (23, message.encode_to_vec().into()),
         Command::CreateLiteTopics(message) => (24, message.encode_to_vec().into()),
         Command::SubscribeLite(message) => (25, message.encode_to_vec().into()),
         Command::ExpireLiteTopics(message) => (26, message.encode_to_vec().into()),
         Command::LockQueues(message) => (27, message.encode_to_vec().into()),
-        Command::NoteBackup(message) => (28, message.encode_to_vec().into()),
+        Command::RecordBackup(message) => (28, message.encode_to_vec().into()),
         Command::PutUser(message) => (29, message.encode_to_vec().into()),
         Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
         Command::Drain(message) => (31, message.encode_to_vec().into()),
@@ -345,26 +347,26 @@ pub fn encode(command: &Command) -> Encoded {
         Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
         Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
         Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
-        Command::At(command, times) => {
-            let Encoded { kind, body, .. } = encode(command);
-            let at = wire::At { times: Some(times.clone()) }.encode_to_vec();
-            (kind, [&body[..], &at].concat().into())
+        Command::Versioned(command, version) => {
+            let EncodedCommand { kind, body, .. } = encode(command);
+            let suffix = wire::Versioned { times: Some(version.clone()) }.encode_to_vec();
+            (kind, [&body[..], &suffix].concat().into())
         }
     };
-    Encoded { kind, body, changes: changes(command) }
+    EncodedCommand { kind, body, changes: estimate_changes(command) }
 }
 
 /// Estimates the number of messages, deliveries and names that a command changes. A rare command
 /// whose count is known only at apply time is charged enough to fill an entry.
-fn changes(command: &Command) -> usize {
+fn estimate_changes(command: &Command) -> usize {
     match command {
         Command::Send(send) => send.messages.len(),
-        Command::Checkout(checkout) => {
-            let all = checkout.queues.iter().map(|queue| {
+        Command::Pop(pop) => {
+            let counts = pop.queues.iter().map(|queue| {
                 let new = queue.taken.len() + queue.held.len();
                 new + queue.again.len() + queue.reread.len() + queue.dropped.len()
             });
-            all.sum()
+            counts.sum()
         }
         Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
         Command::SetOffsets(set) => set.queues.len(),
@@ -377,14 +379,14 @@ fn changes(command: &Command) -> usize {
         }
         // This command must be the first in its entry, so it is charged a whole entry.
         Command::AcceptLoss(_) => COMMANDS_MAX,
-        Command::At(command, _) => changes(command),
-        Command::Carry(carry) => carry.records.len(),
+        Command::Versioned(command, _) => estimate_changes(command),
+        Command::Relocate(relocate) => relocate.records.len(),
         // Each message is removed from one queue and appended to another.
         Command::Redrive(redrive) => 2 * redrive.messages.len(),
         Command::Discard(discard) => discard.messages.len(),
         Command::CreateLiteTopics(create) => create.names.len(),
         Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
-        Command::Fire(fire) => fire.count as usize,
+        Command::FireTimers(fire) => fire.count as usize,
         Command::LockQueues(lock) => lock.queues.len(),
         _ => 1,
     }
@@ -407,15 +409,17 @@ fn encode_send(send: &Send) -> Bytes {
         bytes.put_u32_le(message.record.len() as u32);
         bytes.put_u64_le(message.tag_hash);
         bytes.put_u64_le(message.message_group_hash);
-        let (release, time_ms) = match message.release {
-            Release::AtOnce => (0, 0),
-            Release::At(due_ms) => (1, due_ms),
-            Release::OnCommit(check_ms) => (2, check_ms),
-            Release::Newest { key_hash, deletes } => (3 + u8::from(deletes), key_hash),
+        let (visibility, time_ms) = match message.visibility {
+            Visibility::Immediate => (0, 0),
+            Visibility::Delayed(due_ms) => (1, due_ms),
+            Visibility::OnCommit(check_ms) => (2, check_ms),
+            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
+                (3 + u8::from(deletes), key_hash)
+            }
         };
         bytes.put_u64_le(time_ms);
         bytes.put_u16_le(message.message_id.len() as u16);
-        bytes.put_u8(release);
+        bytes.put_u8(visibility);
         let key_hashes = &message.key_hashes[..message.key_hashes.len().min(KEY_HASHES_MAX)];
         bytes.put_u8(key_hashes.len() as u8);
         key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
@@ -425,17 +429,18 @@ fn encode_send(send: &Send) -> Bytes {
     bytes.freeze()
 }
 
-fn encode_carry(carry: &Carry) -> Bytes {
-    let records = carry.records.iter();
-    let length: usize = records.map(|it| CARRIED_HEADER_BYTES + it.record.len()).sum();
+fn encode_relocate(relocate: &Relocate) -> Bytes {
+    let records = relocate.records.iter();
+    let length: usize =
+        records.map(|relocated| RELOCATED_HEADER_BYTES + relocated.record.len()).sum();
     let mut bytes = BytesMut::with_capacity(4 + length);
-    bytes.put_u32_le(carry.records.len() as u32);
-    for carried in &carry.records {
-        bytes.put_u64_le(carried.timer.due_ms);
-        bytes.put_u64_le(carried.timer.log_index);
-        bytes.put_u32_le(carried.timer.offset);
-        bytes.put_u32_le(carried.record.len() as u32);
-        bytes.put_slice(&carried.record);
+    bytes.put_u32_le(relocate.records.len() as u32);
+    for relocated in &relocate.records {
+        bytes.put_u64_le(relocated.timer.due_ms);
+        bytes.put_u64_le(relocated.timer.log_index);
+        bytes.put_u32_le(relocated.timer.offset);
+        bytes.put_u32_le(relocated.record.len() as u32);
+        bytes.put_slice(&relocated.record);
     }
     bytes.freeze()
 }
@@ -444,15 +449,15 @@ fn encode_carry(carry: &Carry) -> Bytes {
 ///
 /// # Panics
 /// Panics if there are more than [`COMMANDS_MAX`] commands.
-pub fn encode_entry(time_ms: u64, commands: &[Encoded]) -> Bytes {
+pub fn encode_entry(time_ms: u64, commands: &[EncodedCommand]) -> Bytes {
     assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
-    let length: usize = commands.iter().map(Encoded::size).sum();
+    let length: usize = commands.iter().map(EncodedCommand::size).sum();
     let mut bytes = BytesMut::with_capacity(ENTRY_HEADER_BYTES + length);
     bytes.put_u8(VERSION);
     bytes.put_slice(&[0; 3]);
     bytes.put_u32_le(commands.len() as u32);
     bytes.put_u64_le(time_ms);
-    for Encoded { kind, body, .. } in commands {
+    for EncodedCommand { kind, body, .. } in commands {
         bytes.put_u8(*kind);
         bytes.put_slice(&[0; 3]);
         bytes.put_u32_le(body.len() as u32);
@@ -475,20 +480,20 @@ pub fn entry_time_ms(body: &[u8]) -> Option<u64> {
 /// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
 /// command kind that this build does not support.
 pub fn decode_entry(body: &Bytes) -> Result<(u64, Vec<Command>), DecodeError> {
-    let (time_ms, commands) = decode_entry_of(body, |_| true)?;
+    let (time_ms, commands) = decode_entry_filtered(body, |_| true)?;
     Ok((time_ms, commands.into_iter().map(|(_, command)| command).collect()))
 }
 
-/// Like [`decode_entry`], but decodes only the commands whose kind satisfies `wanted`, and returns
+/// Like [`decode_entry`], but decodes only the commands whose kind satisfies `filter`, and returns
 /// each with its position in the entry.
-pub(crate) fn decode_entry_of(
+pub(crate) fn decode_entry_filtered(
     body: &Bytes,
-    wanted: impl Fn(u8) -> bool,
+    filter: impl Fn(u8) -> bool,
 ) -> Result<(u64, Vec<(u64, Command)>), DecodeError> {
     let mut rest = body.clone();
-    let short = || DecodeError("unexpected end of input".to_owned());
+    let truncated = || DecodeError("unexpected end of input".to_owned());
     if rest.len() < ENTRY_HEADER_BYTES {
-        return Err(short());
+        return Err(truncated());
     }
     let version = rest.get_u8();
     if version != VERSION {
@@ -504,21 +509,21 @@ pub(crate) fn decode_entry_of(
     let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
     for ordinal in 0..count {
         if rest.len() < COMMAND_HEADER_BYTES {
-            return Err(short());
+            return Err(truncated());
         }
         let kind = rest.get_u8();
         rest.advance(3);
         let length = rest.get_u32_le() as usize;
         if rest.len() < length {
-            return Err(short());
+            return Err(truncated());
         }
         let offset = body.len() - rest.len();
         let body = rest.split_to(length);
-        if wanted(kind) {
-            let times = decode_times(kind, &body)?;
+        if filter(kind) {
+            let metadata_version = decode_metadata_version(kind, &body)?;
             let command = decode(kind, body, offset)?;
-            let command = match times {
-                Some(times) => Command::At(Box::new(command), times),
+            let command = match metadata_version {
+                Some(metadata_version) => Command::Versioned(Box::new(command), metadata_version),
                 None => command,
             };
             commands.push((ordinal as u64, command));
@@ -529,12 +534,15 @@ pub(crate) fn decode_entry_of(
 
 /// Decodes the optional metadata version that follows a command that creates, updates or deletes a
 /// topic, consumer group or user.
-fn decode_times(kind: u8, body: &[u8]) -> Result<Option<wire::Times>, DecodeError> {
+fn decode_metadata_version(
+    kind: u8,
+    body: &[u8],
+) -> Result<Option<wire::MetadataVersion>, DecodeError> {
     if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38) {
         return Ok(None);
     }
-    let at = wire::At::decode(body).map_err(|error| DecodeError(error.to_string()))?;
-    Ok(at.times)
+    let suffix = wire::Versioned::decode(body).map_err(|error| DecodeError(error.to_string()))?;
+    Ok(suffix.times)
 }
 
 fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
@@ -547,7 +555,7 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         3 => Command::DeleteTopic(message(body)?),
         4 => Command::CreateGroup(message(body)?),
         5 => Command::DeleteGroup(message(body)?),
-        6 => Command::Checkout(message(body)?),
+        6 => Command::Pop(message(body)?),
         7 => Command::Ack(message(body)?),
         8 => Command::ChangeInvisible(message(body)?),
         9 => Command::DeadLetter(message(body)?),
@@ -557,19 +565,19 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
         13 => Command::SetOffsets(message(body)?),
         14 => Command::Subscribe(message(body)?),
         15 => Command::Unsubscribe(message(body)?),
-        16 => Command::Fire(message(body)?),
+        16 => Command::FireTimers(message(body)?),
         17 => Command::Recall(message(body)?),
         18 => Command::EndTransaction(message(body)?),
         19 => Command::Redrive(message(body)?),
         20 => Command::Discard(message(body)?),
-        21 => Command::Carry(decode_carry(body, offset)?),
+        21 => Command::Relocate(decode_relocate(body, offset)?),
         22 => Command::UpdateTopic(message(body)?),
         23 => Command::UpdateGroup(message(body)?),
         24 => Command::CreateLiteTopics(message(body)?),
         25 => Command::SubscribeLite(message(body)?),
         26 => Command::ExpireLiteTopics(message(body)?),
         27 => Command::LockQueues(message(body)?),
-        28 => Command::NoteBackup(message(body)?),
+        28 => Command::RecordBackup(message(body)?),
         29 => Command::PutUser(message(body)?),
         30 => Command::DeleteUser(message(body)?),
         31 => Command::Drain(message(body)?),
@@ -592,18 +600,18 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
 }
 
 fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
-    let short = || DecodeError("truncated send command".to_owned());
+    let truncated = || DecodeError("truncated send command".to_owned());
     let total = body.len();
     let mut rest = body;
     if rest.len() < 8 {
-        return Err(short());
+        return Err(truncated());
     }
     let topic_id = rest.get_u32_le();
     let count = rest.get_u32_le() as usize;
     let mut messages = Vec::with_capacity(count.min(COMMANDS_MAX));
     for _ in 0..count {
         if rest.len() < MESSAGE_HEADER_BYTES {
-            return Err(short());
+            return Err(truncated());
         }
         let queue_id = rest.get_u32_le();
         let record_length = rest.get_u32_le() as usize;
@@ -611,11 +619,11 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
         let message_group_hash = rest.get_u64_le();
         let time_ms = rest.get_u64_le();
         let id_length = rest.get_u16_le() as usize;
-        let release = match rest.get_u8() {
-            0 => Release::AtOnce,
-            1 => Release::At(time_ms),
-            2 => Release::OnCommit(time_ms),
-            newest @ 3..=4 => Release::Newest { key_hash: time_ms, deletes: newest == 4 },
+        let visibility = match rest.get_u8() {
+            0 => Visibility::Immediate,
+            1 => Visibility::Delayed(time_ms),
+            2 => Visibility::OnCommit(time_ms),
+            mode @ 3..=4 => Visibility::Compacted { key_hash: time_ms, is_tombstone: mode == 4 },
             other => {
                 return Err(DecodeError(format!(
                     "visibility mode {other} is not known to {THIS_VERSION}; \
@@ -625,7 +633,7 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
         };
         let key_count = rest.get_u8() as usize;
         if rest.len() < key_count * 8 + id_length + record_length {
-            return Err(short());
+            return Err(truncated());
         }
         let key_hashes = (0..key_count).map(|_| rest.get_u64_le()).collect();
         let message_id = rest.split_to(id_length);
@@ -636,7 +644,7 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
             tag_hash,
             message_group_hash,
             key_hashes,
-            release,
+            visibility,
             message_id,
             record,
             record_offset,
@@ -645,18 +653,18 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
     Ok(Send { topic_id, messages })
 }
 
-fn decode_carry(body: Bytes, offset: usize) -> Result<Carry, DecodeError> {
-    let short = || DecodeError("truncated relocate command".to_owned());
+fn decode_relocate(body: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
+    let truncated = || DecodeError("truncated relocate command".to_owned());
     let total = body.len();
     let mut rest = body;
     if rest.len() < 4 {
-        return Err(short());
+        return Err(truncated());
     }
     let count = rest.get_u32_le() as usize;
     let mut records = Vec::with_capacity(count.min(COMMANDS_MAX));
     for _ in 0..count {
-        if rest.len() < CARRIED_HEADER_BYTES {
-            return Err(short());
+        if rest.len() < RELOCATED_HEADER_BYTES {
+            return Err(truncated());
         }
         let timer = wire::Timer {
             due_ms: rest.get_u64_le(),
@@ -665,12 +673,12 @@ fn decode_carry(body: Bytes, offset: usize) -> Result<Carry, DecodeError> {
         };
         let length = rest.get_u32_le() as usize;
         if rest.len() < length {
-            return Err(short());
+            return Err(truncated());
         }
         let record_offset = (offset + total - rest.len()) as u32;
-        records.push(Carried { timer, record: rest.split_to(length), record_offset });
+        records.push(RelocatedRecord { timer, record: rest.split_to(length), record_offset });
     }
-    Ok(Carry { records })
+    Ok(Relocate { records })
 }
 
 #[cfg(test)]
@@ -685,7 +693,7 @@ mod tests {
             tag_hash: 5,
             message_group_hash: 6,
             key_hashes: vec![8; queue_id as usize],
-            release: Release::At(7),
+            visibility: Visibility::Delayed(7),
             message_id: Bytes::copy_from_slice(id.as_bytes()),
             record: Bytes::copy_from_slice(record),
             record_offset: 0,
@@ -693,17 +701,17 @@ mod tests {
     }
 
     #[test]
-    fn a_message_with_another_delay_is_another_one() {
+    fn content_hash_distinguishes_delays() {
         let hash = |deliver_at_ms, deliver_after_ms| {
             content_hash(&wire::Message { deliver_at_ms, deliver_after_ms, ..Default::default() })
         };
         assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "a later retry must have the same hash");
         let others = [hash(None, 0), hash(Some(5), 0), hash(Some(6), 0), hash(Some(5), 3)];
-        assert!((0..4).all(|at| !others[at + 1..].contains(&others[at])));
+        assert!((0..4).all(|index| !others[index + 1..].contains(&others[index])));
     }
 
     #[test]
-    fn records_lie_where_the_decoder_says() {
+    fn decoded_send_offsets_point_to_the_records() {
         let send = Send {
             topic_id: 3,
             messages: vec![message(0, "a", b"one"), message(1, "bc", b"two!")],
@@ -722,9 +730,12 @@ mod tests {
     }
 
     #[test]
-    fn a_small_command_that_may_change_much_fills_an_entry() {
+    fn small_but_expensive_commands_are_charged_the_maximum() {
         let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
-        let update = Command::At(Box::new(Command::UpdateTopic(update)), wire::Times::default());
+        let update = Command::Versioned(
+            Box::new(Command::UpdateTopic(update)),
+            wire::MetadataVersion::default(),
+        );
         for command in [update, Command::Trim(wire::Trim::default())] {
             assert_eq!(encode(&command).changes, CHANGES_MAX);
         }
@@ -738,7 +749,7 @@ mod tests {
         for kind in 0..=u8::MAX {
             let decoded = decode(kind, Bytes::new(), 0);
             if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
-                let level = Encoded { kind, body: Bytes::new(), changes: 0 }.feature_level();
+                let level = EncodedCommand { kind, body: Bytes::new(), changes: 0 }.feature_level();
                 levels[level as usize - 1].push(kind);
             }
         }
@@ -746,7 +757,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_hashed_once_and_not_without_end() {
+    fn key_hashes_are_deduplicated_and_capped() {
         let keys = ["a", "", "b", "a"].map(str::to_owned);
         assert_eq!(key_hashes(&keys), [key_hash("a"), key_hash("b")]);
         let many: Vec<String> = (0..300).map(|number| number.to_string()).collect();
@@ -754,30 +765,32 @@ mod tests {
     }
 
     #[test]
-    fn only_the_kinds_asked_for_are_decoded() {
+    fn filtered_decoding_skips_other_command_kinds() {
         let send = Send { topic_id: 3, messages: vec![message(0, "a", b"one")] };
         let ack = Command::Ack(wire::Ack { receipt: None });
         let entry = encode_entry(77, &[encode(&Command::Send(send)), encode(&ack)]);
-        let (_, commands) = decode_entry_of(&entry, |kind| kind != SEND).unwrap();
+        let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
         assert_eq!(commands, [(1, ack)]);
     }
 
     #[test]
-    fn carried_records_lie_where_the_decoder_says() {
+    fn decoded_relocate_offsets_point_to_the_records() {
         let timer = wire::Timer { due_ms: 1 << 41, log_index: 9, offset: 8 };
-        let carried = |record: &'static [u8]| Carried {
+        let relocated = |record: &'static [u8]| RelocatedRecord {
             timer,
             record: Bytes::from_static(record),
             record_offset: 0,
         };
-        let carry = Carry { records: vec![carried(b"one"), carried(b"two!")] };
-        let entry = encode_entry(77, &[encode(&Command::Carry(carry))]);
+        let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
+        let entry = encode_entry(77, &[encode(&Command::Relocate(relocate))]);
         let (_, commands) = decode_entry(&entry).unwrap();
-        let Command::Carry(carry) = &commands[0] else { panic!("expected a relocate command") };
-        for (carried, record) in carry.records.iter().zip([&b"one"[..], b"two!"]) {
-            let start = carried.record_offset as usize;
-            assert_eq!(carried.timer, timer);
-            assert_eq!(&entry[start..start + carried.record.len()], record);
+        let Command::Relocate(relocate) = &commands[0] else {
+            panic!("expected a relocate command")
+        };
+        for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {
+            let start = relocated.record_offset as usize;
+            assert_eq!(relocated.timer, timer);
+            assert_eq!(&entry[start..start + relocated.record.len()], record);
         }
     }
 

@@ -18,17 +18,17 @@ pub(crate) const RENEWAL_MS: u64 = 30_000;
 pub(crate) enum Delivery {
     /// The message has not been delivered yet. A queue may have hundreds of thousands of deferred
     /// messages.
-    HeldBack {
+    Deferred {
         /// See [`IndexEntry::message_group_hash`](super::IndexEntry::message_group_hash).
         message_group_hash: u64,
     },
     /// The message has been delivered but not acknowledged.
-    Out(Box<Out>),
+    Inflight(Box<Inflight>),
 }
 
 /// Determines what happens to an in-flight message when its invisible time ends.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) enum OutState {
+pub(crate) enum InflightState {
     /// The message becomes visible again and its receipt expires.
     #[default]
     Timed,
@@ -44,34 +44,34 @@ pub(crate) enum OutState {
 
 /// A delivered but unacknowledged message. [`wire::InflightRecord`] documents the fields.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Out {
-    pub(crate) state: OutState,
+pub(crate) struct Inflight {
+    pub(crate) state: InflightState,
     pub(crate) attempt: u32,
     pub(crate) visible_at_ms: u64,
     pub(crate) nonce: u64,
     pub(crate) delivered_ms: u64,
     pub(crate) message_group_hash: u64,
     pub(crate) attempt_hash: u64,
-    pub(crate) changed_from: u64,
+    pub(crate) previous_nonce: u64,
     pub(crate) filter_hash: u64,
 }
 
 /// A pop command that is being applied. It creates the in-flight record for each popped message.
 #[derive(Debug)]
-pub(crate) struct Handover<'a> {
-    command: &'a wire::Checkout,
-    state: OutState,
+pub(crate) struct PopContext<'a> {
+    command: &'a wire::Pop,
+    state: InflightState,
     nonce: u64,
     time_ms: u64,
 }
 
-impl<'a> Handover<'a> {
+impl<'a> PopContext<'a> {
     /// Creates the context. `nonce` identifies the resulting deliveries, and `time_ms` is the
     /// timestamp of the log entry.
-    pub(crate) fn new(command: &'a wire::Checkout, nonce: u64, time_ms: u64) -> Self {
+    pub(crate) fn new(command: &'a wire::Pop, nonce: u64, time_ms: u64) -> Self {
         let state = match command.renew_client_id.as_str() {
-            "" => OutState::Timed,
-            client_id => OutState::Owned(client_id.into()),
+            "" => InflightState::Timed,
+            client_id => InflightState::Owned(client_id.into()),
         };
         Self { command, state, nonce, time_ms }
     }
@@ -82,8 +82,8 @@ impl<'a> Handover<'a> {
     }
 
     /// Returns the record for the first delivery of a message.
-    pub(crate) fn first(&self, message_group_hash: u64) -> Out {
-        Out {
+    pub(crate) fn first_delivery(&self, message_group_hash: u64) -> Inflight {
+        Inflight {
             state: self.state.clone(),
             attempt: 1,
             visible_at_ms: self.command.visible_at_ms,
@@ -91,48 +91,51 @@ impl<'a> Handover<'a> {
             delivered_ms: self.time_ms,
             message_group_hash,
             attempt_hash: self.command.attempt_hash,
-            changed_from: 0,
+            previous_nonce: 0,
             filter_hash: self.command.filter_hash,
         }
     }
 
     /// Returns the record for redelivering an expired message or for delivering a deferred one.
     /// Returns `None` if the message is still invisible.
-    pub(crate) fn again(&self, delivery: &Delivery) -> Option<Out> {
-        let first = self.first(delivery.message_group_hash());
+    pub(crate) fn next_delivery(&self, delivery: &Delivery) -> Option<Inflight> {
+        let first = self.first_delivery(delivery.message_group_hash());
         match delivery {
-            _ if !delivery.is_free(self.time_ms) => None,
-            Delivery::HeldBack { .. } => Some(first),
-            Delivery::Out(last) => Some(match last.state {
-                OutState::Suspended => Out { attempt: last.attempt, ..first },
-                _ => Out { attempt: last.attempt + 1, ..first },
+            _ if !delivery.is_visible(self.time_ms) => None,
+            Delivery::Deferred { .. } => Some(first),
+            Delivery::Inflight(last) => Some(match last.state {
+                InflightState::Suspended => Inflight { attempt: last.attempt, ..first },
+                _ => Inflight { attempt: last.attempt + 1, ..first },
             }),
         }
     }
 
     /// Returns the record for a receive request that is retried because its response was lost. The
     /// attempt number stays the same. Returns `None` if the attempt ID does not match.
-    pub(crate) fn repeated(&self, delivery: &Delivery) -> Option<Out> {
+    pub(crate) fn retried_delivery(&self, delivery: &Delivery) -> Option<Inflight> {
         let attempt_hash = self.command.attempt_hash;
-        let last =
-            delivery.out().filter(|it| attempt_hash != 0 && it.attempt_hash == attempt_hash)?;
-        let Out { attempt, message_group_hash, filter_hash, .. } = *last;
-        Some(Out { attempt, filter_hash, ..self.first(message_group_hash) })
+        let last = delivery
+            .inflight()
+            .filter(|inflight| attempt_hash != 0 && inflight.attempt_hash == attempt_hash)?;
+        let Inflight { attempt, message_group_hash, filter_hash, .. } = *last;
+        Some(Inflight { attempt, filter_hash, ..self.first_delivery(message_group_hash) })
     }
 }
 
-impl Out {
+impl Inflight {
     /// Returns the client for which the delivery is or was auto-renewed.
     pub(crate) fn client_id(&self) -> Option<&Arc<str>> {
         match &self.state {
-            OutState::Owned(client_id) | OutState::Abandoned(client_id) => Some(client_id),
-            OutState::Timed | OutState::Suspended => None,
+            InflightState::Owned(client_id) | InflightState::Abandoned(client_id) => {
+                Some(client_id)
+            }
+            InflightState::Timed | InflightState::Suspended => None,
         }
     }
 
     /// Returns whether the leader auto-renews the delivery for its client.
     pub(crate) fn is_owned(&self) -> bool {
-        matches!(self.state, OutState::Owned(_))
+        matches!(self.state, InflightState::Owned(_))
     }
 
     /// Returns whether an owned delivery has been renewed, which implies that a leader knew that
@@ -144,11 +147,11 @@ impl Out {
     /// Returns the attempt number to compare with the group's limit. It is 0 for a suspended
     /// delivery, which is never the final attempt.
     pub(super) fn counted_attempts(&self) -> u32 {
-        if self.state == OutState::Suspended { 0 } else { self.attempt }
+        if self.state == InflightState::Suspended { 0 } else { self.attempt }
     }
 
     /// Returns whether the invisible time has ended and the message should be redelivered.
-    pub(super) fn came_back(&self, time_ms: u64, max_attempts: u32) -> bool {
+    pub(super) fn is_redeliverable(&self, time_ms: u64, max_attempts: u32) -> bool {
         // Only the redelivery task can determine that an owner is dead. An owned delivery may have
         // expired merely because this node was stalled or down and could not renew it.
         self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
@@ -158,62 +161,64 @@ impl Out {
 impl Delivery {
     /// Returns the attempt number, or 0 if the message is deferred.
     pub(crate) fn attempt(&self) -> u32 {
-        self.out().map_or(0, |out| out.attempt)
+        self.inflight().map_or(0, |inflight| inflight.attempt)
     }
 
     pub(crate) fn message_group_hash(&self) -> u64 {
         match self {
-            Self::HeldBack { message_group_hash } => *message_group_hash,
-            Self::Out(out) => out.message_group_hash,
+            Self::Deferred { message_group_hash } => *message_group_hash,
+            Self::Inflight(inflight) => inflight.message_group_hash,
         }
     }
 
     /// Returns whether the message has not been delivered yet.
-    pub(crate) fn is_held_back(&self) -> bool {
-        self.out().is_none()
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.inflight().is_none()
     }
 
     /// Returns the in-flight record, or `None` if the message is deferred.
-    pub(crate) fn out(&self) -> Option<&Out> {
+    pub(crate) fn inflight(&self) -> Option<&Inflight> {
         match self {
-            Self::HeldBack { .. } => None,
-            Self::Out(out) => Some(out),
+            Self::Deferred { .. } => None,
+            Self::Inflight(inflight) => Some(inflight),
         }
     }
 
     /// Returns the client for which the delivery is or was auto-renewed.
     pub(super) fn client_id(&self) -> Option<&Arc<str>> {
-        self.out()?.client_id()
+        self.inflight()?.client_id()
     }
 
     /// Returns whether the message is deferred or its invisible time has ended by `time_ms`.
-    pub(crate) fn is_free(&self, time_ms: u64) -> bool {
-        self.out().is_none_or(|out| out.visible_at_ms <= time_ms)
+    pub(crate) fn is_visible(&self, time_ms: u64) -> bool {
+        self.inflight().is_none_or(|inflight| inflight.visible_at_ms <= time_ms)
     }
 
     /// Returns whether the message is protected from retention: it is in flight and its invisible
     /// time ends at or after `since_ms`. A message that became visible earlier and was not received
     /// again counts as abandoned.
-    pub(crate) fn is_held(&self, since_ms: u64) -> bool {
-        self.out().is_some_and(|out| out.visible_at_ms >= since_ms)
+    pub(crate) fn is_pinned(&self, since_ms: u64) -> bool {
+        self.inflight().is_some_and(|inflight| inflight.visible_at_ms >= since_ms)
     }
 
     /// Returns whether a receipt with this nonce is valid for acknowledging the message.
-    pub(crate) fn is_current(&self, nonce: u64, time_ms: u64) -> bool {
+    pub(crate) fn is_receipt_valid(&self, nonce: u64, time_ms: u64) -> bool {
         // No receipt is valid for a message that was deferred again after an offset reset.
-        self.out().filter(|out| out.nonce == nonce).is_some_and(|out| match out.state {
-            // The client knows the deadline, so the receipt expires with it.
-            OutState::Timed | OutState::Suspended => out.visible_at_ms > time_ms,
-            OutState::Owned(_) | OutState::Abandoned(_) => true,
+        self.inflight().filter(|inflight| inflight.nonce == nonce).is_some_and(|inflight| {
+            match inflight.state {
+                // The client knows the deadline, so the receipt expires with it.
+                InflightState::Timed | InflightState::Suspended => inflight.visible_at_ms > time_ms,
+                InflightState::Owned(_) | InflightState::Abandoned(_) => true,
+            }
         })
     }
 
     /// Returns whether `command` moves this message to the dead-letter topic.
-    pub(crate) fn is_given_up(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
+    pub(crate) fn should_dead_letter(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
         let nonce = command.receipt.unwrap_or_default().nonce;
         match command.exhausted {
-            true => self.out().is_some_and(|out| out.nonce == nonce),
-            false => self.is_current(nonce, time_ms),
+            true => self.inflight().is_some_and(|inflight| inflight.nonce == nonce),
+            false => self.is_receipt_valid(nonce, time_ms),
         }
     }
 
@@ -224,86 +229,92 @@ impl Delivery {
         command: &wire::ChangeInvisible,
         nonce: u64,
         time_ms: u64,
-    ) -> Option<Out> {
-        let out = self.out()?;
-        let changed_from = command.receipt.unwrap_or_default().nonce;
+    ) -> Option<Inflight> {
+        let inflight = self.inflight()?;
+        let previous_nonce = command.receipt.unwrap_or_default().nonce;
         // A client that missed the response retries with the receipt that the change replaced.
-        let again = out.changed_from != 0 && out.changed_from == changed_from;
-        let is_current = match again {
-            true => out.visible_at_ms > time_ms,
-            false => self.is_current(changed_from, time_ms),
+        let is_retry = inflight.previous_nonce != 0 && inflight.previous_nonce == previous_nonce;
+        let is_valid = match is_retry {
+            true => inflight.visible_at_ms > time_ms,
+            false => self.is_receipt_valid(previous_nonce, time_ms),
         };
-        is_current.then_some(Out {
+        is_valid.then_some(Inflight {
             // An explicit invisible time turns off automatic renewal.
-            state: if command.suspended { OutState::Suspended } else { OutState::Timed },
+            state: if command.suspended { InflightState::Suspended } else { InflightState::Timed },
             visible_at_ms: command.visible_at_ms,
-            nonce: if again { out.nonce } else { nonce },
+            nonce: if is_retry { inflight.nonce } else { nonce },
             // The client evidently received the message, so it will not retry the receive request.
             attempt_hash: 0,
-            changed_from,
-            ..*out
+            previous_nonce,
+            ..*inflight
         })
     }
 
     /// Extends the invisible time to `visible_at_ms` on behalf of the owner. Passing `None`
     /// abandons the delivery, because the client is dead or has held the message for too long.
-    pub(crate) fn renew(&self, nonce: u64, visible_at_ms: Option<u64>) -> Option<Out> {
-        let out = self.out().filter(|out| out.nonce == nonce)?;
-        let client_id = out.client_id()?.clone();
+    pub(crate) fn renew(&self, nonce: u64, visible_at_ms: Option<u64>) -> Option<Inflight> {
+        let inflight = self.inflight().filter(|inflight| inflight.nonce == nonce)?;
+        let client_id = inflight.client_id()?.clone();
         Some(match visible_at_ms {
-            Some(visible_at_ms) => Out { state: OutState::Owned(client_id), visible_at_ms, ..*out },
-            None => Out { state: OutState::Abandoned(client_id), ..*out },
+            Some(visible_at_ms) => {
+                Inflight { state: InflightState::Owned(client_id), visible_at_ms, ..*inflight }
+            }
+            None => Inflight { state: InflightState::Abandoned(client_id), ..*inflight },
         })
     }
 
     /// Releases the delivery because its client has disconnected. Returns `None` if the delivery
     /// does not belong to that client.
-    pub(crate) fn release(&self, command: &wire::ReleaseClient) -> Option<Out> {
-        let (out, client_id) = (self.out()?, self.client_id()?);
-        let released = Out { state: OutState::Timed, visible_at_ms: command.visible_at_ms, ..*out };
+    pub(crate) fn release(&self, command: &wire::ReleaseClient) -> Option<Inflight> {
+        let (inflight, client_id) = (self.inflight()?, self.client_id()?);
+        let released = Inflight {
+            state: InflightState::Timed,
+            visible_at_ms: command.visible_at_ms,
+            ..*inflight
+        };
         (**client_id == command.client_id).then_some(released)
     }
 
     /// Converts the delivery to its state store record.
-    pub(crate) fn record(&self) -> wire::InflightRecord {
+    pub(crate) fn to_record(&self) -> wire::InflightRecord {
         let message_group_hash = self.message_group_hash();
-        let Self::Out(out) = self else {
+        let Self::Inflight(inflight) = self else {
             return wire::InflightRecord { message_group_hash, ..Default::default() };
         };
         wire::InflightRecord {
-            attempt: out.attempt,
-            visible_at_ms: out.visible_at_ms,
-            nonce: out.nonce,
-            delivered_ms: out.delivered_ms,
-            renew_client_id: out.client_id().map_or("", |client_id| client_id).to_owned(),
+            attempt: inflight.attempt,
+            visible_at_ms: inflight.visible_at_ms,
+            nonce: inflight.nonce,
+            delivered_ms: inflight.delivered_ms,
+            renew_client_id: inflight.client_id().map_or("", |client_id| client_id).to_owned(),
             message_group_hash,
-            attempt_hash: out.attempt_hash,
-            changed_from: out.changed_from,
-            suspended: out.state == OutState::Suspended,
-            abandoned: matches!(out.state, OutState::Abandoned(_)),
-            filter_hash: out.filter_hash,
+            attempt_hash: inflight.attempt_hash,
+            changed_from: inflight.previous_nonce,
+            suspended: inflight.state == InflightState::Suspended,
+            abandoned: matches!(inflight.state, InflightState::Abandoned(_)),
+            filter_hash: inflight.filter_hash,
         }
     }
 }
 
-impl From<Out> for Delivery {
-    fn from(out: Out) -> Self {
-        Self::Out(Box::new(out))
+impl From<Inflight> for Delivery {
+    fn from(inflight: Inflight) -> Self {
+        Self::Inflight(Box::new(inflight))
     }
 }
 
 impl From<wire::InflightRecord> for Delivery {
     fn from(record: wire::InflightRecord) -> Self {
         if record.attempt == 0 {
-            return Self::HeldBack { message_group_hash: record.message_group_hash };
+            return Self::Deferred { message_group_hash: record.message_group_hash };
         }
         let state = match record.renew_client_id.as_str() {
-            "" if record.suspended => OutState::Suspended,
-            "" => OutState::Timed,
-            client_id if record.abandoned => OutState::Abandoned(client_id.into()),
-            client_id => OutState::Owned(client_id.into()),
+            "" if record.suspended => InflightState::Suspended,
+            "" => InflightState::Timed,
+            client_id if record.abandoned => InflightState::Abandoned(client_id.into()),
+            client_id => InflightState::Owned(client_id.into()),
         };
-        Self::from(Out {
+        Self::from(Inflight {
             state,
             attempt: record.attempt,
             visible_at_ms: record.visible_at_ms,
@@ -311,7 +322,7 @@ impl From<wire::InflightRecord> for Delivery {
             delivered_ms: record.delivered_ms,
             message_group_hash: record.message_group_hash,
             attempt_hash: record.attempt_hash,
-            changed_from: record.changed_from,
+            previous_nonce: record.changed_from,
             filter_hash: record.filter_hash,
         })
     }

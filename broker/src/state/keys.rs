@@ -13,8 +13,8 @@
 //! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |
 //! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
 //! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
-//! | 11 half message | topic ID (4), transaction ID | `HalfRecord` |
-//! | 12 transaction outcome | hour ended (4), topic ID (4), transaction ID | `EndedRecord` |
+//! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
+//! | 12 transaction outcome | hour ended (4), topic ID (4), transaction ID | `TransactionOutcomeRecord` |
 //! | 13 recalled | hour due (4), timer (20) | message ID |
 //! | 14 subscriptions | group ID (4), topic ID (4) | `SubscriptionRecord` |
 //! | 15 requeued | log index of the record (8), topic ID (4), queue ID (4), queue offset (8) | log index that enqueued it (8) |
@@ -25,7 +25,7 @@
 //! | 20 blocked | group ID (4), topic ID (4), queue ID (4), message group hash (8), queue offset (8) | empty |
 //! | 21 user | name | `UserRecord` |
 //! | 22 compacted key | topic ID (4), two key hashes (8 each) | timer (20) of the key's latest message |
-//! | 23 metadata version | kind (1), name | `Times` |
+//! | 23 metadata version | kind (1), name | `MetadataVersion` |
 //! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
 //! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
 //!
@@ -39,8 +39,8 @@
 //! the message is not enqueued yet.
 
 use raftmq_proto::raftmq::Timer;
-use raftmq_proto::raftmq::definition::Kind;
-use raftmq_raft_store::RecordPlace;
+use raftmq_proto::raftmq::metadata_entry::Kind;
+use raftmq_raft_store::RecordLocation;
 
 /// The first key byte of each table.
 pub(super) mod table {
@@ -48,25 +48,25 @@ pub(super) mod table {
     pub(crate) const QUEUE: u8 = 2;
     pub(crate) const INDEX: u8 = 3;
     pub(crate) const GROUP: u8 = 4;
-    pub(crate) const PROGRESS: u8 = 5;
+    pub(crate) const CURSOR: u8 = 5;
     pub(crate) const INFLIGHT: u8 = 6;
     pub(crate) const MESSAGE_ID: u8 = 7;
     pub(crate) const COUNTERS: u8 = 8;
     pub(crate) const TIMER: u8 = 9;
     pub(crate) const TIMER_BY_LOG: u8 = 10;
-    pub(crate) const HALF: u8 = 11;
-    pub(crate) const ENDED: u8 = 12;
+    pub(crate) const HALF_MESSAGE: u8 = 11;
+    pub(crate) const TRANSACTION_OUTCOME: u8 = 12;
     pub(crate) const RECALLED: u8 = 13;
     pub(crate) const SUBSCRIPTIONS: u8 = 14;
-    pub(crate) const MOVED: u8 = 15;
-    pub(crate) const KEY: u8 = 16;
+    pub(crate) const REQUEUED: u8 = 15;
+    pub(crate) const KEY_INDEX: u8 = 16;
     pub(crate) const LITE: u8 = 17;
     pub(crate) const LITE_SUBSCRIPTION: u8 = 18;
     pub(crate) const LOCK: u8 = 19;
-    pub(crate) const BEHIND: u8 = 20;
+    pub(crate) const BLOCKED: u8 = 20;
     pub(crate) const USER: u8 = 21;
-    pub(crate) const NEWEST: u8 = 22;
-    pub(crate) const DEFINITION: u8 = 23;
+    pub(crate) const COMPACTED_KEY: u8 = 22;
+    pub(crate) const METADATA_VERSION: u8 = 23;
     pub(crate) const MOVED_TOPIC: u8 = 24;
     pub(crate) const LOSS: u8 = 25;
 }
@@ -113,8 +113,8 @@ impl IndexEntry {
     }
 
     /// Returns the location of the message record in the log.
-    pub fn record(&self) -> RecordPlace {
-        RecordPlace { index: self.log_index, offset: self.offset, length: self.length }
+    pub fn record(&self) -> RecordLocation {
+        RecordLocation { index: self.log_index, offset: self.offset, length: self.length }
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -147,7 +147,7 @@ impl IndexEntry {
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let flags = u32_at(bytes, 32);
         let has_message_group = flags & HAS_MESSAGE_GROUP != 0;
-        let placed_at = if has_message_group { 44 } else { 36 };
+        let requeued_index_start = if has_message_group { 44 } else { 36 };
         Self {
             log_index: u64_at(bytes, 0),
             offset: u32_at(bytes, 8),
@@ -156,7 +156,8 @@ impl IndexEntry {
             stored_ms: u64_at(bytes, 24),
             dead_letter: flags & DEAD_LETTER != 0,
             message_group_hash: if has_message_group { u64_at(bytes, 36) } else { 0 },
-            requeued_index: (flags & HAS_ENQUEUED_INDEX != 0).then(|| u64_at(bytes, placed_at)),
+            requeued_index: (flags & HAS_ENQUEUED_INDEX != 0)
+                .then(|| u64_at(bytes, requeued_index_start)),
         }
     }
 }
@@ -179,20 +180,20 @@ pub(super) fn offset_key(table: u8, numbers: &[u32], offset: u64) -> Vec<u8> {
 }
 
 /// Returns the key of a message that is blocked behind a deferred message of its message group.
-pub(super) fn behind_key(
+pub(super) fn blocked_key(
     (group_id, topic_id): (u32, u32),
     queue_id: u32,
     message_group_hash: u64,
     offset: u64,
 ) -> Vec<u8> {
-    let mut key = key(table::BEHIND, &[group_id, topic_id, queue_id]);
+    let mut key = key(table::BLOCKED, &[group_id, topic_id, queue_id]);
     key.extend_from_slice(&message_group_hash.to_be_bytes());
     key.extend_from_slice(&offset.to_be_bytes());
     key
 }
 
-/// Extracts the queue offset from a key built by `behind_key`.
-pub(super) fn behind_at(key: &[u8]) -> u64 {
+/// Extracts the queue offset from a key built by `blocked_key`.
+pub(super) fn blocked_key_offset(key: &[u8]) -> u64 {
     u64_at(key, 21)
 }
 
@@ -201,8 +202,8 @@ pub(super) fn user_key(name: &str) -> Vec<u8> {
 }
 
 /// Returns the key of the metadata version of a topic, consumer group or user.
-pub(super) fn definition_key((kind, name): &(Kind, String)) -> Vec<u8> {
-    [&[table::DEFINITION, *kind as u8][..], name.as_bytes()].concat()
+pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
+    [&[table::METADATA_VERSION, *kind as u8][..], name.as_bytes()].concat()
 }
 
 /// Returns the key of a message ID that was stored at `time_ms`.
@@ -213,28 +214,32 @@ pub(super) fn message_id_key(time_ms: u64, topic_id: u32, message_id: &[u8]) -> 
 }
 
 /// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
-pub(super) fn key_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Vec<u8> {
-    let mut key = key(table::KEY, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+pub(super) fn key_index_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Vec<u8> {
+    let mut key = key(table::KEY_INDEX, &[(time_ms / BUCKET_MS) as u32, topic_id]);
     key.extend_from_slice(&key_hash.to_be_bytes());
     key
 }
 
 /// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
-pub(super) fn key_key(
+pub(super) fn key_index_key(
     time_ms: u64,
     topic_id: u32,
     key_hash: u64,
     (queue_id, offset): (u32, u64),
 ) -> Vec<u8> {
-    let mut key = key_prefix(time_ms, topic_id, key_hash);
+    let mut key = key_index_prefix(time_ms, topic_id, key_hash);
     key.extend_from_slice(&queue_id.to_be_bytes());
     key.extend_from_slice(&offset.to_be_bytes());
     key
 }
 
 /// Returns the key of the outcome of a transaction that ended at `time_ms`.
-pub(super) fn ended_key(time_ms: u64, topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::ENDED, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+pub(super) fn transaction_outcome_key(
+    time_ms: u64,
+    topic_id: u32,
+    transaction_id: &[u8],
+) -> Vec<u8> {
+    let mut key = key(table::TRANSACTION_OUTCOME, &[(time_ms / BUCKET_MS) as u32, topic_id]);
     key.extend_from_slice(transaction_id);
     key
 }
@@ -251,15 +256,15 @@ pub(super) fn lite_subscription_key(
 }
 
 /// Returns the key of a transaction's half message.
-pub(super) fn half_key(topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::HALF, &[topic_id]);
+pub(super) fn half_message_key(topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
+    let mut key = key(table::HALF_MESSAGE, &[topic_id]);
     key.extend_from_slice(transaction_id);
     key
 }
 
 /// Returns the key under which a compacted topic tracks the latest message for a message key.
-pub(super) fn newest_key(topic_id: u32, key_hashes: [u64; 2]) -> Vec<u8> {
-    let mut key = key(table::NEWEST, &[topic_id]);
+pub(super) fn compacted_key(topic_id: u32, key_hashes: [u64; 2]) -> Vec<u8> {
+    let mut key = key(table::COMPACTED_KEY, &[topic_id]);
     key_hashes.iter().for_each(|hash| key.extend_from_slice(&hash.to_be_bytes()));
     key
 }
@@ -293,8 +298,8 @@ pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
 
 /// Returns the key of a requeued index entry, whose record was written at `log_index` and enqueued
 /// later.
-pub(super) fn moved_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u64) -> Vec<u8> {
-    let mut key = vec![table::MOVED];
+pub(super) fn requeued_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u64) -> Vec<u8> {
+    let mut key = vec![table::REQUEUED];
     key.extend_from_slice(&log_index.to_be_bytes());
     key.extend_from_slice(&topic_id.to_be_bytes());
     key.extend_from_slice(&queue_id.to_be_bytes());
@@ -313,16 +318,16 @@ pub(super) fn put_timer(bytes: &mut Vec<u8>, timer: &Timer) {
     bytes.extend_from_slice(&timer.offset.to_be_bytes());
 }
 
-pub(super) fn timer_at(bytes: &[u8], at: usize) -> Timer {
+pub(super) fn timer_at(bytes: &[u8], start: usize) -> Timer {
     Timer {
-        due_ms: u64_at(bytes, at),
-        log_index: u64_at(bytes, at + 8),
-        offset: u32_at(bytes, at + 16),
+        due_ms: u64_at(bytes, start),
+        log_index: u64_at(bytes, start + 8),
+        offset: u32_at(bytes, start + 16),
     }
 }
 
 /// Returns the exclusive upper bound of the keys that start with `prefix`.
-pub(super) fn end_of(prefix: &[u8]) -> Vec<u8> {
+pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < u8::MAX {
@@ -333,15 +338,15 @@ pub(super) fn end_of(prefix: &[u8]) -> Vec<u8> {
     vec![u8::MAX; prefix.len() + 1]
 }
 
-pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn u32_at(bytes: &[u8], start: usize) -> u32 {
     let mut value = [0; 4];
-    value.copy_from_slice(&bytes[at..at + 4]);
+    value.copy_from_slice(&bytes[start..start + 4]);
     u32::from_be_bytes(value)
 }
 
-pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(bytes: &[u8], start: usize) -> u64 {
     let mut value = [0; 8];
-    value.copy_from_slice(&bytes[at..at + 8]);
+    value.copy_from_slice(&bytes[start..start + 8]);
     u64::from_be_bytes(value)
 }
 
@@ -371,8 +376,8 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_prefix_is_after_every_key_with_it() {
-        assert_eq!(end_of(&[1, 2]), [1, 3]);
-        assert_eq!(end_of(&[1, u8::MAX]), [2]);
+    fn prefix_end_sorts_after_all_keys_with_the_prefix() {
+        assert_eq!(prefix_end(&[1, 2]), [1, 3]);
+        assert_eq!(prefix_end(&[1, u8::MAX]), [2]);
     }
 }

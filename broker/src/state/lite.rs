@@ -1,15 +1,15 @@
 //! Lite topics: named queues of a parent topic that are created on first use. A parent may have
 //! hundreds of thousands, and clients subscribe to them by name.
 //!
-//! A lite topic is a queue whose ID is at least [`LITE_QUEUES_FROM`], so index entries, cursors,
+//! A lite topic is a queue whose ID is at least [`FIRST_LITE_QUEUE_ID`], so index entries, cursors,
 //! deliveries and receipts work as for any other queue. Each lite topic costs about 200 bytes in
 //! the maps of this module, and only its name on disk.
 //!
 //! Invariants:
 //!
 //! - The ID of an existing lite topic is never assigned to another lite topic of the same parent.
-//! - Every subscription appears in both maps of `LiteConsumption`, and is added through
-//!   [`Consumptions`](super::Consumptions).
+//! - Every subscription appears in both maps of `LiteConsumerState`, and is added through
+//!   [`ConsumerStates`](super::Consumptions).
 //!
 //! `apply` persists lite topics and enforces quotas. The leader's dispatchers choose which
 //! subscriber receives which message.
@@ -21,11 +21,11 @@ use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 
-use super::Progress;
 use super::Queue;
+use super::QueueCursor;
 
 /// The lowest queue ID of a lite topic. All regular queues have lower IDs.
-pub const LITE_QUEUES_FROM: u32 = 1 << 24;
+pub const FIRST_LITE_QUEUE_ID: u32 = 1 << 24;
 
 /// The default limit on lite topics per parent topic. This many take 40 MB of memory on every node.
 pub const LITE_TOPICS_DEFAULT: u32 = 200_000;
@@ -34,7 +34,7 @@ pub const LITE_TOPICS_DEFAULT: u32 = 200_000;
 pub const LITE_SUBSCRIPTIONS_DEFAULT: u32 = 2_000;
 
 /// The time for which an empty lite topic without subscribers is retained after its last use.
-pub const LITE_EMPTY_KEPT_MS: u64 = 3_600_000;
+pub const EMPTY_LITE_TOPIC_TTL_MS: u64 = 3_600_000;
 
 /// Returns the maximum number of lite topics that `topic` may have.
 pub(crate) fn lite_topics_max(topic: &wire::TopicRecord) -> u32 {
@@ -54,7 +54,7 @@ pub(crate) fn lite_subscriptions_max(group: &wire::GroupRecord) -> u32 {
 
 /// Returns whether a queue ID belongs to a lite topic.
 pub(crate) fn is_lite(queue_id: u32) -> bool {
-    queue_id >= LITE_QUEUES_FROM
+    queue_id >= FIRST_LITE_QUEUE_ID
 }
 
 /// The lite topics of one parent topic.
@@ -91,7 +91,7 @@ impl LiteTopics {
     }
 
     /// Iterates over the lite topics and their queue IDs in name order, starting at `name`.
-    pub(crate) fn named_from<'a>(
+    pub(crate) fn iter_from_name<'a>(
         &'a self,
         name: &str,
     ) -> impl Iterator<Item = (u32, &'a LiteTopic)> + use<'a> {
@@ -100,7 +100,7 @@ impl LiteTopics {
     }
 
     /// Iterates over the lite topics in queue ID order, starting at `queue_id`.
-    pub(crate) fn each_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &LiteTopic)> {
+    pub(crate) fn iter_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &LiteTopic)> {
         self.by_id.range(queue_id..).map(|(id, lite)| (*id, lite))
     }
 
@@ -110,7 +110,7 @@ impl LiteTopics {
         let mut id = last;
         loop {
             // IDs wrap around after about four billion lite topics.
-            id = id.wrapping_add(1).max(LITE_QUEUES_FROM);
+            id = id.wrapping_add(1).max(FIRST_LITE_QUEUE_ID);
             if !self.by_id.contains_key(&id) {
                 return id;
             }
@@ -140,18 +140,18 @@ impl LiteTopics {
 
 /// The cursors and subscriptions of one consumer group in the lite topics of one parent.
 #[derive(Clone, Debug, Default)]
-pub struct LiteConsumption {
+pub struct LiteConsumerState {
     /// The cursors of the lite topics that the group has ever subscribed to, by queue ID.
-    pub(crate) progress: BTreeMap<u32, Progress>,
+    pub(crate) cursors: BTreeMap<u32, QueueCursor>,
     members: BTreeMap<Arc<str>, BTreeSet<u32>>,
     subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
     /// The total number of subscriptions of all members.
-    pub(super) count: usize,
+    pub(super) subscription_count: usize,
 }
 
-impl LiteConsumption {
+impl LiteConsumerState {
     /// Returns the queue IDs of the lite topics that a client subscribes to.
-    pub(crate) fn of_client(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
+    pub(crate) fn subscriptions(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
         self.members.get(client_id)
     }
 
@@ -170,20 +170,20 @@ impl LiteConsumption {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.progress.is_empty() && self.members.is_empty()
+        self.cursors.is_empty() && self.members.is_empty()
     }
 
     pub(super) fn subscribe(&mut self, client_id: &str, queue_id: u32) {
-        let known = self.members.get_key_value(client_id).map(|(known, _)| known.clone());
-        let client_id = known.unwrap_or_else(|| client_id.into());
+        let existing = self.members.get_key_value(client_id).map(|(existing, _)| existing.clone());
+        let client_id = existing.unwrap_or_else(|| client_id.into());
         let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
-        self.count += usize::from(is_new);
+        self.subscription_count += usize::from(is_new);
         self.subscribers.entry(queue_id).or_default().insert(client_id);
     }
 
     pub(super) fn unsubscribe(&mut self, client_id: &str, queue_id: u32) {
         if let Some(subscribed) = self.members.get_mut(client_id) {
-            self.count -= usize::from(subscribed.remove(&queue_id));
+            self.subscription_count -= usize::from(subscribed.remove(&queue_id));
             if subscribed.is_empty() {
                 self.members.remove(client_id);
             }
@@ -202,13 +202,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_maps_tell_of_a_subscriber() {
-        let mut lite = LiteConsumption::default();
+    fn subscriptions_are_indexed_by_client_and_by_queue() {
+        let mut lite = LiteConsumerState::default();
         lite.subscribe("c", 1);
         lite.subscribe("d", 1);
         lite.subscribe("c", 2);
-        assert_eq!(lite.subscribers(1).map(|it| &**it).collect::<Vec<_>>(), ["c", "d"]);
-        assert_eq!(lite.of_client("c"), Some(&BTreeSet::from([1, 2])));
+        assert_eq!(
+            lite.subscribers(1).map(|client_id| &**client_id).collect::<Vec<_>>(),
+            ["c", "d"]
+        );
+        assert_eq!(lite.subscriptions("c"), Some(&BTreeSet::from([1, 2])));
         lite.unsubscribe("c", 1);
         lite.unsubscribe("d", 1);
         assert_eq!(lite.subscriber_count(1), 0);

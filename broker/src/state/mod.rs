@@ -24,20 +24,20 @@
 //! log entry and writes to the store before it unlocks, so memory is never ahead of the store. A
 //! slow reader stalls the applier, so readers must keep their critical sections short.
 
+pub(crate) mod acl;
 mod apply;
 pub mod command;
-mod consumption;
-pub(crate) mod definitions;
+mod consumer_state;
+mod counter;
 mod delivery;
-pub(crate) mod finding;
+mod index_cache;
+pub(crate) mod key_index;
 mod keys;
 mod lite;
-mod receivable;
-mod recent;
-pub(crate) mod rules;
+pub(crate) mod metadata;
+mod pop_reader;
 mod shared;
 mod splits;
-mod total;
 mod view;
 
 use std::any::Any;
@@ -53,57 +53,57 @@ use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::route;
 use raftmq_raft_store::state::StateStore;
 
+use self::acl::AccessControl;
 pub use self::apply::Applier;
-pub use self::apply::Check;
+pub use self::apply::ApplyError;
 pub use self::apply::CommandReply;
-pub use self::apply::Fired;
-pub use self::apply::Granted;
-pub(crate) use self::apply::LastHolder;
-pub(crate) use self::apply::Look;
+pub use self::apply::FiredTimers;
 pub use self::apply::NO_OFFSET;
-pub(crate) use self::apply::RELEASED_MAX;
-pub use self::apply::Rejection;
+pub(crate) use self::apply::PinHint;
+pub use self::apply::Popped;
+pub(crate) use self::apply::RELEASE_BATCH_MAX;
 pub use self::apply::Sent;
-pub(crate) use self::apply::TrimWork;
-pub use self::apply::Wake;
-pub(crate) use self::apply::is_expired;
-pub(crate) use self::apply::looks_at;
-pub(crate) use self::apply::looks_by_index;
-pub(crate) use self::apply::read_ahead;
-pub use self::consumption::Consumption;
-pub(crate) use self::consumption::Consumptions;
-pub use self::consumption::Progress;
-pub(crate) use self::consumption::RENEW_BEFORE_MS;
-use self::definitions::Definitions;
+pub use self::apply::TransactionCheck;
+pub(crate) use self::apply::TrimBudget;
+pub(crate) use self::apply::TrimCandidate;
+pub use self::apply::WakeFn;
+pub(crate) use self::apply::has_expired_messages;
+pub(crate) use self::apply::prefetch_candidates;
+pub(crate) use self::apply::trim_candidates;
+pub(crate) use self::apply::trim_candidates_by_index;
+pub use self::consumer_state::ConsumerState;
+pub(crate) use self::consumer_state::ConsumerStates;
+pub use self::consumer_state::QueueCursor;
+pub(crate) use self::consumer_state::RENEWAL_LEAD_MS;
+pub use self::counter::MessageCounter;
 pub(crate) use self::delivery::Delivery;
-pub(crate) use self::delivery::Handover;
-pub(crate) use self::delivery::Out;
+pub(crate) use self::delivery::Inflight;
+pub(crate) use self::delivery::PopContext;
 pub(crate) use self::delivery::RENEWAL_MS;
+pub(crate) use self::index_cache::TailIndexCache;
 pub use self::keys::IndexEntry;
 use self::keys::table;
-pub use self::lite::LITE_EMPTY_KEPT_MS;
-pub use self::lite::LITE_QUEUES_FROM;
+pub use self::lite::EMPTY_LITE_TOPIC_TTL_MS;
+pub use self::lite::FIRST_LITE_QUEUE_ID;
 pub use self::lite::LITE_SUBSCRIPTIONS_DEFAULT;
 pub(crate) use self::lite::LiteTopic;
 pub use self::lite::LiteTopics;
 pub(crate) use self::lite::is_lite;
 pub(crate) use self::lite::lite_subscriptions_max;
 pub(crate) use self::lite::lite_topics_max;
-pub(crate) use self::receivable::Candidate;
-pub(crate) use self::receivable::Cursors;
-pub(crate) use self::receivable::Receivable;
-pub(crate) use self::receivable::Status;
-pub(crate) use self::recent::RecentIndex;
-use self::rules::Rules;
+use self::metadata::MetadataCatalog;
+pub(crate) use self::pop_reader::Candidate;
+pub(crate) use self::pop_reader::CursorSnapshot;
+pub(crate) use self::pop_reader::DeliveryStatus;
+pub(crate) use self::pop_reader::PopReader;
 #[cfg(test)]
 pub(crate) use self::shared::LONG_READS;
 pub use self::shared::SharedState;
 pub use self::shared::StateGuard;
 pub(crate) use self::splits::Splits;
-pub use self::total::Total;
-pub use self::view::ConsumptionView;
+pub use self::view::ConsumerStateView;
 pub use self::view::LiteView;
-pub use self::view::ProgressView;
+pub use self::view::QueueCursorView;
 pub use self::view::QueueView;
 pub use self::view::View;
 
@@ -113,20 +113,20 @@ pub const DEDUP_WINDOW_MS: u64 = 600_000;
 
 /// The time for which the outcome of an ended transaction is retained. It affects the reply to a
 /// duplicate commit or rollback, so it must be equal on all replicas.
-pub const ENDED_WINDOW_MS: u64 = 24 * 3_600_000;
+pub const TRANSACTION_OUTCOME_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The time for which a compacted topic retains a tombstone, so that lagging consumers see the
 /// deletion. It affects the contents of the topic, so it must be equal on all replicas.
-pub const DELETION_KEPT_MS: u64 = 72 * 3_600_000;
+pub const TOMBSTONE_TTL_MS: u64 = 72 * 3_600_000;
 
 /// The time for which a deleted topic can be restored before the leader purges it.
-pub(crate) const UNDELETE_WITHIN_MS: u64 = 24 * 3_600_000;
+pub(crate) const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The maximum number of requeued index entries to scan while holding the state lock.
-const MOVED_LOOKED_AT_MAX: usize = 1000;
+const REQUEUED_SCAN_MAX: usize = 1000;
 /// The number of index entries to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
-const READ_ON_MAX: usize = 16;
+const SEQUENTIAL_READ_MAX: usize = 16;
 
 /// The in-memory part of the replicated state.
 #[derive(Debug)]
@@ -148,17 +148,17 @@ pub struct State {
     pub(crate) groups: BTreeMap<u32, wire::GroupRecord>,
     group_ids: BTreeMap<String, u32>,
     /// Users and their policies. Copied on write, so that readers can keep a snapshot.
-    pub(crate) rules: Arc<Rules>,
-    pub(crate) definitions: Definitions,
+    pub(crate) acl: Arc<AccessControl>,
+    pub(crate) catalog: MetadataCatalog,
     /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
     pub(crate) cluster_id: u64,
     /// Whether producers should send to other broker groups instead.
     pub(crate) is_draining: bool,
-    pub(crate) consumptions: Consumptions,
+    pub(crate) consumer_states: ConsumerStates,
     /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
     /// their first message: (log index, topic ID, queue ID). May differ between replicas.
-    oldest: BTreeSet<(u64, u32, u32)>,
-    pub(crate) recent: RecentIndex,
+    queues_by_age: BTreeSet<(u64, u32, u32)>,
+    pub(crate) index_cache: TailIndexCache,
     next_topic_id: u32,
     next_group_id: u32,
     /// The most recently assigned lite topic queue ID, across all parent topics.
@@ -167,9 +167,9 @@ pub struct State {
     /// decreases.
     pub(crate) time_ms: u64,
     /// The number of messages sent by producers, as of `time_ms`.
-    messages_in: Total,
+    messages_in: MessageCounter,
     /// The number of messages delivered to consumers, as of `time_ms`.
-    messages_out: Total,
+    messages_out: MessageCounter,
     /// The log index of the last change to a topic or consumer group.
     pub(crate) revision: u64,
     /// Retention has deleted all messages that were enqueued before this log index.
@@ -177,15 +177,15 @@ pub struct State {
     /// A lower bound on the due time of the next timer, or `u64::MAX` if there are no timers.
     pub(crate) next_due_ms: u64,
     /// The most recently recorded complete backup.
-    pub(crate) backup: wire::NoteBackup,
+    pub(crate) backup: wire::RecordBackup,
     /// The number of messages removed by `AcceptLoss` commands since the broker group was created.
     pub(crate) lost_messages: u64,
-    /// Purged topics whose lite topics are still listed in `oldest`, each with the first queue ID
+    /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first queue ID
     /// that remains to be removed.
-    deleted_parents: Vec<(Topic, u32)>,
+    purged_lite_parents: Vec<(Topic, u32)>,
     /// Deleted values that are expensive to drop. The applier drops them after it releases the
     /// lock.
-    gone: Vec<Box<dyn Any + Send + Sync>>,
+    pending_drops: Vec<Box<dyn Any + Send + Sync>>,
 }
 
 /// The value of `Topic::moved_to` until the target broker group has taken over the topic. No broker
@@ -210,7 +210,7 @@ pub struct Topic {
 impl Topic {
     /// Returns whether the topic belongs to this broker group. A topic that is moving still does,
     /// because the target group may not have it yet.
-    pub(crate) fn is_here(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         matches!(self.moved_to, 0 | MOVING)
     }
 
@@ -232,17 +232,17 @@ impl Topic {
 
     /// Iterates over all queues, including lite topic queues, in ID order, starting at `queue_id`.
     pub(crate) fn queues_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Queue)> {
-        let lite = self.lite.each_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
+        let lite = self.lite.iter_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
         (0_u32..).zip(&self.queues).skip(queue_id as usize).chain(lite)
     }
 
     /// Returns whether this topic is a parent of lite topics.
     pub(crate) fn is_lite(&self) -> bool {
-        self.takes(MessageType::Lite)
+        self.accepts(MessageType::Lite)
     }
 
     /// Returns whether the topic accepts messages of this type.
-    pub(crate) fn takes(&self, message_type: MessageType) -> bool {
+    pub(crate) fn accepts(&self, message_type: MessageType) -> bool {
         self.record.message_types.contains(&message_type.into())
     }
 
@@ -253,14 +253,14 @@ impl Topic {
     }
 
     /// Returns whether this is the dead-letter topic of a consumer group.
-    pub(crate) fn is_of_dead_letters(&self) -> bool {
+    pub(crate) fn is_dead_letter_topic(&self) -> bool {
         !self.record.dead_letters_of.is_empty()
     }
 
     /// Returns whether this is a priority topic, in which queues with higher IDs are delivered
     /// first.
-    pub(crate) fn is_by_priority(&self) -> bool {
-        self.takes(MessageType::Priority)
+    pub(crate) fn is_priority_topic(&self) -> bool {
+        self.accepts(MessageType::Priority)
     }
 }
 
@@ -270,16 +270,16 @@ pub struct Queue {
     pub(crate) min: u64,
     pub(crate) max: u64,
     /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
-    pub(crate) holes: bool,
+    pub(crate) has_holes: bool,
     /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
     /// queue.
-    pub(crate) newest: Option<Newest>,
-    pub(crate) first: First,
+    pub(crate) compacted: Option<CompactedStats>,
+    pub(crate) head: QueueHead,
 }
 
 /// The number and size of the live messages (one per key) in a queue of a compacted topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Newest {
+pub(crate) struct CompactedStats {
     pub(crate) count: u64,
     /// The total size of the message records.
     pub(crate) bytes: u64,
@@ -287,8 +287,8 @@ pub(crate) struct Newest {
 
 impl Queue {
     /// Creates an empty queue for `topic`.
-    fn of(topic: &wire::TopicRecord) -> Self {
-        Self { newest: topic.compacted.then(Newest::default), ..Self::default() }
+    fn new(topic: &wire::TopicRecord) -> Self {
+        Self { compacted: topic.compacted.then(CompactedStats::default), ..Self::default() }
     }
 
     /// Decodes a stored queue record. Messages may have been appended since it was written, so
@@ -297,36 +297,38 @@ impl Queue {
         Self {
             min: keys::u64_at(value, 0),
             max: keys::u64_at(value, 8),
-            holes: value.get(16).is_some_and(|holes| *holes != 0),
-            newest: (value.len() > 17)
-                .then(|| Newest { count: keys::u64_at(value, 17), bytes: keys::u64_at(value, 25) }),
-            first: First::default(),
+            has_holes: value.get(16).is_some_and(|holes| *holes != 0),
+            compacted: (value.len() > 17).then(|| CompactedStats {
+                count: keys::u64_at(value, 17),
+                bytes: keys::u64_at(value, 25),
+            }),
+            head: QueueHead::default(),
         }
     }
 
     /// Returns whether messages were only ever removed from the front of the queue. If so, the
     /// index entry at an offset never changes.
-    pub(crate) fn is_whole(&self) -> bool {
-        !self.holes && self.newest.is_none()
+    pub(crate) fn is_contiguous(&self) -> bool {
+        !self.has_holes && self.compacted.is_none()
     }
 
     /// Returns an upper bound on the number of messages at or after `offset`. Some offsets may be
     /// empty.
     pub(crate) fn count_from(&self, offset: u64) -> u64 {
         let count = self.max.saturating_sub(offset);
-        self.newest.map_or(count, |newest| newest.count.min(count))
+        self.compacted.map_or(count, |newest| newest.count.min(count))
     }
 }
 
 /// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct First {
+pub(crate) struct QueueHead {
     enqueued_index: u64,
     stored_ms: u64,
 }
 
-impl First {
-    fn of(entry: &IndexEntry) -> Self {
+impl QueueHead {
+    fn from_entry(entry: &IndexEntry) -> Self {
         Self { enqueued_index: entry.enqueued_index(), stored_ms: entry.stored_ms }
     }
 
@@ -347,26 +349,26 @@ impl Default for State {
             compacted: BTreeSet::new(),
             groups: BTreeMap::new(),
             group_ids: BTreeMap::new(),
-            rules: Arc::default(),
-            definitions: Definitions::default(),
+            acl: Arc::default(),
+            catalog: MetadataCatalog::default(),
             cluster_id: 0,
             is_draining: false,
-            consumptions: Consumptions::default(),
-            oldest: BTreeSet::new(),
-            recent: RecentIndex::default(),
+            consumer_states: ConsumerStates::default(),
+            queues_by_age: BTreeSet::new(),
+            index_cache: TailIndexCache::default(),
             next_topic_id: 0,
             next_group_id: 0,
-            last_lite_id: LITE_QUEUES_FROM - 1,
+            last_lite_id: FIRST_LITE_QUEUE_ID - 1,
             time_ms: 0,
-            messages_in: Total::default(),
-            messages_out: Total::default(),
+            messages_in: MessageCounter::default(),
+            messages_out: MessageCounter::default(),
             revision: 0,
             trimmed_before: 0,
             next_due_ms: u64::MAX,
-            backup: wire::NoteBackup::default(),
+            backup: wire::RecordBackup::default(),
             lost_messages: 0,
-            deleted_parents: Vec::new(),
-            gone: Vec::new(),
+            purged_lite_parents: Vec::new(),
+            pending_drops: Vec::new(),
         }
     }
 }
@@ -383,29 +385,31 @@ impl State {
     }
 
     /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
-    pub fn totals(&self, now_ms: u64) -> [Total; 2] {
-        [self.messages_in, self.messages_out].map(|total| total.at(self.time_ms, now_ms))
+    pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
+        [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
     }
 
     /// Returns the delivery that `receipt` refers to, without checking the nonce.
     pub(crate) fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
-        let consumption = self.consumptions.get(&(receipt.group_id, receipt.topic_id))?;
-        consumption.delivery(receipt.queue_id, receipt.offset)
+        let consumer_state = self.consumer_states.get(&(receipt.group_id, receipt.topic_id))?;
+        consumer_state.delivery(receipt.queue_id, receipt.offset)
     }
 
     /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
     /// topic, returns the number of messages in it.
     pub(crate) fn unconsumed_count(&self, topic_id: u32) -> u64 {
         let Some(topic) = self.topics.get(&topic_id) else { return 0 };
-        let mut consumptions = self.consumptions.of_topic(topic_id).peekable();
-        if consumptions.peek().is_none() {
+        let mut consumer_states = self.consumer_states.for_topic(topic_id).peekable();
+        if consumer_states.peek().is_none() {
             return topic.queues_from(0).map(|(_, queue)| queue.max - queue.min).sum();
         }
         let mut count = 0;
-        for (_, own) in consumptions {
+        for (_, consumer_state) in consumer_states {
             for (queue_id, queue) in topic.queues_from(0) {
-                count += match own.progress(queue_id) {
-                    Some(it) => queue.max.saturating_sub(it.next_offset) + it.unconsumed_count(),
+                count += match consumer_state.cursor(queue_id) {
+                    Some(cursor) => {
+                        queue.max.saturating_sub(cursor.next_offset) + cursor.unconsumed_count()
+                    }
                     None => queue.max - queue.min,
                 };
             }
@@ -417,38 +421,38 @@ impl State {
     /// first, as (log index, topic ID, queue ID). The result may include false positives.
     ///
     /// Iteration resumes after `last`; pass `(0, 0, 0)` to start from the beginning.
-    pub(crate) fn older_than(
+    pub(crate) fn queues_older_than(
         &self,
         log_index: u64,
         last: (u64, u32, u32),
     ) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
-        let rest = self.oldest.range((Bound::Excluded(last), Bound::Unbounded)).copied();
+        let rest = self.queues_by_age.range((Bound::Excluded(last), Bound::Unbounded)).copied();
         rest.take_while(move |(first_index, ..)| *first_index < log_index)
     }
 
     /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown.
-    pub(crate) fn oldest_ms(&self) -> u64 {
-        let (_, topic_id, queue_id) = self.oldest.first().copied().unwrap_or_default();
+    pub(crate) fn oldest_message_ms(&self) -> u64 {
+        let (_, topic_id, queue_id) = self.queues_by_age.first().copied().unwrap_or_default();
         let queue = self.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
-        queue.map_or(0, |queue| queue.first.stored_ms)
+        queue.map_or(0, |queue| queue.head.stored_ms)
     }
 
-    /// Returns the most recently deleted topic that satisfies `is_wanted`.
+    /// Returns the most recently deleted topic that satisfies `predicate`.
     pub(crate) fn last_deleted(
         &self,
-        is_wanted: impl Fn(&wire::TopicRecord) -> bool,
+        predicate: impl Fn(&wire::TopicRecord) -> bool,
     ) -> Option<Arc<wire::TopicRecord>> {
-        let wanted = self.deleted_topics.values().filter(|topic| is_wanted(&topic.record));
-        wanted.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
+        let matching = self.deleted_topics.values().filter(|topic| predicate(&topic.record));
+        matching.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
     }
 
     /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
-    pub(crate) fn kept_topic(&self, topic_id: u32) -> Option<&Topic> {
+    pub(crate) fn topic_including_deleted(&self, topic_id: u32) -> Option<&Topic> {
         self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
     }
 
     /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
-    fn kept_topic_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
+    fn topic_including_deleted_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
         match self.topics.get_mut(&topic_id) {
             Some(topic) => Some(topic),
             None => self.deleted_topics.get_mut(&topic_id),
@@ -461,12 +465,12 @@ impl State {
         let Some(topic) = self.topics.get(&topic_id) else { return };
         // A topic may have millions of lite topics. Unlist a bounded number now; later trims drop
         // the rest as they encounter them.
-        let queues = topic.queues_from(0).take(topic.queues.len() + RELEASED_MAX);
+        let queues = topic.queues_from(0).take(topic.queues.len() + RELEASE_BATCH_MAX);
         for queue_id in Vec::from_iter(queues.map(|(queue_id, _)| queue_id)) {
-            self.set_first(topic_id, queue_id, None);
+            self.set_queue_head(topic_id, queue_id, None);
         }
         self.compacted.remove(&topic_id);
-        self.consumptions.hide_of_topic(topic_id);
+        self.consumer_states.hide_topic(topic_id);
         if let Some(topic) = self.topics.remove(&topic_id) {
             self.deleted_topics.insert(topic_id, topic);
         }
@@ -479,7 +483,7 @@ impl State {
         if record.compacted {
             self.compacted.insert(record.id);
         }
-        let queues = vec![Queue::of(&record); record.queue_count as usize];
+        let queues = vec![Queue::new(&record); record.queue_count as usize];
         let lite = LiteTopics::default();
         let topic = Topic { record: Arc::new(record), queues, lite, moved_to: 0 };
         self.topics.insert(topic.record.id, topic);
@@ -487,40 +491,40 @@ impl State {
 
     /// Records the head of a queue and updates the retention indexes. `None` removes the queue from
     /// those indexes.
-    fn set_first(&mut self, topic_id: u32, queue_id: u32, first: Option<First>) {
+    fn set_queue_head(&mut self, topic_id: u32, queue_id: u32, head: Option<QueueHead>) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let retention_ms = topic.record.retention_ms;
         let Some(queue) = topic.queue_mut(queue_id) else { return };
-        self.oldest.remove(&(queue.first.enqueued_index, topic_id, queue_id));
-        self.expiring.remove(&(queue.first.expires_ms(retention_ms), topic_id, queue_id));
+        self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
+        self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
         self.overdue.remove(&(topic_id, queue_id));
-        if let Some(first) = first.filter(|_| queue.newest.is_none()) {
-            queue.first = first;
-            self.oldest.insert((first.enqueued_index, topic_id, queue_id));
+        if let Some(head) = head.filter(|_| queue.compacted.is_none()) {
+            queue.head = head;
+            self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
             // Lite topics expire when they are idle, not by per-topic retention.
             if retention_ms > 0 && !is_lite(queue_id) {
-                self.expiring.insert((first.expires_ms(retention_ms), topic_id, queue_id));
+                self.expiring.insert((head.expires_ms(retention_ms), topic_id, queue_id));
             }
         }
     }
 
     /// Changes the retention period of a topic.
     fn set_retention(&mut self, topic_id: u32, retention_ms: u64) {
-        let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |it| it.queues.clone());
+        let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |topic| topic.queues.clone());
         // The keys in `expiring` depend on the retention period, so remove them before changing it.
-        (0..).zip(&queues).for_each(|(queue_id, _)| self.set_first(topic_id, queue_id, None));
+        (0..).zip(&queues).for_each(|(queue_id, _)| self.set_queue_head(topic_id, queue_id, None));
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
         }
         for (queue_id, queue) in (0..).zip(&queues) {
-            let first = (queue.min < queue.max).then_some(queue.first);
-            self.set_first(topic_id, queue_id, first);
+            let head = (queue.min < queue.max).then_some(queue.head);
+            self.set_queue_head(topic_id, queue_id, head);
         }
     }
 
-    /// Moves the queues that have expired by `time_ms` to `overdue`, so that [`Self::expired`]
+    /// Moves the queues that have expired by `time_ms` to `overdue`, so that [`Self::expired_queues`]
     /// yields them in ID order. Very many queues may stay expired, so each is sorted only once.
-    fn note_expired(&mut self, time_ms: u64) {
+    fn mark_overdue(&mut self, time_ms: u64) {
         while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
             && expires_ms < time_ms
         {
@@ -531,10 +535,10 @@ impl State {
 
     /// Iterates over the queues that may contain a message older than their topic's retention
     /// period, as (topic ID, queue ID). The result may include false positives.
-    pub(crate) fn expired(&self, time_ms: u64) -> impl Iterator<Item = (u32, u32)> + '_ {
-        let since = self.expiring.range(..(time_ms, 0, 0));
-        let since = since.map(|(_, topic_id, queue_id)| (*topic_id, *queue_id));
-        self.overdue.iter().copied().chain(since)
+    pub(crate) fn expired_queues(&self, time_ms: u64) -> impl Iterator<Item = (u32, u32)> + '_ {
+        let newly_expired = self.expiring.range(..(time_ms, 0, 0));
+        let newly_expired = newly_expired.map(|(_, topic_id, queue_id)| (*topic_id, *queue_id));
+        self.overdue.iter().copied().chain(newly_expired)
     }
 
     /// Loads the in-memory state from the state store.
@@ -556,27 +560,27 @@ impl State {
             state.group_ids.insert(record.name.clone(), record.id);
             state.groups.insert(record.id, record);
         });
-        let mut rules = Rules::default();
+        let mut acl = AccessControl::default();
         scan(store, table::USER, |_, value| {
-            rules.put(decode(value));
+            acl.put(decode(value));
         });
-        state.rules = Arc::new(rules);
-        state.load_definitions(store);
+        state.acl = Arc::new(acl);
+        state.load_catalog(store);
         scan(store, table::MOVED_TOPIC, |key, value| {
             if let Some(topic) = state.topics.get_mut(&keys::u32_at(key, 1)) {
                 topic.moved_to = keys::u64_at(value, 0);
             }
         });
-        let loaded_at = store.applied().position.map_or(0, |it| it.index);
-        scan(store, table::PROGRESS, |key, value| {
+        let loaded_at = store.applied().position.map_or(0, |position| position.index);
+        scan(store, table::CURSOR, |key, value| {
             let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
             let queue_id = keys::u32_at(key, 9);
-            let consumption = state.consumption(ids);
-            consumption.reset_at = loaded_at;
-            let progress = consumption.queue(queue_id);
-            progress.next_offset = keys::u64_at(value, 0);
+            let consumer_state = state.consumer_state(ids);
+            consumer_state.last_reset_index = loaded_at;
+            let cursor = consumer_state.cursor_or_insert(queue_id);
+            cursor.next_offset = keys::u64_at(value, 0);
             if value.len() > 8 {
-                progress.behind_count = keys::u64_at(value, 8);
+                cursor.blocked_count = keys::u64_at(value, 8);
             }
         });
         scan(store, table::INFLIGHT, |key, value| {
@@ -588,19 +592,19 @@ impl State {
         scan(store, table::SUBSCRIPTIONS, |key, value| {
             let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
             let record: wire::SubscriptionRecord = decode(value);
-            state.consumption(ids).subscriptions = record.subscriptions;
+            state.consumer_state(ids).subscriptions = record.subscriptions;
         });
         scan(store, table::LOCK, |key, value| {
             let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
-            state.consumption(ids).locks.insert(keys::u32_at(key, 9), decode(value));
+            state.consumer_state(ids).locks.insert(keys::u32_at(key, 9), decode(value));
         });
         scan(store, table::LITE_SUBSCRIPTION, |key, _| {
             let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
             let client_id = String::from_utf8_lossy(&key[13..]);
-            state.consumption(ids);
-            state.consumptions.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
+            state.consumer_state(ids);
+            state.consumer_states.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
         });
-        state.find_deleted();
+        state.mark_orphaned_states();
         let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
         for topic_id in Vec::from_iter(deleted.map(|topic| topic.record.id)) {
             state.hide_topic(topic_id);
@@ -621,9 +625,9 @@ impl State {
         }
         if let Some(value) = store.get(&[table::COUNTERS, 1]) {
             self.time_ms = keys::u64_at(&value, 0);
-            let total = |at| Total {
-                now: keys::u64_at(&value, at),
-                day_begins: [keys::u64_at(&value, at + 8), keys::u64_at(&value, at + 16)],
+            let total = |start| MessageCounter {
+                current: keys::u64_at(&value, start),
+                at_day_start: [keys::u64_at(&value, start + 8), keys::u64_at(&value, start + 16)],
             };
             (self.messages_in, self.messages_out) = (total(8), total(32));
         }
@@ -633,8 +637,10 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
-        self.lost_messages = store.get(&[table::COUNTERS, 5]).map_or(0, |it| keys::u64_at(&it, 0));
-        self.cluster_id = store.get(&[table::COUNTERS, 6]).map_or(0, |it| keys::u64_at(&it, 0));
+        self.lost_messages =
+            store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
+        self.cluster_id =
+            store.get(&[table::COUNTERS, 6]).map_or(0, |value| keys::u64_at(&value, 0));
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
@@ -648,32 +654,32 @@ impl State {
         let mut from = vec![table::INDEX];
         for (ids, queue) in recorded {
             let prefix = keys::key(table::INDEX, &[ids.0, ids.1]);
-            self.load_whole_queues(store, from, &prefix);
+            self.load_untrimmed_queues(store, from, &prefix);
             self.load_queue(store, ids, queue);
-            from = keys::end_of(&prefix);
+            from = keys::prefix_end(&prefix);
         }
-        self.load_whole_queues(store, from, &[table::INDEX + 1]);
+        self.load_untrimmed_queues(store, from, &[table::INDEX + 1]);
     }
 
     /// Loads the queues in a key range of the index table. These queues have no queue record,
     /// because no message was ever removed from them.
-    fn load_whole_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
+    fn load_untrimmed_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
         while from.as_slice() < to {
             let (mut last, mut count) = ((0, 0), 0);
             store.scan(&from, to, |key, value| {
                 let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
                 count = if ids == last { count + 1 } else { 1 };
                 last = ids;
-                self.note_entry(ids, key, value);
-                count < READ_ON_MAX
+                self.load_index_entry(ids, key, value);
+                count < SEQUENTIAL_READ_MAX
             });
-            if count < READ_ON_MAX {
+            if count < SEQUENTIAL_READ_MAX {
                 return;
             }
             let prefix = keys::key(table::INDEX, &[last.0, last.1]);
-            from = keys::end_of(&prefix);
+            from = keys::prefix_end(&prefix);
             if let Some((key, value)) = store.last(&prefix, &from) {
-                self.note_entry(last, &key, &value);
+                self.load_index_entry(last, &key, &value);
             }
         }
     }
@@ -682,59 +688,59 @@ impl State {
     fn load_queue(&mut self, store: &StateStore, ids: (u32, u32), recorded: Queue) {
         let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
         let Some(queue) = queue else { return };
-        let newest = recorded.newest.or(queue.newest);
-        *queue = Queue { max: recorded.min, newest, ..recorded };
+        let compacted = recorded.compacted.or(queue.compacted);
+        *queue = Queue { max: recorded.min, compacted, ..recorded };
         // Start at `min`, because all earlier keys have been deleted.
         let from = keys::offset_key(table::INDEX, &[ids.0, ids.1], recorded.min);
-        let end = keys::end_of(&keys::key(table::INDEX, &[ids.0, ids.1]));
+        let end = keys::prefix_end(&keys::key(table::INDEX, &[ids.0, ids.1]));
         // Finding the first message of a compacted queue can be slow, because very many deleted
         // keys may precede it.
-        let mut has_first = newest.is_some();
+        let mut has_first = compacted.is_some();
         if !has_first {
             store.scan(&from, &end, |key, value| {
-                self.note_entry(ids, key, value);
+                self.load_index_entry(ids, key, value);
                 has_first = true;
                 false
             });
         }
         if has_first && let Some((key, value)) = store.last(&from, &end) {
-            self.note_entry(ids, &key, &value);
+            self.load_index_entry(ids, &key, &value);
         }
         let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
         let Some(queue) = queue else { return };
         queue.max = queue.max.max(recorded.max);
         if !has_first && queue.min < queue.max {
             // All messages were removed, but `min < max`, so the next append will not set the head.
-            self.set_first(ids.0, ids.1, Some(First::default()));
+            self.set_queue_head(ids.0, ids.1, Some(QueueHead::default()));
         }
     }
 
     /// Extends a queue that is being loaded with one index entry. Callers must pass the queue's
     /// first entry first and its last entry last.
-    fn note_entry(&mut self, (topic_id, queue_id): (u32, u32), key: &[u8], value: &[u8]) {
+    fn load_index_entry(&mut self, (topic_id, queue_id): (u32, u32), key: &[u8], value: &[u8]) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         let (entry, is_first) = (IndexEntry::decode(value), queue.min == queue.max);
         queue.max = keys::u64_at(key, 9) + 1;
         topic.lite.touch(queue_id, entry.stored_ms);
         if is_first {
-            self.set_first(topic_id, queue_id, Some(First::of(&entry)));
+            self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
         }
     }
 
     fn put_delivery(&mut self, ids: (u32, u32), queue_id: u32, offset: u64, delivery: Delivery) {
-        self.consumption(ids);
-        self.consumptions.insert_delivery(ids, queue_id, offset, delivery);
+        self.consumer_state(ids);
+        self.consumer_states.insert_delivery(ids, queue_id, offset, delivery);
     }
 
     fn has_queue(&self, topic_id: u32, queue_id: u32) -> bool {
-        self.kept_topic(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
+        self.topic_including_deleted(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
     }
 
     /// Returns whether a requeued index entry no longer exists once all messages enqueued before
     /// log index `before` are trimmed.
-    fn is_gone(&self, moved: &Moved, before: u64) -> bool {
-        moved.enqueued_index < before || !self.has_queue(moved.topic_id, moved.queue_id)
+    fn is_trimmed(&self, requeued: &RequeuedEntry, before: u64) -> bool {
+        requeued.enqueued_index < before || !self.has_queue(requeued.topic_id, requeued.queue_id)
     }
 
     /// Returns the log index of the oldest record that a queue still references. It precedes
@@ -742,23 +748,23 @@ impl State {
     ///
     /// This reads the state store under the state lock. Without the lock, the scan could miss an
     /// entry that is requeued concurrently, both at its old position and at its new one.
-    pub(crate) fn needed_from(&self, store: &StateStore) -> u64 {
-        let (mut needed, mut looked_at) = (self.trimmed_before, 0);
-        moved_before(store, needed, |_, moved| {
-            looked_at += 1;
+    pub(crate) fn first_needed_index(&self, store: &StateStore) -> u64 {
+        let (mut needed, mut scanned) = (self.trimmed_before, 0);
+        requeued_before(store, needed, |_, requeued| {
+            scanned += 1;
             // The next trim deletes stale entries. If there are too many to scan, keep their
             // records in the log until then.
-            let stays =
-                looked_at >= MOVED_LOOKED_AT_MAX || !self.is_gone(&moved, self.trimmed_before);
-            if stays {
-                needed = moved.log_index;
+            let is_needed =
+                scanned >= REQUEUED_SCAN_MAX || !self.is_trimmed(&requeued, self.trimmed_before);
+            if is_needed {
+                needed = requeued.log_index;
             }
-            !stays
+            !is_needed
         });
         needed
     }
 
-    fn counters(&self) -> Vec<u8> {
+    fn encode_counters(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(24);
         value.extend_from_slice(&self.next_topic_id.to_be_bytes());
         value.extend_from_slice(&self.next_group_id.to_be_bytes());
@@ -768,15 +774,17 @@ impl State {
     }
 
     /// Encodes the timestamp and the message counters, which every log entry updates.
-    fn time_and_totals(&self) -> Vec<u8> {
+    fn encode_time_and_totals(&self) -> Vec<u8> {
         let totals = [self.messages_in, self.messages_out];
-        let totals = totals.into_iter().flat_map(|it| [it.now, it.day_begins[0], it.day_begins[1]]);
+        let totals = totals
+            .into_iter()
+            .flat_map(|total| [total.current, total.at_day_start[0], total.at_day_start[1]]);
         std::iter::once(self.time_ms).chain(totals).flat_map(u64::to_be_bytes).collect()
     }
 
     /// Returns the consumer state for (group ID, topic ID), creating it without cursors if absent.
-    fn consumption(&mut self, ids: (u32, u32)) -> &mut Consumption {
-        self.consumptions.get_or_insert(ids)
+    fn consumer_state(&mut self, ids: (u32, u32)) -> &mut ConsumerState {
+        self.consumer_states.get_or_insert(ids)
     }
 }
 
@@ -807,7 +815,7 @@ pub(crate) fn index_entries(
 
 /// Returns up to `count` offsets, starting at `from`, of the messages that are blocked behind a
 /// deferred message of the given message group.
-pub(crate) fn held_behind(
+pub(crate) fn blocked_offsets(
     store: &StateStore,
     ids: (u32, u32),
     queue_id: u32,
@@ -815,13 +823,13 @@ pub(crate) fn held_behind(
     from: u64,
     count: usize,
 ) -> Vec<u64> {
-    let key = |offset| keys::behind_key(ids, queue_id, message_group_hash, offset);
-    let mut behind = Vec::new();
+    let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
+    let mut offsets = Vec::new();
     store.scan(&key(from), &key(u64::MAX), |key, _| {
-        behind.push(keys::behind_at(key));
-        behind.len() < count
+        offsets.push(keys::blocked_key_offset(key));
+        offsets.len() < count
     });
-    behind
+    offsets
 }
 
 /// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
@@ -853,16 +861,16 @@ pub(crate) fn first_index_entry(
 ///
 /// All non-matching messages must precede all matching ones. `first` returns the first index entry
 /// in an offset range.
-pub(crate) fn first_where(
+pub(crate) fn search_queue(
     queue: Queue,
-    first: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,
-    wanted: impl Fn(&IndexEntry) -> bool,
+    first_in_range: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,
+    predicate: impl Fn(&IndexEntry) -> bool,
 ) -> u64 {
     let (mut low, mut high) = (queue.min, queue.max);
     while low < high {
         let middle = low + (high - low) / 2;
-        match first(middle, high) {
-            Some((offset, entry)) if !wanted(&entry) => low = offset + 1,
+        match first_in_range(middle, high) {
+            Some((offset, entry)) if !predicate(&entry) => low = offset + 1,
             // A missing entry was either removed or appended by the log entry being applied, whose
             // writes are not in the store yet.
             _ => high = middle,
@@ -880,18 +888,19 @@ pub(crate) fn offset_at(
     timestamp_ms: u64,
 ) -> u64 {
     let first = |from, to| first_index_entry(store, topic_id, queue_id, from, to);
-    first_where(queue, first, |entry| entry.stored_ms >= timestamp_ms)
+    search_queue(queue, first, |entry| entry.stored_ms >= timestamp_ms)
 }
 
 /// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns
 /// `false`. A `topic_id` of `None` selects all topics.
-pub(crate) fn halves(
+pub(crate) fn half_messages(
     store: &StateStore,
     topic_id: Option<u32>,
-    mut visit: impl FnMut(u32, &[u8], wire::HalfRecord) -> bool,
+    mut visit: impl FnMut(u32, &[u8], wire::HalfMessageRecord) -> bool,
 ) {
-    let prefix = topic_id.map_or(vec![table::HALF], |id| keys::key(table::HALF, &[id]));
-    store.scan(&prefix, &keys::end_of(&prefix), |key, value| {
+    let prefix =
+        topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, &[id]));
+    store.scan(&prefix, &keys::prefix_end(&prefix), |key, value| {
         visit(keys::u32_at(key, 1), &key[5..], decode(value))
     });
 }
@@ -912,7 +921,7 @@ pub(crate) fn timer(
     store: &StateStore,
     timer: &wire::Timer,
 ) -> Option<(wire::TimerRecord, IndexEntry)> {
-    store.get(&keys::timer_key(timer)).map(|value| timer_record(&value))
+    store.get(&keys::timer_key(timer)).map(|value| decode_timer_record(&value))
 }
 
 /// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
@@ -922,12 +931,12 @@ pub(crate) fn timers_from(
     from_ms: u64,
     visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
 ) {
-    timers_from_timer(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
+    timers_starting_at(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
 }
 
 /// Like `timers_from`, but starts at a specific timer, because very many timers may be due in the
 /// same millisecond.
-pub(crate) fn timers_from_timer(
+pub(crate) fn timers_starting_at(
     store: &StateStore,
     from: &wire::Timer,
     mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
@@ -935,12 +944,12 @@ pub(crate) fn timers_from_timer(
     let from = keys::timer_key(from);
     let never = keys::timer_key(&wire::Timer { due_ms: u64::MAX, ..Default::default() });
     store.scan(&from, &never, |key, value| {
-        let (record, entry) = timer_record(value);
+        let (record, entry) = decode_timer_record(value);
         visit(keys::timer_at(key, 1), record, entry)
     });
 }
 
-fn timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
+fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
     let record: wire::TimerRecord = decode(value);
     let entry = IndexEntry::decode(&record.entry);
     (record, entry)
@@ -948,7 +957,7 @@ fn timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
 
 /// A requeued index entry: its message record was written by an earlier log entry than the entry
 /// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
-pub(crate) struct Moved {
+pub(crate) struct RequeuedEntry {
     pub(crate) topic_id: u32,
     pub(crate) queue_id: u32,
     /// The index of the log entry that contains the message record.
@@ -957,8 +966,8 @@ pub(crate) struct Moved {
     pub(crate) enqueued_index: u64,
 }
 
-impl Moved {
-    fn of(key: &[u8], value: &[u8]) -> Self {
+impl RequeuedEntry {
+    fn decode(key: &[u8], value: &[u8]) -> Self {
         Self {
             log_index: keys::u64_at(key, 1),
             topic_id: keys::u32_at(key, 9),
@@ -969,14 +978,15 @@ impl Moved {
 }
 
 /// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
-/// `false`. Some entries may be stale; see [`State::is_gone`].
-pub(crate) fn moved_before(
+/// `false`. Some entries may be stale; see [`State::is_trimmed`].
+pub(crate) fn requeued_before(
     store: &StateStore,
     log_index: u64,
-    mut visit: impl FnMut(&[u8], Moved) -> bool,
+    mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
 ) {
-    let end = keys::log_index_key(table::MOVED, log_index);
-    store.scan(&[table::MOVED], &end, |key, value| visit(key, Moved::of(key, value)));
+    let end = keys::log_index_key(table::REQUEUED, log_index);
+    store
+        .scan(&[table::REQUEUED], &end, |key, value| visit(key, RequeuedEntry::decode(key, value)));
 }
 
 /// Returns up to `count` records of the data losses that were accepted at or after `log_index`.

@@ -24,14 +24,14 @@ use super::State;
 use super::Topic;
 
 /// The minimum hold time that is recorded in the histogram. Shorter holds are too frequent.
-const RECORDED_FROM: Duration = Duration::from_millis(1);
+const RECORD_THRESHOLD: Duration = Duration::from_millis(1);
 /// The time after which a reader with more work releases the lock.
-const STEP: Duration = Duration::from_micros(500);
+const READ_TIME_SLICE: Duration = Duration::from_micros(500);
 /// The CPU time above which a debug build reports a reader that holds the lock.
-const READ_MAX: Duration = Duration::from_millis(10);
+const READ_CPU_MAX: Duration = Duration::from_millis(10);
 /// The CPU time above which a debug build reports a writer. Applying is about 15 times slower
 /// without optimization, so this corresponds to 10 ms in a release build.
-const WRITE_MAX: Duration = READ_MAX.saturating_mul(15);
+const WRITE_CPU_MAX: Duration = READ_CPU_MAX.saturating_mul(15);
 
 /// The source location and CPU time of each reader in this process that held the lock for too long.
 #[cfg(test)]
@@ -61,50 +61,50 @@ impl SharedState {
         StateGuard::new(self.lock.write(), Some(self.long_write_count.clone()))
     }
 
-    /// Collects the results of `find` for all topics, in ID order. The lock is released
+    /// Collects the results of `map` for all topics, in ID order. The lock is released
     /// periodically, so concurrent changes may or may not be visible.
     #[track_caller]
-    pub(crate) fn in_topics<T>(&self, find: impl FnMut(&Topic) -> Option<T>) -> Vec<T> {
-        self.in_steps(|state| &state.topics, find)
+    pub(crate) fn filter_map_topics<T>(&self, map: impl FnMut(&Topic) -> Option<T>) -> Vec<T> {
+        self.filter_map_in_steps(|state| &state.topics, map)
     }
 
-    /// Collects the results of `find` for all consumer groups, in ID order. The lock is released
+    /// Collects the results of `map` for all consumer groups, in ID order. The lock is released
     /// periodically.
     #[track_caller]
-    pub(crate) fn in_groups<T>(&self, find: impl Fn(&wire::GroupRecord) -> T) -> Vec<T> {
-        self.in_steps(|state| &state.groups, |group| Some(find(group)))
+    pub(crate) fn map_groups<T>(&self, map: impl Fn(&wire::GroupRecord) -> T) -> Vec<T> {
+        self.filter_map_in_steps(|state| &state.groups, |group| Some(map(group)))
     }
 
     #[track_caller]
-    fn in_steps<V, T>(
+    fn filter_map_in_steps<V, T>(
         &self,
-        all: impl Fn(&State) -> &BTreeMap<u32, V>,
-        mut find: impl FnMut(&V) -> Option<T>,
+        collection: impl Fn(&State) -> &BTreeMap<u32, V>,
+        mut map: impl FnMut(&V) -> Option<T>,
     ) -> Vec<T> {
         let (mut found, mut from) = (Vec::new(), 0);
         loop {
             let state = self.read();
-            let is_all = state.step(all(&state).range(from..), |(id, thing)| {
-                found.extend(find(thing));
+            let is_done = state.step(collection(&state).range(from..), |(id, value)| {
+                found.extend(map(value));
                 from = id + 1;
             });
-            if is_all {
+            if is_done {
                 return found;
             }
         }
     }
 
-    /// Concatenates the results of `find` for all `things`. The lock is released periodically.
+    /// Concatenates the results of `map` for all `items`. The lock is released periodically.
     #[track_caller]
-    pub(crate) fn find_all<T, F: IntoIterator>(
+    pub(crate) fn flat_map_in_steps<T, F: IntoIterator>(
         &self,
-        things: &[T],
-        mut find: impl FnMut(&State, &T) -> F,
+        items: &[T],
+        mut map: impl FnMut(&State, &T) -> F,
     ) -> Vec<F::Item> {
-        let (mut found, mut rest) = (Vec::new(), things.iter());
+        let (mut found, mut rest) = (Vec::new(), items.iter());
         loop {
             let state = self.read();
-            if state.step(rest.by_ref(), |thing| found.extend(find(&state, thing))) {
+            if state.step(rest.by_ref(), |item| found.extend(map(&state, item))) {
                 return found;
             }
         }
@@ -112,10 +112,10 @@ impl SharedState {
 
     /// Returns the (group ID, topic ID) of every consumer state. The lock is released periodically.
     #[track_caller]
-    pub(crate) fn consumed(&self) -> Vec<(u32, u32)> {
-        let topic_ids = self.in_topics(|topic| Some(topic.record.id));
-        self.find_all(&topic_ids, |state, topic_id| {
-            Vec::from_iter(state.consumptions.ids_of_topic(*topic_id))
+    pub(crate) fn consumer_state_ids(&self) -> Vec<(u32, u32)> {
+        let topic_ids = self.filter_map_topics(|topic| Some(topic.record.id));
+        self.flat_map_in_steps(&topic_ids, |state, topic_id| {
+            Vec::from_iter(state.consumer_states.ids_for_topic(*topic_id))
         })
     }
 }
@@ -123,10 +123,10 @@ impl SharedState {
 /// A lock guard for the state that measures how long the lock is held.
 pub struct StateGuard<G> {
     guard: G,
-    since: Instant,
-    by: &'static Location<'static>,
+    acquired_at: Instant,
+    caller: &'static Location<'static>,
     /// The thread's CPU time when it acquired the lock. Only measured in debug builds.
-    worked: Option<Duration>,
+    cpu_time_at_acquire: Option<Duration>,
     /// The counter of slow writers, or `None` if this is a read guard.
     long_write_count: Option<Arc<AtomicU64>>,
 }
@@ -134,22 +134,28 @@ pub struct StateGuard<G> {
 impl<G> StateGuard<G> {
     #[track_caller]
     fn new(guard: G, long_write_count: Option<Arc<AtomicU64>>) -> Self {
-        let worked = cfg!(debug_assertions).then(time::of_thread);
-        Self { guard, since: Instant::now(), by: Location::caller(), worked, long_write_count }
+        let cpu_time_at_acquire = cfg!(debug_assertions).then(time::thread_cpu_time);
+        Self {
+            guard,
+            acquired_at: Instant::now(),
+            caller: Location::caller(),
+            cpu_time_at_acquire,
+            long_write_count,
+        }
     }
 
     /// Returns whether the reader should release the lock and continue in another step. Call this
     /// after each item, so that every step makes progress.
-    pub(crate) fn is_enough(&self) -> bool {
-        self.since.elapsed() >= STEP
+    pub(crate) fn should_yield(&self) -> bool {
+        self.acquired_at.elapsed() >= READ_TIME_SLICE
     }
 
-    /// Calls `look` for each item until the lock should be released. Returns `true` if it reached
+    /// Calls `visit` for each item until the lock should be released. Returns `true` if it reached
     /// the end of the iterator.
-    pub(crate) fn step<T>(&self, things: impl Iterator<Item = T>, mut look: impl FnMut(T)) -> bool {
-        for thing in things {
-            look(thing);
-            if self.is_enough() {
+    pub(crate) fn step<T>(&self, items: impl Iterator<Item = T>, mut visit: impl FnMut(T)) -> bool {
+        for item in items {
+            visit(item);
+            if self.should_yield() {
                 return false;
             }
         }
@@ -173,30 +179,30 @@ impl<G: DerefMut> DerefMut for StateGuard<G> {
 
 impl<G> Drop for StateGuard<G> {
     fn drop(&mut self) {
-        let time = self.since.elapsed();
-        if time >= RECORDED_FROM {
-            metrics::histogram!("raftmq_state_lock_seconds", "by" => self.by.file())
-                .record(time.as_secs_f64());
+        let elapsed = self.acquired_at.elapsed();
+        if elapsed >= RECORD_THRESHOLD {
+            metrics::histogram!("raftmq_state_lock_seconds", "by" => self.caller.file())
+                .record(elapsed.as_secs_f64());
         }
-        let Some(before) = self.worked else { return };
-        let worked = time::of_thread().saturating_sub(before);
+        let Some(start) = self.cpu_time_at_acquire else { return };
+        let cpu_time = time::thread_cpu_time().saturating_sub(start);
         match &self.long_write_count {
-            Some(count) if worked > WRITE_MAX => {
+            Some(count) if cpu_time > WRITE_CPU_MAX => {
                 tracing::error!(
-                    caller = %self.by,
-                    cpu_time = ?worked,
+                    caller = %self.caller,
+                    cpu_time = ?cpu_time,
                     "a writer held the state lock for too long"
                 );
                 count.fetch_add(1, Ordering::Relaxed);
             }
-            None if worked > READ_MAX => {
+            None if cpu_time > READ_CPU_MAX => {
                 tracing::error!(
-                    caller = %self.by,
-                    cpu_time = ?worked,
+                    caller = %self.caller,
+                    cpu_time = ?cpu_time,
                     "a reader held the state lock for too long"
                 );
                 #[cfg(test)]
-                LONG_READS.lock().push(format!("{}: {worked:?}", self.by));
+                LONG_READS.lock().push(format!("{}: {cpu_time:?}", self.caller));
             }
             _ => (),
         }
@@ -208,12 +214,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_debug_build_notices_a_writer_that_works_for_too_long() {
+    fn debug_build_counts_slow_writers() {
         let state = SharedState::default();
         drop(state.write());
         let guard = state.write();
-        let begin = time::of_thread();
-        while time::of_thread() <= begin + WRITE_MAX {
+        let begin = time::thread_cpu_time();
+        while time::thread_cpu_time() <= begin + WRITE_CPU_MAX {
             std::hint::spin_loop();
         }
         drop(guard);

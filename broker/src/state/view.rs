@@ -46,7 +46,7 @@ pub struct LiteView {
 
 /// The position of a consumer group in one queue.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ProgressView {
+pub struct QueueCursorView {
     /// The first offset that has been neither delivered nor deferred.
     pub next_offset: u64,
     /// The offset below which all messages are consumed.
@@ -57,9 +57,9 @@ pub struct ProgressView {
 
 /// The state of a consumer group in one topic.
 #[derive(Clone, Debug, PartialEq)]
-pub struct ConsumptionView {
+pub struct ConsumerStateView {
     /// The cursors of the regular queues that the group has started to consume, by queue ID.
-    pub queues: Vec<(u32, ProgressView)>,
+    pub queues: Vec<(u32, QueueCursorView)>,
     /// The in-flight messages, as sorted (end of invisible time, queue ID, offset) tuples.
     pub due: Vec<(u64, u32, u64)>,
     /// The deferred messages that can now be delivered, as (queue ID, offset).
@@ -72,7 +72,7 @@ pub struct ConsumptionView {
     /// The exclusive queue locks held by clients, by queue ID.
     pub locks: Vec<(u32, wire::LockRecord)>,
     /// The group's cursors in lite topics, by queue ID.
-    pub lite: Vec<(u32, ProgressView)>,
+    pub lite: Vec<(u32, QueueCursorView)>,
     /// The ID of each subscribed client, with the queue IDs of its lite topics.
     pub lite_members: Vec<(String, Vec<u32>)>,
 }
@@ -97,8 +97,8 @@ impl View<'_> {
 
     /// Returns the first log index that retention must keep, because a queue may still reference a
     /// record in it.
-    pub fn needed_from(&self) -> u64 {
-        self.state.needed_from(self.store)
+    pub fn first_needed_index(&self) -> u64 {
+        self.state.first_needed_index(self.store)
     }
 
     /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
@@ -119,7 +119,7 @@ impl View<'_> {
 
     /// Returns all users with their policies, ordered by name.
     pub fn users(&self) -> Vec<wire::UserRecord> {
-        self.state.rules.users().map(|user| (**user).clone()).collect()
+        self.state.acl.users().map(|user| (**user).clone()).collect()
     }
 
     /// Returns the regular queues of a topic, ordered by ID.
@@ -137,7 +137,7 @@ impl View<'_> {
             touched_ms: lite.touched_ms,
             queue: self.queue(topic_id, queue_id, lite.queue),
         };
-        topic.lite.each_from(0).map(view).collect()
+        topic.lite.iter_from(0).map(view).collect()
     }
 
     fn queue(&self, topic_id: u32, queue_id: u32, Queue { min, max, .. }: Queue) -> QueueView {
@@ -151,47 +151,52 @@ impl View<'_> {
 
     /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
     /// ID, topic ID).
-    pub fn consumptions(&self) -> Vec<((u32, u32), ConsumptionView)> {
-        let view = |ids: (u32, u32), consumption: &super::Consumption| ConsumptionView {
-            queues: self.progress(ids, &consumption.queues),
+    pub fn consumer_states(&self) -> Vec<((u32, u32), ConsumerStateView)> {
+        let view = |ids: (u32, u32), consumer_state: &super::ConsumerState| ConsumerStateView {
+            queues: self.cursors(ids, &consumer_state.queues),
             due: {
-                let mut due: Vec<_> = consumption.by_time().flatten().copied().collect();
+                let mut due: Vec<_> =
+                    consumer_state.deadline_indexes().flatten().copied().collect();
                 due.sort_unstable();
                 due
             },
-            ready: consumption.ready.iter().collect(),
-            attempts: consumption
-                .attempts
+            ready: consumer_state.ready.iter().collect(),
+            attempts: consumer_state
+                .by_attempt_id
                 .iter()
-                .flat_map(|(hash, places)| places.iter().map(|place| (*hash, place.0, place.1)))
+                .flat_map(|(hash, positions)| {
+                    positions.iter().map(|position| (*hash, position.0, position.1))
+                })
                 .collect(),
-            subscriptions: consumption.subscriptions.clone(),
-            locks: consumption.locks.clone().into_iter().collect(),
-            lite: self.progress(ids, &consumption.lite.progress),
-            lite_members: consumption
+            subscriptions: consumer_state.subscriptions.clone(),
+            locks: consumer_state.locks.clone().into_iter().collect(),
+            lite: self.cursors(ids, &consumer_state.lite.cursors),
+            lite_members: consumer_state
                 .lite
                 .members()
-                .map(|(client_id, own)| (client_id.to_string(), own.iter().copied().collect()))
+                .map(|(client_id, queue_ids)| {
+                    (client_id.to_string(), queue_ids.iter().copied().collect())
+                })
                 .collect(),
         };
         let mut all: Vec<_> =
-            self.state.consumptions.iter().map(|(ids, it)| (ids, view(ids, it))).collect();
+            self.state.consumer_states.iter().map(|(ids, state)| (ids, view(ids, state))).collect();
         all.sort_unstable_by_key(|(ids, _)| *ids);
         all
     }
 
-    fn progress(
+    fn cursors(
         &self,
         ids: (u32, u32),
-        queues: &BTreeMap<u32, super::Progress>,
-    ) -> Vec<(u32, ProgressView)> {
-        let view = |(queue_id, progress): (&u32, &super::Progress)| {
-            let mut view = ProgressView::of(progress);
-            let prefix = keys::key(table::BEHIND, &[ids.0, ids.1, *queue_id]);
-            self.store.scan(&prefix, &keys::end_of(&prefix), |key, _| {
+        queues: &BTreeMap<u32, super::QueueCursor>,
+    ) -> Vec<(u32, QueueCursorView)> {
+        let view = |(queue_id, cursor): (&u32, &super::QueueCursor)| {
+            let mut view = QueueCursorView::from_cursor(cursor);
+            let prefix = keys::key(table::BLOCKED, &[ids.0, ids.1, *queue_id]);
+            self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
                 let message_group_hash = keys::u64_at(key, 13);
                 let record = wire::InflightRecord { message_group_hash, ..Default::default() };
-                view.inflight.push((keys::behind_at(key), record));
+                view.inflight.push((keys::blocked_key_offset(key), record));
                 true
             });
             view.inflight.sort_unstable_by_key(|(offset, _)| *offset);
@@ -212,14 +217,14 @@ impl View<'_> {
     }
 
     /// Returns all half messages as (topic ID, transaction ID, record, index entry).
-    pub fn halves(&self) -> Vec<(u32, Vec<u8>, wire::HalfRecord, IndexEntry)> {
-        let mut halves = Vec::new();
-        super::halves(self.store, None, |topic_id, transaction_id, record| {
+    pub fn half_messages(&self) -> Vec<(u32, Vec<u8>, wire::HalfMessageRecord, IndexEntry)> {
+        let mut half_messages = Vec::new();
+        super::half_messages(self.store, None, |topic_id, transaction_id, record| {
             let entry = IndexEntry::decode(&record.entry);
-            halves.push((topic_id, transaction_id.to_vec(), record, entry));
+            half_messages.push((topic_id, transaction_id.to_vec(), record, entry));
             true
         });
-        halves
+        half_messages
     }
 
     /// Returns the timers whose message records precede `log_index`, in the order in which
@@ -234,12 +239,16 @@ impl View<'_> {
     }
 }
 
-impl ProgressView {
-    fn of(progress: &super::Progress) -> Self {
+impl QueueCursorView {
+    fn from_cursor(cursor: &super::QueueCursor) -> Self {
         Self {
-            next_offset: progress.next_offset,
-            commit_offset: progress.commit_offset(),
-            inflight: progress.inflight.iter().map(|(at, it)| (*at, it.record())).collect(),
+            next_offset: cursor.next_offset,
+            commit_offset: cursor.commit_offset(),
+            inflight: cursor
+                .inflight
+                .iter()
+                .map(|(offset, delivery)| (*offset, delivery.to_record()))
+                .collect(),
         }
     }
 }

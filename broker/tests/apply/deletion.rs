@@ -2,14 +2,14 @@
 //! store incrementally.
 
 use raftmq_broker::command::Command;
+use raftmq_broker::state::ApplyError;
 use raftmq_broker::state::CommandReply;
-use raftmq_broker::state::Rejection;
 use raftmq_proto::raftmq as wire;
 
 use crate::replica::Replica;
 use crate::replica::commands;
 
-const PROGRESS_TABLE: u8 = 5;
+const CURSOR_TABLE: u8 = 5;
 const SUBSCRIPTIONS_TABLE: u8 = 14;
 
 /// Applies one entry, and asserts that none of its commands is rejected.
@@ -31,7 +31,7 @@ fn delete_group(name: &str) -> Command {
 }
 
 #[test]
-fn what_is_deleted_is_gone_at_once_and_leaves_the_tables_in_steps_also_after_a_restart() {
+fn deletion_is_immediate_and_key_cleanup_resumes_after_restart() {
     const GROUPS: u32 = 500;
     let [running, restarted] = [false, true].map(|restarts| {
         let mut replica = Replica::new();
@@ -41,17 +41,17 @@ fn what_is_deleted_is_gone_at_once_and_leaves_the_tables_in_steps_also_after_a_r
         apply(&mut replica, [subscribe(1, 2), subscribe(2, 2)]);
         // The name can be reused immediately.
         apply(&mut replica, [delete_topic("t"), delete_group("g-1"), commands::topic("t", 1)]);
-        assert!(replica.keys(PROGRESS_TABLE).len() > 2000);
+        assert!(replica.keys(CURSOR_TABLE).len() > 2000);
         for _ in 0..5 {
             if restarts {
                 replica.reload();
             }
-            let left = replica.state.read().view(&replica.store).consumptions();
-            assert_eq!(Vec::from_iter(left.iter().map(|(ids, _)| *ids)), [(2, 2)]);
+            let remaining = replica.state.read().view(&replica.store).consumer_states();
+            assert_eq!(Vec::from_iter(remaining.iter().map(|(ids, _)| *ids)), [(2, 2)]);
             let replies = replica.apply(1, &[subscribe(GROUPS, 1)]);
-            assert_eq!(replies, [CommandReply::Rejected(Rejection::TopicNotFound)]);
+            assert_eq!(replies, [CommandReply::Rejected(ApplyError::TopicNotFound)]);
         }
-        assert_eq!(replica.keys(PROGRESS_TABLE).len(), 1);
+        assert_eq!(replica.keys(CURSOR_TABLE).len(), 1);
         assert_eq!(replica.keys(SUBSCRIPTIONS_TABLE).len(), 1);
         replica.applied.state_hash
     });
@@ -73,6 +73,6 @@ fn deleted_consumer_groups_leave_no_keys_behind() {
     for number in 0..90 {
         apply(&mut replica, [commands::send(vec![commands::message(&number.to_string())])]);
     }
-    assert!(replica.keys(PROGRESS_TABLE).is_empty());
+    assert!(replica.keys(CURSOR_TABLE).is_empty());
     assert!(replica.keys(SUBSCRIPTIONS_TABLE).is_empty());
 }

@@ -10,12 +10,12 @@ use raftmq_broker::command;
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
 use raftmq_broker::state::Applier;
+use raftmq_broker::state::ApplyError;
 use raftmq_broker::state::CommandReply;
-use raftmq_broker::state::Granted;
-use raftmq_broker::state::LITE_EMPTY_KEPT_MS;
-use raftmq_broker::state::LITE_QUEUES_FROM;
+use raftmq_broker::state::EMPTY_LITE_TOPIC_TTL_MS;
+use raftmq_broker::state::FIRST_LITE_QUEUE_ID;
 use raftmq_broker::state::LiteView;
-use raftmq_broker::state::Rejection;
+use raftmq_broker::state::Popped;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::Empty;
 use raftmq_proto::raftmq::lite_start::From;
@@ -25,11 +25,11 @@ use raftmq_raft_store::commit_log::LogPosition;
 use crate::replica::Replica;
 use crate::replica::commands;
 use crate::setup;
-use crate::setup::consumption;
+use crate::setup::consumer_state;
 
 /// Returns a replica in which topic 1 allows three lite topics and consumer group 1 allows two lite
 /// subscriptions per client.
-fn replica(exclusive: bool) -> Replica {
+fn lite_replica(exclusive: bool) -> Replica {
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
         name: "g".to_owned(),
@@ -65,11 +65,11 @@ fn subscribe(
     }
 }
 
-fn add(client_id: &str, names: &[&str]) -> Command {
+fn subscribe_add(client_id: &str, names: &[&str]) -> Command {
     Command::SubscribeLite(subscribe(client_id, false, names, &[]))
 }
 
-fn complete(client_id: &str, names: &[&str]) -> Command {
+fn subscribe_all(client_id: &str, names: &[&str]) -> Command {
     Command::SubscribeLite(subscribe(client_id, true, names, &[]))
 }
 
@@ -85,58 +85,56 @@ fn send(replica: &mut Replica, time_ms: u64, name: &str, ids: &[&str]) {
     let queue_id = queue_id(replica, name);
     let message =
         |id: &&str| NewMessage { queue_id, message_group_hash: 7, ..commands::message(id) };
-    setup::sent(setup::one(replica, time_ms, commands::send(ids.iter().map(message).collect())));
+    setup::expect_sent(setup::apply_one(
+        replica,
+        time_ms,
+        commands::send(ids.iter().map(message).collect()),
+    ));
 }
 
 fn cursor(replica: &Replica, name: &str) -> u64 {
     let queue_id = queue_id(replica, name);
-    let (_, progress) = consumption(replica).lite.into_iter().find(|it| it.0 == queue_id).unwrap();
+    let (_, progress) =
+        consumer_state(replica).lite.into_iter().find(|entry| entry.0 == queue_id).unwrap();
     progress.next_offset
 }
 
 fn members(replica: &Replica) -> Vec<(String, Vec<String>)> {
     let lite = lite_topics(replica);
     let name = |id: u32| lite.iter().find(|lite| lite.queue_id == id).unwrap().name.clone();
-    let members = consumption(replica).lite_members.into_iter();
-    members.map(|(client_id, own)| (client_id, own.into_iter().map(name).collect())).collect()
+    let members = consumer_state(replica).lite_members.into_iter();
+    members
+        .map(|(client_id, queue_ids)| (client_id, queue_ids.into_iter().map(name).collect()))
+        .collect()
 }
 
-fn check_out(
-    replica: &mut Replica,
-    time_ms: u64,
-    name: &str,
-    part: wire::QueueCheckout,
-) -> Vec<Granted> {
+fn pop(replica: &mut Replica, time_ms: u64, name: &str, part: wire::QueuePop) -> Vec<Popped> {
     let queue_id = queue_id(replica, name);
     let taken_message_groups = vec![7; part.taken.len()];
-    setup::check_out(
-        replica,
-        time_ms,
-        wire::QueueCheckout { queue_id, taken_message_groups, ..part },
-    )
+    setup::pop(replica, time_ms, wire::QueuePop { queue_id, taken_message_groups, ..part })
 }
 
 fn expire(replica: &mut Replica, time_ms: u64, name: &str) -> u64 {
     let queue_ids = vec![queue_id(replica, name)];
     let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id: 1, queue_ids });
-    match setup::one(replica, time_ms, command) {
-        CommandReply::Moved { count } => count,
+    match setup::apply_one(replica, time_ms, command) {
+        CommandReply::Processed { count } => count,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_group_begins_where_it_was_made_to_and_goes_on_where_it_was() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, create(&["a", "b"]));
+fn new_subscription_uses_start_position_or_resumes_from_cursor() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, create(&["a", "b"]));
     send(&mut replica, 3, "a", &["1", "2", "3"]);
-    setup::one(&mut replica, 4, add("c", &["a"]));
+    setup::apply_one(&mut replica, 4, subscribe_add("c", &["a"]));
     assert_eq!(cursor(&replica, "a"), 0, "messages sent before the subscription are kept");
-    assert_eq!(check_out(&mut replica, 5, "a", commands::fresh(0, 2, &[0, 1])).len(), 2);
-    setup::one(&mut replica, 6, Command::SubscribeLite(subscribe("c", false, &[], &["a"])));
-    setup::one(&mut replica, 7, add("d", &["a"]));
+    assert_eq!(pop(&mut replica, 5, "a", commands::new_messages(0, 2, &[0, 1])).len(), 2);
+    setup::apply_one(&mut replica, 6, Command::SubscribeLite(subscribe("c", false, &[], &["a"])));
+    setup::apply_one(&mut replica, 7, subscribe_add("d", &["a"]));
     assert_eq!(cursor(&replica, "a"), 2);
-    for (from, at) in [
+    for (from, expected_offset) in [
         (From::First(Empty {}), 0),
         (From::End(Empty {}), 3),
         (From::LastCount(1), 2),
@@ -145,15 +143,15 @@ fn a_group_begins_where_it_was_made_to_and_goes_on_where_it_was() {
         (From::TimestampMs(4), 3),
         (From::TimestampMs(3), 0),
     ] {
-        setup::one(&mut replica, 8, complete("c", &[]));
+        setup::apply_one(&mut replica, 8, subscribe_all("c", &[]));
         let start = Some(wire::LiteStart { from: Some(from) });
         let command = wire::SubscribeLite { start, ..subscribe("c", false, &["a"], &[]) };
         // The client is already subscribed, so a second subscription does not move the cursor.
         let again = wire::LiteStart { from: Some(From::Offset(2)) };
         let again = wire::SubscribeLite { start: Some(again), ..command.clone() };
-        setup::one(&mut replica, 8, Command::SubscribeLite(command));
-        setup::one(&mut replica, 8, Command::SubscribeLite(again));
-        assert_eq!(cursor(&replica, "a"), at, "{from:?}");
+        setup::apply_one(&mut replica, 8, Command::SubscribeLite(command));
+        setup::apply_one(&mut replica, 8, Command::SubscribeLite(again));
+        assert_eq!(cursor(&replica, "a"), expected_offset, "{from:?}");
     }
     replica.reload();
     assert_eq!(cursor(&replica, "a"), 0);
@@ -161,50 +159,50 @@ fn a_group_begins_where_it_was_made_to_and_goes_on_where_it_was() {
 }
 
 #[test]
-fn quotas_refuse_the_whole() {
-    let mut replica = replica(false);
-    let refused = |reply| match reply {
+fn command_exceeding_quota_is_rejected_atomically() {
+    let mut replica = lite_replica(false);
+    let expect_rejected = |reply| match reply {
         CommandReply::Rejected(rejection) => rejection,
         other => panic!("{other:?}"),
     };
-    let reply = setup::one(&mut replica, 2, add("c", &["a", "b", "x"]));
-    assert_eq!(refused(reply), Rejection::TooManyLiteSubscriptions { count: 3, quota: 2 });
+    let reply = setup::apply_one(&mut replica, 2, subscribe_add("c", &["a", "b", "x"]));
+    assert_eq!(expect_rejected(reply), ApplyError::TooManyLiteSubscriptions { count: 3, quota: 2 });
     assert!(lite_topics(&replica).is_empty(), "a rejected subscription creates no lite topic");
-    setup::one(&mut replica, 3, add("c", &["a", "b"]));
-    let reply = setup::one(&mut replica, 4, add("c", &["x"]));
-    assert_eq!(refused(reply), Rejection::TooManyLiteSubscriptions { count: 3, quota: 2 });
+    setup::apply_one(&mut replica, 3, subscribe_add("c", &["a", "b"]));
+    let reply = setup::apply_one(&mut replica, 4, subscribe_add("c", &["x"]));
+    assert_eq!(expect_rejected(reply), ApplyError::TooManyLiteSubscriptions { count: 3, quota: 2 });
     // Swapping one subscription for another stays within the quota.
     let swap = Command::SubscribeLite(subscribe("c", false, &["x"], &["a"]));
-    assert!(matches!(setup::one(&mut replica, 5, swap), CommandReply::SubscribedLite { .. }));
+    assert!(matches!(setup::apply_one(&mut replica, 5, swap), CommandReply::SubscribedLite { .. }));
     assert_eq!(members(&replica), [("c".to_owned(), vec!["b".to_owned(), "x".to_owned()])]);
-    let reply = setup::one(&mut replica, 6, create(&["a", "y"]));
-    assert!(matches!(refused(reply), Rejection::TooManyLiteTopics { quota: 3, .. }));
-    let reply = setup::one(&mut replica, 7, add("d", &["y"]));
-    assert!(matches!(refused(reply), Rejection::TooManyLiteTopics { quota: 3, .. }));
+    let reply = setup::apply_one(&mut replica, 6, create(&["a", "y"]));
+    assert!(matches!(expect_rejected(reply), ApplyError::TooManyLiteTopics { quota: 3, .. }));
+    let reply = setup::apply_one(&mut replica, 7, subscribe_add("d", &["y"]));
+    assert!(matches!(expect_rejected(reply), ApplyError::TooManyLiteTopics { quota: 3, .. }));
 }
 
 #[test]
-fn an_exclusive_lite_topic_is_the_last_ones_that_asked() {
-    let mut replica = replica(true);
-    setup::one(&mut replica, 2, add("c", &["a", "b"]));
-    let reply = setup::one(&mut replica, 3, add("d", &["a"]));
+fn latest_subscriber_takes_over_exclusive_lite_topic() {
+    let mut replica = lite_replica(true);
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &["a", "b"]));
+    let reply = setup::apply_one(&mut replica, 3, subscribe_add("d", &["a"]));
     let displaced = vec![("c".into(), "a".to_owned())];
     assert_eq!(reply, CommandReply::SubscribedLite { displaced });
-    let of = |client: &str, names: &[&str]| {
+    let member = |client: &str, names: &[&str]| {
         (client.to_owned(), names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>())
     };
-    assert_eq!(members(&replica), [of("c", &["b"]), of("d", &["a"])]);
+    assert_eq!(members(&replica), [member("c", &["b"]), member("d", &["a"])]);
     // Client `c` has not been notified of the takeover yet, so it resends its full subscription
     // list.
-    setup::one(&mut replica, 4, complete("c", &["a", "b"]));
-    assert_eq!(members(&replica), [of("c", &["b"]), of("d", &["a"])]);
-    setup::one(&mut replica, 5, commands::release_client("d", 5));
-    setup::one(&mut replica, 6, complete("c", &["a", "b"]));
-    assert_eq!(members(&replica), [of("c", &["a", "b"])]);
+    setup::apply_one(&mut replica, 4, subscribe_all("c", &["a", "b"]));
+    assert_eq!(members(&replica), [member("c", &["b"]), member("d", &["a"])]);
+    setup::apply_one(&mut replica, 5, commands::release_client("d", 5));
+    setup::apply_one(&mut replica, 6, subscribe_all("c", &["a", "b"]));
+    assert_eq!(members(&replica), [member("c", &["a", "b"])]);
 }
 
 #[test]
-fn a_client_leaves_very_many_of_them_in_steps() {
+fn client_with_many_subscriptions_is_released_in_batches() {
     const MANY: u32 = 2_500;
     let mut replica = Replica::new();
     let group = Command::CreateGroup(wire::CreateGroup {
@@ -215,47 +213,50 @@ fn a_client_leaves_very_many_of_them_in_steps() {
     replica.apply(1, &[commands::lite_parent("t", MANY), group]);
     let names = Vec::from_iter((0..MANY).map(|number| number.to_string()));
     let names = Vec::from_iter(names.iter().map(String::as_str));
-    setup::one(&mut replica, 2, add("c", &names));
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &names));
     for count in [1000, 1000, 500, 0] {
-        let reply = setup::one(&mut replica, 3, commands::release_client("c", 3));
-        assert_eq!(reply, CommandReply::Moved { count });
+        let reply = setup::apply_one(&mut replica, 3, commands::release_client("c", 3));
+        assert_eq!(reply, CommandReply::Processed { count });
     }
     assert!(members(&replica).is_empty());
 }
 
 #[test]
-fn idle_ones_go_with_all_that_belongs_to_them() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, add("c", &["a", "b"]));
+fn idle_lite_topic_expires_with_its_messages_and_cursors() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &["a", "b"]));
     send(&mut replica, 10, "a", &["1"]);
-    check_out(&mut replica, 11, "a", commands::fresh(0, 1, &[0]));
+    pop(&mut replica, 11, "a", commands::new_messages(0, 1, &[0]));
     assert_eq!(expire(&mut replica, 1_000, "a"), 0, "the lite topic has a subscriber");
-    setup::one(&mut replica, 1_001, complete("c", &[]));
+    setup::apply_one(&mut replica, 1_001, subscribe_all("c", &[]));
     send(&mut replica, 1_050, "a", &["2"]);
     assert_eq!(expire(&mut replica, 1_149, "a"), 0, "a send resets the idle time");
     replica.reload();
     assert_eq!(expire(&mut replica, 1_149, "a"), 0, "the idle time survives a restart");
     assert_eq!(expire(&mut replica, 1_150, "a"), 1);
-    setup::one(&mut replica, 1_151, add("c", &["a"]));
+    setup::apply_one(&mut replica, 1_151, subscribe_add("c", &["a"]));
     assert_eq!(cursor(&replica, "a"), 0);
     let lite = lite_topics(&replica);
-    assert_eq!(lite.iter().map(|it| &*it.name).collect::<Vec<_>>(), ["b", "a"]);
+    assert_eq!(lite.iter().map(|view| &*view.name).collect::<Vec<_>>(), ["b", "a"]);
     assert_eq!(lite[1].queue.max, 0, "the recreated lite topic must be empty");
-    assert!(consumption(&replica).due.is_empty());
+    assert!(consumer_state(&replica).due.is_empty());
 }
 
 #[test]
-fn what_a_group_has_of_the_parent_itself_outlives_its_lite_topics() {
-    let mut replica = replica(false);
-    replica.apply(2, &[commands::reset(0), add("c", &["a"]), complete("c", &[])]);
+fn parent_topic_cursor_survives_lite_topic_expiry() {
+    let mut replica = lite_replica(false);
+    replica.apply(
+        2,
+        &[commands::reset_offset(0), subscribe_add("c", &["a"]), subscribe_all("c", &[])],
+    );
     assert_eq!(expire(&mut replica, 1_000, "a"), 1);
-    let before = consumption(&replica);
+    let before = consumer_state(&replica);
     replica.reload();
-    assert_eq!(consumption(&replica), before);
+    assert_eq!(consumer_state(&replica), before);
 }
 
 #[test]
-fn an_empty_one_is_remembered_for_a_while() {
+fn empty_lite_topic_expires_after_default_ttl() {
     let mut replica = Replica::new();
     let topic = Command::CreateTopic(wire::CreateTopic {
         name: "t".to_owned(),
@@ -264,15 +265,15 @@ fn an_empty_one_is_remembered_for_a_while() {
     });
     replica.apply(1, &[topic, create(&["a", "b"])]);
     send(&mut replica, 2, "b", &["1"]);
-    assert_eq!(expire(&mut replica, LITE_EMPTY_KEPT_MS, "a"), 0);
-    assert_eq!(expire(&mut replica, LITE_EMPTY_KEPT_MS + 1, "a"), 1);
+    assert_eq!(expire(&mut replica, EMPTY_LITE_TOPIC_TTL_MS, "a"), 0);
+    assert_eq!(expire(&mut replica, EMPTY_LITE_TOPIC_TTL_MS + 1, "a"), 1);
     assert_eq!(expire(&mut replica, u64::MAX / 2, "b"), 0, "lite topic b is not empty");
 }
 
 #[test]
-fn a_trim_takes_from_those_that_have_something_old() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, create(&["a", "b"]));
+fn trim_removes_only_old_messages_from_lite_topics() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, create(&["a", "b"]));
     send(&mut replica, 3, "a", &["1"]);
     send(&mut replica, 4, "b", &["2"]);
     send(&mut replica, 5, "a", &["3"]);
@@ -282,7 +283,8 @@ fn a_trim_takes_from_those_that_have_something_old() {
     replica.apply(6, &[commands::send(vec![fresh]), commands::trim(last)]);
     let bounds = |replica: &Replica| {
         let lite = lite_topics(replica).into_iter();
-        lite.map(|it| (it.queue.min, it.queue.max, it.queue.messages.len())).collect::<Vec<_>>()
+        lite.map(|view| (view.queue.min, view.queue.max, view.queue.messages.len()))
+            .collect::<Vec<_>>()
     };
     assert_eq!(bounds(&replica), [(1, 2, 1), (1, 2, 1)]);
     replica.apply(7, &[commands::trim(last + 2)]);
@@ -293,43 +295,41 @@ fn a_trim_takes_from_those_that_have_something_old() {
 }
 
 #[test]
-fn what_nobody_subscribes_to_is_never_due() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, add("c", &["a"]));
+fn message_without_subscriber_is_never_due_for_redelivery() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &["a"]));
     send(&mut replica, 3, "a", &["1"]);
-    check_out(&mut replica, 4, "a", commands::fresh(0, 1, &[0]));
-    assert_eq!(consumption(&replica).due.len(), 1);
-    setup::one(&mut replica, 5, complete("c", &[]));
-    assert!(consumption(&replica).due.is_empty());
+    pop(&mut replica, 4, "a", commands::new_messages(0, 1, &[0]));
+    assert_eq!(consumer_state(&replica).due.len(), 1);
+    setup::apply_one(&mut replica, 5, subscribe_all("c", &[]));
+    assert!(consumer_state(&replica).due.is_empty());
     replica.reload();
-    assert!(consumption(&replica).due.is_empty());
-    setup::one(&mut replica, 6, add("d", &["a"]));
-    assert_eq!(consumption(&replica).due.len(), 1);
+    assert!(consumer_state(&replica).due.is_empty());
+    setup::apply_one(&mut replica, 6, subscribe_add("d", &["a"]));
+    assert_eq!(consumer_state(&replica).due.len(), 1);
 }
 
 /// Without the wakeup, subscribers would find the message only at the next periodic scan, up to 10
 /// s later.
 #[test]
-fn subscribers_are_woken_for_a_message_whose_consumer_has_gone() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, add("c", &["a"]));
+fn abandoned_message_wakes_subscribers() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &["a"]));
     send(&mut replica, 3, "a", &["1"]);
     let queue_id = queue_id(&replica, "a");
-    let part = wire::QueueCheckout {
+    let part = wire::QueuePop {
         queue_id,
         taken_message_groups: vec![7],
-        ..commands::fresh(0, 1, &[0])
+        ..commands::new_messages(0, 1, &[0])
     };
-    let checkout = wire::Checkout {
-        renew_client_id: "gone".to_owned(),
-        ..commands::checkout(1_000, vec![part])
-    };
-    let granted = setup::granted(setup::one(&mut replica, 4, Command::Checkout(checkout)));
+    let pop_command =
+        wire::Pop { renew_client_id: "gone".to_owned(), ..commands::pop(1_000, vec![part]) };
+    let popped = setup::expect_popped(setup::apply_one(&mut replica, 4, Command::Pop(pop_command)));
 
     let (wake, woken) = mpsc::channel();
     let wake = move |_: &[(u32, u32)], lite: &[(u32, u32)]| wake.send(lite.to_vec()).unwrap();
     let mut applier = Applier::new(replica.state.clone(), Box::new(wake));
-    let abandoned = vec![commands::receipt(&granted[0])];
+    let abandoned = vec![commands::receipt(&popped[0])];
     let renew = Command::Renew(wire::Renew { abandoned, ..Default::default() });
     let body = command::encode_entry(5_000, &[command::encode(&renew)]);
     let position = LogPosition { term: 1, index: replica.next_index() };
@@ -338,40 +338,40 @@ fn subscribers_are_woken_for_a_message_whose_consumer_has_gone() {
         replica.store.write(batch, position).unwrap();
     };
     applier.apply(position, &body, &replica.store, batch, &mut write);
-    applier.applied();
+    applier.on_batch_applied();
     assert_eq!(woken.recv().unwrap(), [(1, queue_id)]);
 }
 
 #[test]
-fn a_suspended_delivery_is_no_attempt() {
-    let mut replica = replica(false);
-    setup::one(&mut replica, 2, add("c", &["a"]));
+fn suspended_delivery_does_not_count_as_attempt() {
+    let mut replica = lite_replica(false);
+    setup::apply_one(&mut replica, 2, subscribe_add("c", &["a"]));
     send(&mut replica, 3, "a", &["1"]);
-    let mut granted = check_out(&mut replica, 4, "a", commands::fresh(0, 1, &[0]));
+    let mut popped = pop(&mut replica, 4, "a", commands::new_messages(0, 1, &[0]));
     for (time_ms, suspended, attempt) in [(10, true, 1), (20, true, 1), (30, false, 2)] {
-        let receipt = Some(commands::receipt(&granted[0]));
+        let receipt = Some(commands::receipt(&popped[0]));
         let change = wire::ChangeInvisible { receipt, visible_at_ms: time_ms, suspended };
-        setup::one(&mut replica, time_ms, Command::ChangeInvisible(change));
-        granted = check_out(&mut replica, time_ms + 1, "a", commands::again(&[0]));
-        assert_eq!(granted[0].attempt, attempt);
+        setup::apply_one(&mut replica, time_ms, Command::ChangeInvisible(change));
+        popped = pop(&mut replica, time_ms + 1, "a", commands::redeliveries(&[0]));
+        assert_eq!(popped[0].attempt, attempt);
     }
 }
 
 #[test]
-fn only_a_topic_of_lite_topics_has_them() {
-    let mut replica = setup::with(commands::group("g", 1));
-    for command in [create(&["a"]), add("c", &["a"])] {
-        let reply = setup::one(&mut replica, 2, command);
-        assert_eq!(reply, CommandReply::Rejected(Rejection::NotLite("t".to_owned())));
+fn lite_commands_on_non_lite_topic_are_rejected() {
+    let mut replica = setup::replica_with_group(commands::group("g", 1));
+    for command in [create(&["a"]), subscribe_add("c", &["a"])] {
+        let reply = setup::apply_one(&mut replica, 2, command);
+        assert_eq!(reply, CommandReply::Rejected(ApplyError::NotLite("t".to_owned())));
     }
-    let gone = NewMessage { queue_id: LITE_QUEUES_FROM, ..commands::message("1") };
-    let reply = setup::one(&mut replica, 3, commands::send(vec![gone]));
-    assert_eq!(reply, CommandReply::Rejected(Rejection::LiteTopicGone));
+    let message = NewMessage { queue_id: FIRST_LITE_QUEUE_ID, ..commands::message("1") };
+    let reply = setup::apply_one(&mut replica, 3, commands::send(vec![message]));
+    assert_eq!(reply, CommandReply::Rejected(ApplyError::LiteTopicGone));
 }
 
 /// One step of the property test.
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Send(usize),
     Subscribe {
         client: usize,
@@ -380,7 +380,7 @@ enum Act {
         remove: Vec<usize>,
     },
     /// Pops, in order, every message that is deliverable to a client.
-    CheckOut(usize),
+    Pop(usize),
     Ack(usize),
     /// Advances the clock. The invisible time is 50 ms, and idle lite topics expire after 100 ms.
     Wait(u64),
@@ -390,43 +390,43 @@ enum Act {
     Restart,
 }
 
-fn acts() -> impl Strategy<Value = Act> {
+fn actions() -> impl Strategy<Value = Action> {
     let names = || prop::collection::vec(0..4usize, 0..3);
     prop_oneof![
-        6 => (0..4usize).prop_map(Act::Send),
+        6 => (0..4usize).prop_map(Action::Send),
         3 => (0..2usize, names(), any::<bool>(), names()).prop_map(
-            |(client, names, complete, remove)| Act::Subscribe { client, names, complete, remove }),
-        6 => (0..2usize).prop_map(Act::CheckOut),
-        5 => (0..6usize).prop_map(Act::Ack),
-        2 => (0..80u64).prop_map(Act::Wait),
-        1 => (0..4usize).prop_map(Act::Expire),
-        1 => Just(Act::Trim),
-        1 => (0..2usize).prop_map(Act::Leave),
-        2 => Just(Act::Restart),
+            |(client, names, complete, remove)| Action::Subscribe { client, names, complete, remove }),
+        6 => (0..2usize).prop_map(Action::Pop),
+        5 => (0..6usize).prop_map(Action::Ack),
+        2 => (0..80u64).prop_map(Action::Wait),
+        1 => (0..4usize).prop_map(Action::Expire),
+        1 => Just(Action::Trim),
+        1 => (0..2usize).prop_map(Action::Leave),
+        2 => Just(Action::Restart),
     ]
 }
 
 /// The reference model of one lite topic.
 #[derive(Clone, Debug, Default)]
-struct Lite {
+struct LiteTopicModel {
     /// Messages by offset.
     messages: BTreeMap<u64, String>,
     end: u64,
-    next: Option<u64>,
+    next_offset: Option<u64>,
     /// The visibility deadline and attempt number of each in-flight message, by offset.
-    out: BTreeMap<u64, (u64, u32)>,
-    touched: u64,
+    inflight: BTreeMap<u64, (u64, u32)>,
+    last_active_ms: u64,
 }
 
 const NAMES: [&str; 4] = ["l0", "l1", "l2", "l3"];
 const CLIENTS: [&str; 2] = ["c", "d"];
-const LITE_MAX: usize = 3;
-const OWN_MAX: usize = 2;
+const LITE_TOPICS_MAX: usize = 3;
+const SUBSCRIPTIONS_MAX: usize = 2;
 
 #[derive(Debug, Default)]
 struct Model {
-    lite: BTreeMap<&'static str, Lite>,
-    own: BTreeMap<&'static str, BTreeSet<&'static str>>,
+    lite: BTreeMap<&'static str, LiteTopicModel>,
+    subscriptions: BTreeMap<&'static str, BTreeSet<&'static str>>,
     now: u64,
 }
 
@@ -438,28 +438,30 @@ impl Model {
         complete: bool,
         remove: &[&'static str],
     ) {
-        let own = self.own.get(client).cloned().unwrap_or_default();
-        let mut wanted = if complete { BTreeSet::new() } else { own.clone() };
+        let subscribed = self.subscriptions.get(client).cloned().unwrap_or_default();
+        let mut wanted = if complete { BTreeSet::new() } else { subscribed.clone() };
         wanted.retain(|name| !remove.contains(name));
         wanted.extend(names);
         let new = names.iter().copied().collect::<BTreeSet<_>>();
         let new = new.iter().filter(|name| !self.lite.contains_key(*name)).count();
-        let too_many = wanted.len() > OWN_MAX && wanted.len() > own.len();
-        if too_many || (new > 0 && self.lite.len() + new > LITE_MAX) {
+        let too_many = wanted.len() > SUBSCRIPTIONS_MAX && wanted.len() > subscribed.len();
+        if too_many || (new > 0 && self.lite.len() + new > LITE_TOPICS_MAX) {
             return;
         }
         for name in &wanted {
             let now = self.now;
-            let lite =
-                self.lite.entry(name).or_insert_with(|| Lite { touched: now, ..Lite::default() });
+            let lite = self.lite.entry(name).or_insert_with(|| LiteTopicModel {
+                last_active_ms: now,
+                ..LiteTopicModel::default()
+            });
             let first = lite.messages.keys().next().copied().unwrap_or(lite.end);
-            lite.next.get_or_insert(first);
+            lite.next_offset.get_or_insert(first);
         }
-        self.own.insert(client, wanted);
+        self.subscriptions.insert(client, wanted);
     }
 
     fn is_subscribed(&self, name: &str) -> bool {
-        self.own.values().any(|own| own.contains(name))
+        self.subscriptions.values().any(|subscribed| subscribed.contains(name))
     }
 }
 
@@ -473,22 +475,22 @@ proptest! {
     /// Delivery order, cursors, quotas, subscription changes and expiry match the reference model,
     /// with restarts at arbitrary points.
     #[test]
-    fn lite_topics_behave_as_the_simple_model(acts in prop::collection::vec(acts(), 1..60)) {
-        let mut replica = replica(false);
+    fn lite_topics_match_reference_model(actions in prop::collection::vec(actions(), 1..60)) {
+        let mut replica = lite_replica(false);
         let mut model = Model { now: 10, ..Model::default() };
-        let mut out: Vec<(&'static str, Granted)> = Vec::new();
+        let mut unacked: Vec<(&'static str, Popped)> = Vec::new();
         let mut sent = 0;
-        for act in acts {
+        for action in actions {
             model.now += 1;
             let now = model.now;
-            match act {
-                Act::Wait(ms) => model.now += ms,
-                Act::Restart => replica.reload(),
-                Act::Send(at) => {
-                    let name = NAMES[at];
-                    let room = model.lite.contains_key(name) || model.lite.len() < LITE_MAX;
-                    setup::one(&mut replica, now, create(&[name]));
-                    if !room {
+            match action {
+                Action::Wait(ms) => model.now += ms,
+                Action::Restart => replica.reload(),
+                Action::Send(index) => {
+                    let name = NAMES[index];
+                    let has_capacity = model.lite.contains_key(name) || model.lite.len() < LITE_TOPICS_MAX;
+                    setup::apply_one(&mut replica, now, create(&[name]));
+                    if !has_capacity {
                         continue;
                     }
                     sent += 1;
@@ -497,79 +499,79 @@ proptest! {
                     let lite = model.lite.entry(name).or_default();
                     lite.messages.insert(lite.end, id);
                     lite.end += 1;
-                    lite.touched = now;
+                    lite.last_active_ms = now;
                 }
-                Act::Subscribe { client, names, complete, remove } => {
-                    let names: Vec<_> = names.into_iter().map(|at| NAMES[at]).collect();
-                    let remove: Vec<_> = remove.into_iter().map(|at| NAMES[at]).collect();
+                Action::Subscribe { client, names, complete, remove } => {
+                    let names: Vec<_> = names.into_iter().map(|index| NAMES[index]).collect();
+                    let remove: Vec<_> = remove.into_iter().map(|index| NAMES[index]).collect();
                     let command = subscribe(CLIENTS[client], complete, &names, &remove);
-                    setup::one(&mut replica, now, Command::SubscribeLite(command));
+                    setup::apply_one(&mut replica, now, Command::SubscribeLite(command));
                     model.subscribe(CLIENTS[client], &names, complete, &remove);
                 }
-                Act::Leave(client) => {
-                    setup::one(&mut replica, now, commands::release_client(CLIENTS[client], now));
-                    model.own.remove(CLIENTS[client]);
+                Action::Leave(client) => {
+                    setup::apply_one(&mut replica, now, commands::release_client(CLIENTS[client], now));
+                    model.subscriptions.remove(CLIENTS[client]);
                 }
-                Act::CheckOut(client) => {
-                    for name in model.own.get(CLIENTS[client]).cloned().unwrap_or_default() {
+                Action::Pop(client) => {
+                    for name in model.subscriptions.get(CLIENTS[client]).cloned().unwrap_or_default() {
                         let lite = model.lite.get_mut(name).unwrap();
-                        let back: Vec<u64> =
-                            lite.out.iter().take_while(|(_, (at, _))| *at <= now).map(|it| *it.0).collect();
-                        let next = lite.next.unwrap();
-                        let part = match lite.out.is_empty() {
-                            false => commands::again(&back),
-                            true => commands::fresh(
-                                next, lite.end, &lite.messages.range(next..).map(|it| *it.0).collect::<Vec<_>>()),
+                        let expired: Vec<u64> =
+                            lite.inflight.iter().take_while(|(_, (visible_at_ms, _))| *visible_at_ms <= now).map(|entry| *entry.0).collect();
+                        let next = lite.next_offset.unwrap();
+                        let part = match lite.inflight.is_empty() {
+                            false => commands::redeliveries(&expired),
+                            true => commands::new_messages(
+                                next, lite.end, &lite.messages.range(next..).map(|entry| *entry.0).collect::<Vec<_>>()),
                         };
                         let queue_id = queue_id(&replica, name);
                         let taken_message_groups = vec![7; part.taken.len()];
-                        let part = wire::QueueCheckout { queue_id, taken_message_groups, ..part };
-                        let checkout = Command::Checkout(commands::checkout(now + 50, vec![part]));
-                        let granted = setup::granted(setup::one(&mut replica, now, checkout));
-                        let expected: Vec<(u64, u32)> = match lite.out.is_empty() {
-                            false => back.iter().map(|at| (*at, lite.out[at].1 + 1)).collect(),
-                            true => lite.messages.range(next..).map(|it| (*it.0, 1)).collect(),
+                        let part = wire::QueuePop { queue_id, taken_message_groups, ..part };
+                        let pop_command = Command::Pop(commands::pop(now + 50, vec![part]));
+                        let popped = setup::expect_popped(setup::apply_one(&mut replica, now, pop_command));
+                        let expected: Vec<(u64, u32)> = match lite.inflight.is_empty() {
+                            false => expired.iter().map(|offset| (*offset, lite.inflight[offset].1 + 1)).collect(),
+                            true => lite.messages.range(next..).map(|entry| (*entry.0, 1)).collect(),
                         };
-                        let seen: Vec<_> = granted.iter().map(|it| (it.offset, it.attempt)).collect();
-                        prop_assert_eq!(&seen, &expected);
-                        lite.next = Some(if lite.out.is_empty() { lite.end } else { next });
-                        lite.out.extend(expected.iter().map(|(at, attempt)| (*at, (now + 50, *attempt))));
-                        out.extend(granted.into_iter().map(|it| (name, it)));
+                        let actual: Vec<_> = popped.iter().map(|message| (message.offset, message.attempt)).collect();
+                        prop_assert_eq!(&actual, &expected);
+                        lite.next_offset = Some(if lite.inflight.is_empty() { lite.end } else { next });
+                        lite.inflight.extend(expected.iter().map(|(offset, attempt)| (*offset, (now + 50, *attempt))));
+                        unacked.extend(popped.into_iter().map(|message| (name, message)));
                     }
                 }
-                Act::Ack(at) if !out.is_empty() => {
-                    let (name, granted) = out.swap_remove(at % out.len());
-                    let reply = setup::one(&mut replica, now, commands::ack(&granted));
+                Action::Ack(index) if !unacked.is_empty() => {
+                    let (name, popped) = unacked.swap_remove(index % unacked.len());
+                    let reply = setup::apply_one(&mut replica, now, commands::ack(&popped));
                     let lite = model.lite.get_mut(name);
-                    let held = lite.as_ref().and_then(|it| it.out.get(&granted.offset)).copied();
-                    let mine = matches!(held, Some((until, attempt)) if until > now && attempt == granted.attempt);
-                    if let (true, Some(lite)) = (mine, lite) {
-                        lite.out.remove(&granted.offset);
+                    let inflight = lite.as_ref().and_then(|lite_topic| lite_topic.inflight.get(&popped.offset)).copied();
+                    let is_current = matches!(inflight, Some((visible_at_ms, attempt)) if visible_at_ms > now && attempt == popped.attempt);
+                    if let (true, Some(lite)) = (is_current, lite) {
+                        lite.inflight.remove(&popped.offset);
                     }
                     // The ack also succeeds if the message is already consumed or its lite topic no
                     // longer exists.
-                    prop_assert_eq!(reply == CommandReply::Done, mine || held.is_none());
+                    prop_assert_eq!(reply == CommandReply::Done, is_current || inflight.is_none());
                 }
-                Act::Ack(_) => (),
-                Act::Expire(at) => {
-                    let name = NAMES[at];
+                Action::Ack(_) => (),
+                Action::Expire(index) => {
+                    let name = NAMES[index];
                     let Some(lite) = model.lite.get(name) else { continue };
-                    let idle = !model.is_subscribed(name) && now - lite.touched >= 100;
+                    let idle = !model.is_subscribed(name) && now - lite.last_active_ms >= 100;
                     prop_assert_eq!(expire(&mut replica, now, name), u64::from(idle));
                     if idle {
                         model.lite.remove(name);
-                        out.retain(|(of, _)| *of != name);
+                        unacked.retain(|(lite_name, _)| *lite_name != name);
                     }
                 }
-                Act::Trim => {
+                Action::Trim => {
                     let next = replica.next_index();
-                    if model.lite.values().any(|lite| !lite.out.is_empty()) {
+                    if model.lite.values().any(|lite| !lite.inflight.is_empty()) {
                         continue;
                     }
-                    setup::one(&mut replica, now, commands::trim(next));
+                    setup::apply_one(&mut replica, now, commands::trim(next));
                     for lite in model.lite.values_mut() {
                         lite.messages.clear();
-                        lite.next = lite.next.map(|_| lite.end);
+                        lite.next_offset = lite.next_offset.map(|_| lite.end);
                     }
                 }
             }
@@ -577,9 +579,9 @@ proptest! {
             prop_assert_eq!(views.len(), model.lite.len());
             for view in views {
                 let lite = &model.lite[&*view.name];
-                let messages: Vec<_> = view.queue.messages.iter().map(|(at, entry)| (*at, replica.read(entry))).collect();
+                let messages: Vec<_> = view.queue.messages.iter().map(|(offset, entry)| (*offset, replica.read(entry))).collect();
                 prop_assert_eq!(messages, Vec::from_iter(lite.messages.clone()));
-                prop_assert_eq!((view.queue.max, view.touched_ms), (lite.end, lite.touched));
+                prop_assert_eq!((view.queue.max, view.touched_ms), (lite.end, lite.last_active_ms));
             }
         }
     }

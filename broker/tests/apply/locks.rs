@@ -25,15 +25,15 @@ fn lock_queue(
     let client_id = client_id.to_owned();
     let command =
         Command::LockQueues(wire::LockQueues { group_id: 1, client_id, queues, duration_ms });
-    match setup::one(replica, time_ms, command) {
+    match setup::apply_one(replica, time_ms, command) {
         CommandReply::Locked(locked) => locked[0],
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_queue_belongs_to_one_client_until_its_time_ends_or_it_gives_it_back() {
-    let mut replica = setup::with(commands::group("g", 3));
+fn lock_is_exclusive_until_it_expires_or_is_released() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
     assert!(lock(&mut replica, 10, "a", 50));
     assert!(!lock(&mut replica, 11, "b", 50));
     assert!(lock(&mut replica, 40, "a", 50), "the owner can renew its lock");
@@ -46,24 +46,24 @@ fn a_queue_belongs_to_one_client_until_its_time_ends_or_it_gives_it_back() {
 }
 
 #[test]
-fn a_lock_does_not_begin_to_consume() {
-    let mut replica = setup::with(commands::group("g", 3));
+fn lock_does_not_create_cursor() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
     lock(&mut replica, 10, "a", 50);
-    assert!(setup::consumption(&replica).queues.is_empty());
+    assert!(setup::consumer_state(&replica).queues.is_empty());
 }
 
 #[test]
-fn a_split_queue_is_locked_only_after_the_earlier_messages_of_its_message_groups() {
-    let mut replica = setup::with(commands::group("g", 3));
+fn split_queue_is_lockable_only_after_earlier_messages_are_consumed() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
     // Both messages target queue 0, because the leader chose the second message's queue before the
     // split.
     let send =
         |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
     let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });
     let mut replies = replica.apply(10, &[send("first"), split, send("second")]);
-    assert_eq!(setup::sent(replies.remove(2))[0].queue_id, 3);
+    assert_eq!(setup::expect_sent(replies.remove(2))[0].queue_id, 3);
     replica.reload();
     assert!(!lock_queue(&mut replica, 11, 3, "a", 50), "the first message is still in queue 0");
-    setup::one(&mut replica, 12, commands::commit(1));
+    setup::apply_one(&mut replica, 12, commands::commit_offset(1));
     assert!(lock_queue(&mut replica, 13, 3, "a", 50));
 }

@@ -2,7 +2,7 @@
 //! checks the replies and the resulting state.
 //!
 //! - `model` compares the state machine with a reference model, using random commands.
-//! - `agreement` checks that replicas stay identical, whether or not they restart.
+//! - `determinism` checks that replicas stay identical, whether or not they restart.
 //! - `released` checks this version against data directories written by released versions.
 //!   `every_kind` helps to generate that data.
 //! - `setup` and `replica` provide fixtures. Each remaining module covers one feature.
@@ -10,16 +10,16 @@
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(missing_docs)]
 
-mod agreement;
 mod compacted;
 mod dead_letters;
-mod definitions;
 mod deletion;
+mod determinism;
 mod every_kind;
 mod fifo;
 mod filters;
 mod lite;
 mod locks;
+mod metadata;
 mod model;
 mod released;
 #[path = "../replica/mod.rs"]

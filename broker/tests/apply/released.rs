@@ -21,21 +21,21 @@ use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
 
-use crate::agreement;
+use crate::determinism;
 use crate::every_kind::Writer;
 use crate::replica::commands as simple;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the directory that holds one archive per released version.
-fn folder() -> PathBuf {
+fn archive_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
-fn tar(action: &str, archive: &Path, directory: &Path, what: &[&str]) {
+fn tar(action: &str, archive: &Path, directory: &Path, extra_args: &[&str]) {
     let mut tar = Command::new("tar");
     tar.args([action, "--gzip", "--file"]).arg(archive).arg("--directory").arg(directory);
-    assert!(tar.args(what).status().unwrap().success(), "{tar:?}");
+    assert!(tar.args(extra_args).status().unwrap().success(), "{tar:?}");
 }
 
 /// Starts a single-node broker group and waits until the node is the leader.
@@ -66,14 +66,17 @@ async fn start(directory: &Path) -> (RaftGroup, Arc<SharedState>) {
     let applier = Applier::new(state.clone(), Box::new(|_, _| ()));
     let group = RaftGroup::start(config, Box::new(applier)).await.unwrap();
     let mut leadership = group.leadership();
-    let leads = leadership.wait_for(|now| matches!(now, Leadership::Local { .. }));
-    tokio::time::timeout(PATIENCE, leads).await.expect("the node did not become leader").unwrap();
+    let elected = leadership.wait_for(|current| matches!(current, Leadership::Local { .. }));
+    tokio::time::timeout(TEST_TIMEOUT, elected)
+        .await
+        .expect("the node did not become leader")
+        .unwrap();
     (group, state)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_released_versions_gives_the_same_state() {
-    let files = std::fs::read_dir(folder()).into_iter().flatten();
+async fn released_data_opens_and_replays_to_same_state_hash() {
+    let files = std::fs::read_dir(archive_dir()).into_iter().flatten();
     let archives: Vec<PathBuf> = files.map(|file| file.unwrap().path()).collect();
     assert!(!archives.is_empty(), "no release archives found; see docs/upgrades.md");
     for archive in archives {
@@ -104,7 +107,7 @@ async fn keep_data_of_this_version() {
     let node = group.handle();
     let mut writer = Writer::new(group.handle());
     let mut runner = TestRunner::deterministic();
-    let entries = prop::collection::vec(agreement::commands(), 1..8);
+    let entries = prop::collection::vec(determinism::commands(), 1..8);
     for number in 0..300 {
         let commands = match number {
             0 => vec![simple::topic("orders", 2), simple::group("billing", 2)],
@@ -115,12 +118,12 @@ async fn keep_data_of_this_version() {
             node.snapshot().await.unwrap();
         }
     }
-    writer.write_the_rest(&state).await;
+    writer.write_remaining_kinds(&state).await;
     let missing = &writer.missing;
     assert!(missing.is_empty(), "add commands of the kinds {missing:?} to every_kind.rs");
     group.shutdown().await;
-    std::fs::create_dir_all(folder()).unwrap();
-    let archive = folder().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    std::fs::create_dir_all(archive_dir()).unwrap();
+    let archive = archive_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
     // RocksDB's info log contains details of the local machine.
     tar("--create", &archive, directory.path(), &["--exclude=LOG*", "."]);
 }

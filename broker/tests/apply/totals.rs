@@ -9,15 +9,15 @@ use crate::setup;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 #[test]
-fn totals_of_the_day_survive_a_restart() {
-    let mut replica = setup::with(commands::group("g", 3));
+fn daily_totals_survive_restart() {
+    let mut replica = setup::replica_with_group(commands::group("g", 3));
     setup::send(&mut replica, 10, &["a", "b"]);
     // The second `b` is a duplicate and is not counted.
     setup::send(&mut replica, 11, &["b", "c"]);
     let count = wire::Renew { messages_out: 2, ..Default::default() };
-    setup::one(&mut replica, DAY_MS, Command::Renew(count));
+    setup::apply_one(&mut replica, DAY_MS, Command::Renew(count));
     replica.reload();
     setup::send(&mut replica, 2 * DAY_MS, &["d"]);
     let totals = replica.state.read().totals(2 * DAY_MS);
-    assert_eq!(totals.map(|it| (it.now, it.day_begins)), [(4, [3, 3]), (2, [0, 2])]);
+    assert_eq!(totals.map(|total| (total.current, total.at_day_start)), [(4, [3, 3]), (2, [0, 2])]);
 }

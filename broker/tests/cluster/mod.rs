@@ -32,7 +32,7 @@ use tonic::transport::Channel;
 
 /// The timeout for every wait in a test. Working code stays far below it, even on a slow and busy
 /// machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Prints a latency. Tests never assert on it: `benchmarks/limits.sh` compares it with its row in
 /// `benchmarks/limits.txt`.
@@ -55,9 +55,9 @@ impl Cluster {
         Self::start_with(count, |_| ()).await
     }
 
-    /// Starts `count` nodes, each with its configuration adjusted by `change`, and waits until they
+    /// Starts `count` nodes, each with its configuration adjusted by `configure`, and waits until they
     /// have a leader.
-    pub async fn start_with(count: u64, change: impl Fn(&mut Config)) -> Self {
+    pub async fn start_with(count: u64, configure: impl Fn(&mut Config)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let hosts: Vec<Ipv4Addr> = (0..count).map(|_| new_host()).collect();
         let members: Vec<Member> = (1..)
@@ -78,91 +78,93 @@ impl Cluster {
                     tls: Tls::Off,
                     ..Config::single(directory.path().join(node_id.to_string()))
                 };
-                change(&mut config);
+                configure(&mut config);
                 config
             })
             .collect();
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let nodes = configs.iter().map(|_| None).collect();
         let mut cluster = Self { configs, nodes, _directory: directory, metrics };
-        for number in 0..cluster.configs.len() {
-            cluster.start_node(number).await;
+        for index in 0..cluster.configs.len() {
+            cluster.start_node(index).await;
         }
-        cluster.ready().await;
+        cluster.wait_until_ready().await;
         cluster
     }
 
-    pub async fn start_node(&mut self, number: usize) {
-        self.nodes[number] = Some(self.try_to_start(number).await.unwrap());
+    pub async fn start_node(&mut self, index: usize) {
+        self.nodes[index] = Some(self.try_start_node(index).await.unwrap());
     }
 
     /// Tries to start a node and returns it without adding it to `nodes`.
-    pub async fn try_to_start(&self, number: usize) -> Result<Broker, StartError> {
-        Broker::start(self.configs[number].clone(), self.metrics.clone()).await
+    pub async fn try_start_node(&self, index: usize) -> Result<Broker, StartError> {
+        Broker::start(self.configs[index].clone(), self.metrics.clone()).await
     }
 
-    pub async fn stop_node(&mut self, number: usize) {
-        if let Some(node) = self.nodes[number].take() {
+    pub async fn stop_node(&mut self, index: usize) {
+        if let Some(node) = self.nodes[index].take() {
             node.shutdown().await;
         }
     }
 
     /// Stops all running nodes without transferring leadership.
     pub async fn stop_all(&mut self) {
-        let up = self.nodes.iter_mut().filter_map(Option::take);
-        futures::future::join_all(up.map(Broker::stop)).await;
+        let running = self.nodes.iter_mut().filter_map(Option::take);
+        futures::future::join_all(running.map(Broker::stop)).await;
     }
 
-    pub async fn ready(&self) {
+    pub async fn wait_until_ready(&self) {
         for node in self.nodes.iter().flatten() {
-            tokio::time::timeout(PATIENCE, node.ready()).await.expect("timed out waiting for a leader");
+            tokio::time::timeout(TEST_TIMEOUT, node.ready())
+                .await
+                .expect("timed out waiting for a leader");
         }
     }
 
-    pub fn data(&self, number: usize) -> &Path {
-        &self.configs[number].data_dir
+    pub fn data_dir(&self, index: usize) -> &Path {
+        &self.configs[index].data_dir
     }
 
     /// Returns the address that the node advertises to clients.
-    pub fn address(&self, number: usize) -> &str {
-        &self.configs[number].client_advertise
+    pub fn address(&self, index: usize) -> &str {
+        &self.configs[index].client_advertise
     }
 
-    pub async fn client(&self, number: usize) -> MessagingServiceClient<Channel> {
-        let address = format!("http://{}", self.configs[number].client_advertise);
+    pub async fn client(&self, index: usize) -> MessagingServiceClient<Channel> {
+        let address = format!("http://{}", self.configs[index].client_advertise);
         MessagingServiceClient::new(connect(address).await)
     }
 
-    pub async fn admin(&self, number: usize) -> AdminClient<Channel> {
-        let address = format!("http://{}", self.configs[number].admin_listen);
+    pub async fn admin(&self, index: usize) -> AdminClient<Channel> {
+        let address = format!("http://{}", self.configs[index].admin_listen);
         AdminClient::new(connect(address).await)
     }
 
     /// Returns the HTTP address of a running node.
-    pub fn http_address(&self, number: usize) -> SocketAddr {
-        self.nodes[number].as_ref().unwrap().http_address()
+    pub fn http_address(&self, index: usize) -> SocketAddr {
+        self.nodes[index].as_ref().unwrap().http_address()
     }
 
     /// Sends a GET request to the node's HTTP port and returns the raw response, including headers.
-    pub async fn http_get(&self, number: usize, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.configs[number].http_listen).await.unwrap();
+    pub async fn http_get(&self, index: usize, path: &str) -> String {
+        let mut stream = TcpStream::connect(&self.configs[index].http_listen).await.unwrap();
         stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
     }
 
-    pub async fn status(&self, number: usize) -> Vec<wire::NodeStatusResponse> {
+    pub async fn status(&self, index: usize) -> Vec<wire::NodeStatusResponse> {
         let request = wire::ClusterStatusRequest {};
-        let response = self.admin(number).await.cluster_status(request).await.unwrap();
+        let response = self.admin(index).await.cluster_status(request).await.unwrap();
         response.into_inner().members.into_iter().filter_map(|member| member.status).collect()
     }
 
     /// Waits for a leader and returns its zero-based index.
     pub async fn leader(&self) -> usize {
-        let up = self.nodes.iter().position(Option::is_some).unwrap();
+        let running = self.nodes.iter().position(Option::is_some).unwrap();
         for _ in 0..600 {
-            let statuses = self.status(up).await;
+            let statuses = self.status(running).await;
             if let Some(status) = statuses.iter().find(|status| status.role == "leader") {
                 return status.node_id as usize - 1;
             }
@@ -171,7 +173,7 @@ impl Cluster {
         panic!("timed out waiting for a leader");
     }
 
-    pub async fn create(&self, topic: &str, group: &str) {
+    pub async fn create_topic_and_group(&self, topic: &str, group: &str) {
         let mut admin = self.admin(self.leader().await).await;
         let topic = wire::CreateTopicRequest { name: topic.into(), ..Default::default() };
         admin.create_topic(topic).await.unwrap();
@@ -180,18 +182,18 @@ impl Cluster {
     }
 
     /// Returns the number of retained messages in `topic`, queried through node `number`.
-    pub async fn kept(&self, number: usize, topic: &str) -> u64 {
+    pub async fn retained_messages(&self, index: usize, topic: &str) -> u64 {
         let request = wire::DescribeTopicRequest { name: topic.into(), this_node: false };
-        let topic = self.admin(number).await.describe_topic(request).await.unwrap().into_inner();
+        let topic = self.admin(index).await.describe_topic(request).await.unwrap().into_inner();
         topic.queues.iter().map(|queue| queue.max_offset - queue.min_offset).sum()
     }
 
     /// Waits until all running nodes have the same applied index and state hash.
-    pub async fn agree(&self) {
-        let up = self.nodes.iter().position(Option::is_some).unwrap();
+    pub async fn wait_for_convergence(&self) {
+        let running = self.nodes.iter().position(Option::is_some).unwrap();
         let mut last = Vec::new();
         for _ in 0..600 {
-            last = self.status(up).await;
+            last = self.status(running).await;
             let first = &last[0];
             let same = last.iter().all(|status| {
                 (status.applied_index, status.state_hash) == (first.applied_index, first.state_hash)
@@ -247,7 +249,7 @@ pub async fn send(
     messages: Vec<v2::Message>,
 ) -> v2::SendMessageResponse {
     let message = v2::SendMessageRequest { messages };
-    client.send_message(request(message, PATIENCE)).await.unwrap().into_inner()
+    client.send_message(request(message, TEST_TIMEOUT)).await.unwrap().into_inner()
 }
 
 /// Sends one receive request for up to 32 messages, with an invisible duration of 10 s.
@@ -270,7 +272,7 @@ pub async fn receive(
         long_polling_timeout: prost_types::Duration::try_from(wait).ok(),
         ..Default::default()
     };
-    let request = request(message, wait + PATIENCE);
+    let request = request(message, wait + TEST_TIMEOUT);
     let mut parts = client.receive_message(request).await.unwrap().into_inner();
     let mut messages = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
@@ -303,7 +305,7 @@ pub async fn ack(
         topic: Some(resource(topic)),
         entries,
     };
-    client.ack_message(request(message, PATIENCE)).await.unwrap().into_inner()
+    client.ack_message(request(message, TEST_TIMEOUT)).await.unwrap().into_inner()
 }
 
 pub fn code(status: &Option<v2::Status>) -> v2::Code {
@@ -318,7 +320,7 @@ async fn connect(address: String) -> Channel {
 /// node's ports are therefore free, even after a restart.
 fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    let number =
+    let host_bits =
         ((std::process::id() % (1 << 13)) << 9) | (NEXT.fetch_add(1, Ordering::Relaxed) % 512);
-    Ipv4Addr::from(127 << 24 | 1 << 23 | number)
+    Ipv4Addr::from(127 << 24 | 1 << 23 | host_bits)
 }

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 use raftmq_broker::command;
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
-use raftmq_broker::command::Release;
 use raftmq_broker::command::Send;
+use raftmq_broker::command::Visibility;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
@@ -21,7 +21,7 @@ use raftmq_proto::v2::TransactionResolution;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::resource;
@@ -31,14 +31,14 @@ const WAIT: Duration = Duration::from_millis(300);
 const KEY_TABLE: u8 = 16;
 const HOUR_MS: u64 = 3_600_000;
 
-fn new_message(id: &str, keys: &[&str], release: Release) -> NewMessage {
+fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
     let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
     NewMessage {
         queue_id: 0,
         tag_hash: 0,
         message_group_hash: 0,
         key_hashes: command::key_hashes(&keys),
-        release,
+        visibility: release,
         message_id: id.to_owned().into(),
         record: "record".into(),
         record_offset: 0,
@@ -61,7 +61,7 @@ fn sorted(mut rows: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour() {
+fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     let mut replica = Replica::new();
     let create = wire::CreateTopic {
         name: "t".into(),
@@ -71,10 +71,10 @@ fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour(
     };
     replica.apply(1, &[Command::CreateTopic(create)]);
     let messages = vec![
-        new_message("now", &["a", "b", "a"], Release::AtOnce),
-        new_message("none", &[], Release::AtOnce),
-        new_message("later", &["c"], Release::At(HOUR_MS + 5)),
-        new_message("half", &["d"], Release::OnCommit(9 * HOUR_MS)),
+        new_message("now", &["a", "b", "a"], Visibility::Immediate),
+        new_message("none", &[], Visibility::Immediate),
+        new_message("later", &["c"], Visibility::Delayed(HOUR_MS + 5)),
+        new_message("half", &["d"], Visibility::OnCommit(9 * HOUR_MS)),
     ];
     replica.apply(2, &[Command::Send(Send { topic_id: 1, messages })]);
     let first = vec![row(0, "a", 0), row(0, "b", 0)];
@@ -83,19 +83,19 @@ fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour(
     // Delayed and half messages keep their keys across a restart and a relocation.
     replica.reload();
     let timer = replica.keys(9)[0].clone();
-    let number = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());
-    let carried = command::Carried {
+    let read_u64 = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());
+    let relocated = command::RelocatedRecord {
         timer: wire::Timer {
-            due_ms: number(0),
-            log_index: number(8),
+            due_ms: read_u64(0),
+            log_index: read_u64(8),
             offset: u32::from_be_bytes(timer[16..20].try_into().unwrap()),
         },
         record: "record".into(),
         record_offset: 0,
     };
-    replica.apply(3, &[Command::Carry(command::Carry { records: vec![carried] })]);
-    let fire = wire::Fire { until_ms: HOUR_MS + 5, count: 9, ..Default::default() };
-    replica.apply(HOUR_MS + 5, &[Command::Fire(fire)]);
+    replica.apply(3, &[Command::Relocate(command::Relocate { records: vec![relocated] })]);
+    let fire = wire::FireTimers { until_ms: HOUR_MS + 5, count: 9, ..Default::default() };
+    replica.apply(HOUR_MS + 5, &[Command::FireTimers(fire)]);
     let commit = wire::EndTransaction {
         topic_id: 1,
         transaction_id: "half".into(),
@@ -117,7 +117,7 @@ fn keys_are_noted_when_a_message_comes_into_its_queue_and_forgotten_by_the_hour(
 
 /// Starts one node with a two-queue topic `t` for normal, FIFO, delayed and transactional messages,
 /// and a group `g` with three delivery attempts.
-async fn node() -> Cluster {
+async fn start_single_node() -> Cluster {
     let cluster = Cluster::start(1).await;
     let mut admin = cluster.admin(0).await;
     let types =
@@ -142,15 +142,15 @@ fn with_key(id: &str, key: &str) -> v2::Message {
 }
 
 async fn send(cluster: &Cluster, message: v2::Message) -> v2::SendMessageResponse {
-    let answer = cluster::send(&mut cluster.client(0).await, vec![message]).await;
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
-    answer
+    let response = cluster::send(&mut cluster.client(0).await, vec![message]).await;
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+    response
 }
 
 async fn receive_one(cluster: &Cluster) -> v2::Message {
     for _ in 0..100 {
-        let got = cluster::receive(&mut cluster.client(0).await, "t", "g", WAIT).await;
-        if let Some(message) = got.into_iter().next() {
+        let received = cluster::receive(&mut cluster.client(0).await, "t", "g", WAIT).await;
+        if let Some(message) = received.into_iter().next() {
             return message;
         }
     }
@@ -168,7 +168,8 @@ async fn by_id(cluster: &Cluster, id: &str) -> Vec<wire::FoundMessage> {
 }
 
 fn ids(found: &[wire::FoundMessage]) -> Vec<String> {
-    let properties = found.iter().map(|it| it.message.clone().unwrap().system_properties.unwrap());
+    let properties =
+        found.iter().map(|entry| entry.message.clone().unwrap().system_properties.unwrap());
     properties.map(|properties| properties.message_id).collect()
 }
 
@@ -182,9 +183,9 @@ pub(super) async fn history(
         offset: found.offset.unwrap(),
         this_node: false,
     };
-    let told = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
-    assert!(!told.cut);
-    told.events
+    let response = cluster.admin(0).await.message_history(request).await.unwrap().into_inner();
+    assert!(!response.cut);
+    response.events
 }
 
 fn kinds(events: &[wire::HistoryEvent]) -> Vec<Kind> {
@@ -202,7 +203,7 @@ fn seconds_from_now(seconds: i64) -> Option<prost_types::Timestamp> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_are_found_by_id_key_and_time() {
-    let cluster = node().await;
+    let cluster = start_single_node().await;
     let before_ms = now_ms();
     for number in 0..4 {
         send(&cluster, with_key(&format!("id-{number}"), &format!("key-{}", number % 2))).await;
@@ -229,8 +230,8 @@ async fn messages_are_found_by_id_key_and_time() {
 
     let request = wire::FindMessagesRequest { topic: "t".into(), ..Default::default() };
     let mut admin = cluster.admin(0).await;
-    let refused = admin.find_messages(request).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let error = admin.find_messages(request).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::InvalidArgument);
 
     // An unknown queue is an error, not an empty result.
     let (topic, queue_id) = ("t".to_owned(), Some(99));
@@ -242,8 +243,8 @@ async fn messages_are_found_by_id_key_and_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_is_found_with_what_it_waits_for() {
-    let cluster = node().await;
+async fn lookup_reports_the_state_of_delayed_and_half_messages() {
+    let cluster = start_single_node().await;
     let mut delayed = with_key("later", "key");
     delayed.system_properties.as_mut().unwrap().delivery_timestamp = seconds_from_now(3600);
     let handle = send(&cluster, delayed).await.entries[0].recall_handle.clone();
@@ -253,7 +254,7 @@ async fn what_waits_is_found_with_what_it_waits_for() {
     assert_eq!(ids(&found), ["later"]);
     let recall = v2::RecallMessageRequest { topic: Some(resource("t")), recall_handle: handle };
     let mut client = cluster.client(0).await;
-    client.recall_message(cluster::request(recall, PATIENCE)).await.unwrap();
+    client.recall_message(cluster::request(recall, TEST_TIMEOUT)).await.unwrap();
     assert_eq!(by_id(&cluster, "later").await[0].whereabouts(), Whereabouts::Recalled);
 
     for (id, resolution) in
@@ -272,19 +273,19 @@ async fn what_waits_is_found_with_what_it_waits_for() {
             resolution: resolution.into(),
             ..Default::default()
         };
-        client.end_transaction(cluster::request(end, PATIENCE)).await.unwrap();
+        client.end_transaction(cluster::request(end, TEST_TIMEOUT)).await.unwrap();
     }
     assert_eq!(by_id(&cluster, "half-2").await[0].whereabouts(), Whereabouts::RolledBack);
     let committed = by_id(&cluster, "half-1").await;
     assert_eq!((ids(&committed), committed.len()), (vec!["half-1".to_owned()], 1));
     assert_eq!(ids(&find(&cluster, By::Key("key".into()), 9).await), ["half-1"]);
-    let told = history(&cluster, &committed[0]).await;
-    assert_eq!(kinds(&told), [Kind::Stored, Kind::Committed]);
-    assert!(told[0].half && told[0].log_index < told[1].log_index);
+    let events = history(&cluster, &committed[0]).await;
+    assert_eq!(kinds(&events), [Kind::Stored, Kind::Committed]);
+    assert!(events[0].half && events[0].log_index < events[1].log_index);
 }
 
 /// Changes the invisible duration of `message`, so that it is redelivered after one second.
-pub(super) async fn give_back(cluster: &Cluster, message: &v2::Message) {
+pub(super) async fn nack(cluster: &Cluster, message: &v2::Message) {
     let system = message.system_properties.clone().unwrap();
     let request = v2::ChangeInvisibleDurationRequest {
         group: Some(resource("g")),
@@ -294,13 +295,13 @@ pub(super) async fn give_back(cluster: &Cluster, message: &v2::Message) {
         message_id: system.message_id,
         ..Default::default()
     };
-    let request = cluster::request(request, PATIENCE);
+    let request = cluster::request(request, TEST_TIMEOUT);
     let mut client = cluster.client(0).await;
-    let answer = client.change_invisible_duration(request).await.unwrap().into_inner();
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
+    let response = client.change_invisible_duration(request).await.unwrap().into_inner();
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
 }
 
-async fn give_up(cluster: &Cluster, message: &v2::Message) {
+async fn dead_letter(cluster: &Cluster, message: &v2::Message) {
     let system = message.system_properties.clone().unwrap();
     let request = v2::ForwardMessageToDeadLetterQueueRequest {
         group: Some(resource("g")),
@@ -311,15 +312,15 @@ async fn give_up(cluster: &Cluster, message: &v2::Message) {
         max_delivery_attempts: 3,
         ..Default::default()
     };
-    let request = cluster::request(request, PATIENCE);
+    let request = cluster::request(request, TEST_TIMEOUT);
     let mut client = cluster.client(0).await;
-    let answer = client.forward_message_to_dead_letter_queue(request).await.unwrap().into_inner();
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
+    let response = client.forward_message_to_dead_letter_queue(request).await.unwrap().into_inner();
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_tells_what_happened_to_a_message() {
-    let cluster = node().await;
+async fn message_history_lists_every_event_from_store_to_redrive() {
+    let cluster = start_single_node().await;
     let mut delayed = with_key("id", "key");
     let due_ms = now_ms() + 2000;
     let due = SystemTime::UNIX_EPOCH + Duration::from_millis(due_ms);
@@ -332,19 +333,19 @@ async fn the_log_tells_what_happened_to_a_message() {
     let state = &found[0].groups[0];
     assert_eq!((state.state(), state.attempt), (State::InFlight, 1));
     assert!(state.until_ms > now_ms(), "{state:?}");
-    give_back(&cluster, &first).await;
+    nack(&cluster, &first).await;
     let second = receive_one(&cluster).await;
     // The receipt of the first delivery is no longer valid.
     let late = cluster::ack(&mut cluster.client(0).await, "t", "g", &[first]).await;
     assert_ne!(code(&late.entries[0].status), Code::Ok, "{late:?}");
-    give_up(&cluster, &second).await;
+    dead_letter(&cluster, &second).await;
 
     let found = by_id(&cluster, "id").await;
     assert_eq!(found[0].groups[0].state(), State::Consumed);
     let copy = |topic: &str| wire::MessagePlace { topic: topic.into(), queue_id: 0, offset: 0 };
     assert_eq!(found[0].copies, [copy("%DLQ%g")]);
-    let told = history(&cluster, &found[0]).await;
-    let until_dead = [
+    let events = history(&cluster, &found[0]).await;
+    let dead_letter_history = [
         Kind::Stored,
         Kind::Due,
         Kind::HandedOut,
@@ -354,15 +355,15 @@ async fn the_log_tells_what_happened_to_a_message() {
         Kind::DeadLettered,
         Kind::BecameDeadLetter,
     ];
-    assert_eq!(kinds(&told), until_dead, "{told:#?}");
-    let out =
+    assert_eq!(kinds(&events), dead_letter_history, "{events:#?}");
+    let delivery =
         |event: &wire::HistoryEvent| (event.attempt, event.group.clone(), event.client_id.clone());
-    assert_eq!(out(&told[2]), (1, "g".into(), "test@1".into()));
-    assert_eq!(out(&told[4]), (2, "g".into(), "test@1".into()));
-    assert!(told[2].until_ms > told[2].time_ms, "{:?}", told[2]);
-    assert!(told[4].time_ms >= told[3].until_ms, "redelivered while invisible: {told:#?}");
-    assert!(told.windows(2).all(|two| two[0].log_index <= two[1].log_index), "{told:#?}");
-    assert!(told[0].until_ms == due_ms && told[1].time_ms >= due_ms, "{told:#?}");
+    assert_eq!(delivery(&events[2]), (1, "g".into(), "test@1".into()));
+    assert_eq!(delivery(&events[4]), (2, "g".into(), "test@1".into()));
+    assert!(events[2].until_ms > events[2].time_ms, "{:?}", events[2]);
+    assert!(events[4].time_ms >= events[3].until_ms, "redelivered while invisible: {events:#?}");
+    assert!(events.windows(2).all(|pair| pair[0].log_index <= pair[1].log_index), "{events:#?}");
+    assert!(events[0].until_ms == due_ms && events[1].time_ms >= due_ms, "{events:#?}");
 
     let redrive = wire::DeadLettersRequest { group: "g".into(), count: 9, ..Default::default() };
     cluster.admin(0).await.redrive_dead_letters(redrive).await.unwrap();
@@ -371,17 +372,17 @@ async fn the_log_tells_what_happened_to_a_message() {
     let found = by_id(&cluster, "id").await;
     assert_eq!(found[0].copies.len(), 1, "{found:?}");
     assert_eq!(found[0].copies[0].topic, "t");
-    let told = history(&cluster, &found[0]).await;
+    let events = history(&cluster, &found[0]).await;
     // The redrive removed the dead letter, so its event is no longer listed.
-    assert_eq!(kinds(&told)[..7], until_dead[..7]);
-    assert_eq!(kinds(&told)[7..], [Kind::Redriven, Kind::HandedOut, Kind::Acked]);
-    assert_eq!(told[9].place.as_ref(), Some(&found[0].copies[0]));
-    assert_eq!(told[9].attempt, 1, "a redriven message restarts at attempt 1");
+    assert_eq!(kinds(&events)[..7], dead_letter_history[..7]);
+    assert_eq!(kinds(&events)[7..], [Kind::Redriven, Kind::HandedOut, Kind::Acked]);
+    assert_eq!(events[9].place.as_ref(), Some(&found[0].copies[0]));
+    assert_eq!(events[9].attempt, 1, "a redriven message restarts at attempt 1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reset_and_what_comes_after_it_are_told() {
-    let cluster = node().await;
+async fn message_history_lists_an_offset_reset_and_the_redelivery() {
+    let cluster = start_single_node().await;
     send(&cluster, message("t", "id", "x")).await;
     let received = receive_one(&cluster).await;
     cluster::ack(&mut cluster.client(0).await, "t", "g", &[received]).await;
@@ -394,13 +395,13 @@ async fn a_reset_and_what_comes_after_it_are_told() {
     };
     cluster.admin(0).await.reset_offset(reset).await.unwrap();
     receive_one(&cluster).await;
-    let told = history(&cluster, &found[0]).await;
+    let events = history(&cluster, &found[0]).await;
     let expected = [Kind::Stored, Kind::HandedOut, Kind::Acked, Kind::OffsetReset, Kind::HandedOut];
-    assert_eq!(kinds(&told), expected, "{told:#?}");
-    assert_eq!((told[2].group.as_str(), told[4].attempt), ("g", 1));
+    assert_eq!(kinds(&events), expected, "{events:#?}");
+    assert_eq!((events[2].group.as_str(), events[4].attempt), ("g", 1));
 
-    let nowhere =
+    let unknown_offset =
         wire::MessageHistoryRequest { topic: "t".into(), offset: 99, ..Default::default() };
-    let refused = cluster.admin(0).await.message_history(nowhere).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::NotFound);
+    let error = cluster.admin(0).await.message_history(unknown_offset).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::NotFound);
 }

@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::resource;
@@ -49,12 +49,12 @@ async fn receive(
         long_polling_timeout: prost_types::Duration::try_from(wait).ok(),
         ..Default::default()
     };
-    let request = cluster::request(message, wait + PATIENCE);
+    let request = cluster::request(message, wait + TEST_TIMEOUT);
     let mut parts = client.receive_message(request).await.unwrap().into_inner();
     let (mut status, mut count) = (v2::Status::default(), 0);
     while let Some(part) = parts.message().await.unwrap() {
         match part.content {
-            Some(Content::Status(answered)) => status = answered,
+            Some(Content::Status(reported)) => status = reported,
             Some(Content::Message(_)) => count += 1,
             _ => (),
         }
@@ -62,30 +62,30 @@ async fn receive(
     (status, count)
 }
 
-async fn limit_sends(cluster: &Cluster, number: usize, send_rate_max: u32) -> wire::Topic {
+async fn limit_sends(cluster: &Cluster, node: usize, send_rate_max: u32) -> wire::Topic {
     let request = wire::UpdateTopicRequest {
         name: "t".into(),
         send_rate_max: Some(send_rate_max),
         ..Default::default()
     };
-    cluster.admin(number).await.update_topic(request).await.unwrap().into_inner()
+    cluster.admin(node).await.update_topic(request).await.unwrap().into_inner()
 }
 
-async fn limit_receives(cluster: &Cluster, number: usize, receive_rate_max: u32) {
+async fn limit_receives(cluster: &Cluster, node: usize, receive_rate_max: u32) {
     let request = wire::UpdateGroupRequest {
         name: "g".into(),
         receive_rate_max: Some(receive_rate_max),
         ..Default::default()
     };
-    let group = cluster.admin(number).await.update_group(request).await.unwrap().into_inner();
+    let group = cluster.admin(node).await.update_group(request).await.unwrap().into_inner();
     assert_eq!(group.receive_rate_max, receive_rate_max);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sends_over_the_limit_are_refused_and_others_are_not() {
+async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create("t", "g").await;
-    cluster.create("other", "h").await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.create_topic_and_group("other", "h").await;
     // The limit can be set through any node, not only the leader.
     let follower = (cluster.leader().await + 1) % 3;
     assert_eq!(limit_sends(&cluster, follower, 5).await.send_rate_max, 5);
@@ -93,62 +93,62 @@ async fn sends_over_the_limit_are_refused_and_others_are_not() {
     // The first batch is admitted, and uses up the topic's budget for more than a minute.
     let batch = cluster::send(&mut client, messages("t", "batch", 500)).await;
     assert_eq!(code(&batch.status), Code::Ok);
-    let refused = send_one(&mut client, "refused").await;
-    assert_eq!(refused.code(), Code::TooManyRequests);
-    assert!(refused.message.contains("topic t takes 5 messages a second"), "{refused:?}");
+    let rejected = send_one(&mut client, "refused").await;
+    assert_eq!(rejected.code(), Code::TooManyRequests);
+    assert!(rejected.message.contains("topic t takes 5 messages a second"), "{rejected:?}");
     let other = cluster::send(&mut client, messages("other", "x", 100)).await;
     assert_eq!(code(&other.status), Code::Ok);
 
     // The limit is part of the topic's metadata, so it survives a restart of all nodes.
-    for number in 0..3 {
-        cluster.stop_node(number).await;
+    for node in 0..3 {
+        cluster.stop_node(node).await;
     }
-    for number in 0..3 {
-        cluster.start_node(number).await;
+    for node in 0..3 {
+        cluster.start_node(node).await;
     }
-    cluster.ready().await;
+    cluster.wait_until_ready().await;
     let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
     let described = cluster.admin(0).await.describe_topic(request).await.unwrap().into_inner();
     assert_eq!(described.topic.unwrap().send_rate_max, 5);
-    let nothing = wire::UpdateTopicRequest { name: "t".into(), ..Default::default() };
-    let updated = cluster.admin(0).await.update_topic(nothing).await.unwrap().into_inner();
+    let empty_update = wire::UpdateTopicRequest { name: "t".into(), ..Default::default() };
+    let updated = cluster.admin(0).await.update_topic(empty_update).await.unwrap().into_inner();
     assert_eq!(updated.send_rate_max, 5, "an update keeps omitted settings");
     assert_eq!(limit_sends(&cluster, 0, 0).await.send_rate_max, 0);
     let mut client = cluster.client(0).await;
     for number in 0..20 {
         assert_eq!(send_one(&mut client, &format!("free-{number}")).await.code(), Code::Ok);
     }
-    let nobody = wire::UpdateTopicRequest { name: "nobody".into(), ..Default::default() };
-    let error = cluster.admin(0).await.update_topic(nobody).await.unwrap_err();
+    let unknown_topic = wire::UpdateTopicRequest { name: "nobody".into(), ..Default::default() };
+    let error = cluster.admin(0).await.update_topic(unknown_topic).await.unwrap_err();
     assert_eq!(error.code(), tonic::Code::NotFound);
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn receives_over_the_limit_wait_for_their_turn() {
+async fn receives_over_the_rate_limit_are_delayed() {
     let cluster = Cluster::start(1).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let mut client = cluster.client(0).await;
     cluster::send(&mut client, messages("t", "x", 100)).await;
     limit_receives(&cluster, 0, 20).await;
-    let nothing = wire::UpdateGroupRequest { name: "g".into(), ..Default::default() };
-    let updated = cluster.admin(0).await.update_group(nothing).await.unwrap().into_inner();
+    let empty_update = wire::UpdateGroupRequest { name: "g".into(), ..Default::default() };
+    let updated = cluster.admin(0).await.update_group(empty_update).await.unwrap().into_inner();
     assert_eq!(updated.receive_rate_max, 20, "an update keeps omitted settings");
     let started = Instant::now();
-    let (mut received, mut answers) = (0, 0);
+    let (mut received, mut responses) = (0, 0);
     while received < 80 {
         let (status, count) = receive(&mut client, "t", "g", Duration::from_secs(5)).await;
         assert_eq!(status.code(), Code::Ok, "throttling must not fail a receive: {status:?}");
         received += count;
-        answers += 1;
+        responses += 1;
     }
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     // The first 20 messages arrive immediately, and the other 60 take 3 s.
     assert!(
-        took >= Duration::from_millis(2900),
-        "{received} messages in {took:?}, {answers} responses"
+        elapsed >= Duration::from_millis(2900),
+        "{received} messages in {elapsed:?}, {responses} responses"
     );
-    cluster::report_latency("throttled_receives", took);
+    cluster::report_latency("throttled_receives", elapsed);
     limit_receives(&cluster, 0, 0).await;
     let mut rest = 0;
     while received + rest < 100 {
@@ -158,7 +158,7 @@ async fn receives_over_the_limit_wait_for_their_turn() {
 
 /// The group starts at the latest offset, but must still receive every message in the new queues.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_gets_more_queues_while_it_is_consumed() {
+async fn queues_can_be_added_while_a_topic_is_consumed() {
     const QUEUES: u32 = 20;
     let cluster = Cluster::start(1).await;
     let (mut admin, mut client) = (cluster.admin(0).await, cluster.client(0).await);
@@ -182,9 +182,9 @@ async fn a_topic_gets_more_queues_while_it_is_consumed() {
 
     let mut consumer = cluster.client(0).await;
     let consuming = tokio::spawn(async move {
-        let mut left = 10 * (QUEUES as usize - 1);
-        while left > 0 {
-            left -= receive(&mut consumer, "t", "g", Duration::from_secs(1)).await.1;
+        let mut remaining = 10 * (QUEUES as usize - 1);
+        while remaining > 0 {
+            remaining -= receive(&mut consumer, "t", "g", Duration::from_secs(1)).await.1;
         }
     });
     for count in 2..=QUEUES {
@@ -192,16 +192,16 @@ async fn a_topic_gets_more_queues_while_it_is_consumed() {
         assert_eq!(updated.queue_count, count);
         cluster::send(&mut client, messages("t", &count.to_string(), 10)).await;
     }
-    tokio::time::timeout(PATIENCE, consuming).await.expect("messages are missing").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, consuming).await.expect("messages are missing").unwrap();
     assert_eq!(route(&mut client, "t").await.message_queues.len(), QUEUES as usize);
 
     // Message groups stay in the original queue.
-    let ends = async |mut admin: AdminClient<Channel>| {
+    let max_offsets = async |mut admin: AdminClient<Channel>| {
         let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
         let queues = admin.describe_topic(request).await.unwrap().into_inner().queues;
         Vec::from_iter(queues.into_iter().map(|queue| queue.max_offset))
     };
-    let mut expected = ends(admin.clone()).await;
+    let mut expected = max_offsets(admin.clone()).await;
     expected[0] += 8;
     let ordered =
         messages("t", "ordered", 8).into_iter().enumerate().map(|(number, mut message)| {
@@ -211,17 +211,17 @@ async fn a_topic_gets_more_queues_while_it_is_consumed() {
             message
         });
     cluster::send(&mut client, ordered.collect()).await;
-    assert_eq!(ends(admin.clone()).await, expected);
+    assert_eq!(max_offsets(admin.clone()).await, expected);
 
-    let refused = admin.update_topic(update("t", 3)).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-    assert!(refused.message().contains("cannot have fewer"), "{refused}");
+    let rejected = admin.update_topic(update("t", 3)).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::FailedPrecondition);
+    assert!(rejected.message().contains("cannot have fewer"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups() {
+async fn adding_queues_to_a_fifo_topic_preserves_message_group_order() {
     const MESSAGE_GROUPS: usize = 48;
-    const EACH: usize = 20;
+    const MESSAGES_PER_GROUP: usize = 20;
     let cluster = Cluster::start(1).await;
     let (mut admin, mut client) = (cluster.admin(0).await, cluster.client(0).await);
     let (name, message_types) = ("t".to_owned(), vec![v2::MessageType::Fifo.into()]);
@@ -240,8 +240,11 @@ async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups
         }
     };
     // Sends are in flight during each update.
-    for (queue_count, numbers) in [(3, 0..EACH / 2), (8, EACH / 2..EACH)] {
-        let sends = (0..MESSAGE_GROUPS).map(|it| send(client.clone(), it, numbers.clone()));
+    for (queue_count, numbers) in
+        [(3, 0..MESSAGES_PER_GROUP / 2), (8, MESSAGES_PER_GROUP / 2..MESSAGES_PER_GROUP)]
+    {
+        let sends = (0..MESSAGE_GROUPS)
+            .map(|message_group| send(client.clone(), message_group, numbers.clone()));
         let update = async {
             send(client.clone(), MESSAGE_GROUPS, numbers.start..numbers.start + 3).await;
             let (name, queue_count) = ("t".to_owned(), Some(queue_count));
@@ -252,29 +255,30 @@ async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups
     }
     let describe = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
     let queues = admin.describe_topic(describe).await.unwrap().into_inner().queues;
-    assert!(queues.len() == 8 && queues.iter().all(|it| it.max_offset > 0), "{queues:?}");
+    assert!(queues.len() == 8 && queues.iter().all(|queue| queue.max_offset > 0), "{queues:?}");
 
     // The consumer receives everything that is available. Its next receive then blocks, and only
     // acknowledgements can wake it.
-    let (mut received, mut out) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
+    let (mut received, mut inflight) = (vec![Vec::new(); MESSAGE_GROUPS + 1], Vec::new());
     let mut consumer = cluster.client(0).await;
-    while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * EACH + 6 {
+    while received.iter().map(Vec::len).sum::<usize>() < MESSAGE_GROUPS * MESSAGES_PER_GROUP + 6 {
         let began = Instant::now();
         let acknowledge = async {
-            for some in out.chunks(32) {
-                cluster::ack(&mut client, "t", "g", some).await;
+            for chunk in inflight.chunks(32) {
+                cluster::ack(&mut client, "t", "g", chunk).await;
             }
         };
-        (out, _) = tokio::join!(cluster::receive(&mut consumer, "t", "g", PATIENCE), acknowledge);
-        assert!(began.elapsed() < PATIENCE / 2, "a receive was not woken");
+        (inflight, _) =
+            tokio::join!(cluster::receive(&mut consumer, "t", "g", TEST_TIMEOUT), acknowledge);
+        assert!(began.elapsed() < TEST_TIMEOUT / 2, "a receive was not woken");
         loop {
             let more = cluster::receive(&mut consumer, "t", "g", Duration::ZERO).await;
             if more.is_empty() {
                 break;
             }
-            out.extend(more);
+            inflight.extend(more);
         }
-        for message in &out {
+        for message in &inflight {
             let message_group = message.system_properties.as_ref().unwrap().message_group();
             let number: usize = str::from_utf8(&message.body).unwrap().parse().unwrap();
             received[message_group.parse::<usize>().unwrap()].push(number);
@@ -284,10 +288,10 @@ async fn a_fifo_topic_gets_more_queues_and_keeps_the_order_of_its_message_groups
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_whose_consumers_died_costs_others_nothing() {
+async fn a_group_at_its_inflight_limit_does_not_slow_other_groups() {
     const INFLIGHT_MAX: usize = 20_000;
     let cluster = Cluster::start(1).await;
-    cluster.create("unused", "slow").await;
+    cluster.create_topic_and_group("unused", "slow").await;
     let mut admin = cluster.admin(0).await;
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
     admin.create_topic(topic).await.unwrap();
@@ -302,46 +306,47 @@ async fn a_group_whose_consumers_died_costs_others_nothing() {
     }
     // The slow group receives up to its in-flight limit and acknowledges nothing.
     let mut consumer = client.clone();
-    let (mut taken, mut nothing) = (0, 0);
-    while nothing < 3 {
+    let (mut delivered, mut empty_receives) = (0, 0);
+    while empty_receives < 3 {
         let (_, count) = receive(&mut consumer, "t", "slow", Duration::ZERO).await;
-        taken += count;
-        nothing += usize::from(count == 0);
+        delivered += count;
+        empty_receives += usize::from(count == 0);
     }
-    assert_eq!(taken, INFLIGHT_MAX, "delivery must stop at the in-flight limit");
+    assert_eq!(delivered, INFLIGHT_MAX, "delivery must stop at the in-flight limit");
     // More consumers of the slow group start long polling and receive nothing.
-    let mut in_vain = tokio::task::JoinSet::new();
+    let mut starved = tokio::task::JoinSet::new();
     for _ in 0..200 {
         let mut client = client.clone();
-        in_vain.spawn(async move { receive(&mut client, "t", "slow", WAIT_IN_VAIN).await.1 });
+        starved
+            .spawn(async move { receive(&mut client, "t", "slow", STARVED_POLL_TIMEOUT).await.1 });
     }
     let mut consumer = client.clone();
     receive(&mut consumer, "t", "quick", Duration::ZERO).await;
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for number in 0..50 {
         let started = Instant::now();
         let mut receiver = client.clone();
-        let waits = tokio::spawn(async move {
+        let pending = tokio::spawn(async move {
             receive(&mut receiver, "t", "quick", Duration::from_secs(10)).await.1
         });
         let sent = cluster::send(&mut sender, messages("t", &format!("q{number}"), 1)).await;
         assert_eq!(code(&sent.status), Code::Ok);
-        assert_eq!(waits.await.unwrap(), 1);
-        took.push(started.elapsed());
+        assert_eq!(pending.await.unwrap(), 1);
+        latencies.push(started.elapsed());
     }
-    took.sort();
-    cluster::report_latency("delivery_beside_slow_group_median", took[25]);
-    cluster::report_latency("delivery_beside_slow_group_p96", took[48]);
-    while let Some(count) = in_vain.try_join_next() {
+    latencies.sort();
+    cluster::report_latency("delivery_beside_slow_group_median", latencies[25]);
+    cluster::report_latency("delivery_beside_slow_group_p96", latencies[48]);
+    while let Some(count) = starved.try_join_next() {
         assert_eq!(count.unwrap(), 0, "messages were delivered beyond the in-flight limit");
     }
 }
 
 /// The long polling timeout of the receives that get no messages. It outlasts the rest of their
 /// test.
-const WAIT_IN_VAIN: Duration = Duration::from_secs(20);
+const STARVED_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
-async fn creating(count: u64) -> Cluster {
+async fn start_with_auto_create(count: u64) -> Cluster {
     Cluster::start_with(count, |config| {
         config.auto_create_topics = true;
         config.auto_create_groups = true;
@@ -351,7 +356,7 @@ async fn creating(count: u64) -> Cluster {
 
 async fn route(client: &mut Client, topic: &str) -> v2::QueryRouteResponse {
     let message = v2::QueryRouteRequest { topic: Some(resource(topic)), ..Default::default() };
-    client.query_route(cluster::request(message, PATIENCE)).await.unwrap().into_inner()
+    client.query_route(cluster::request(message, TEST_TIMEOUT)).await.unwrap().into_inner()
 }
 
 /// Sends the settings of a push consumer over a telemetry stream, and returns the broker's
@@ -368,24 +373,24 @@ async fn settings(client: &mut Client, group: &str) -> Result<v2::Settings, toni
     let command =
         v2::TelemetryCommand { command: Some(Command::Settings(settings)), ..Default::default() };
     let commands = futures::stream::iter([command]);
-    let request = cluster::request(commands, PATIENCE);
-    let mut answers = client.telemetry(request).await?.into_inner();
-    match answers.message().await?.unwrap().command {
+    let request = cluster::request(commands, TEST_TIMEOUT);
+    let mut responses = client.telemetry(request).await?.into_inner();
+    match responses.message().await?.unwrap().command {
         Some(Command::Settings(settings)) => Ok(settings),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_asked_for_comes_into_being_where_it_may() {
-    let cluster = creating(3).await;
+async fn auto_create_makes_valid_topics_and_groups_on_first_use() {
+    let cluster = start_with_auto_create(3).await;
     let leader = cluster.leader().await;
     let mut follower = cluster.client((leader + 1) % 3).await;
     // A route query to a follower creates the topic.
-    let answer = route(&mut follower, "by-route").await;
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
-    assert_eq!(answer.message_queues.len(), 8 + 2);
-    assert!(answer.message_queues.iter().all(|queue| queue.accept_message_types == [1]));
+    let response = route(&mut follower, "by-route").await;
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+    assert_eq!(response.message_queues.len(), 8 + 2);
+    assert!(response.message_queues.iter().all(|queue| queue.accept_message_types == [1]));
     // Many concurrent sends create a topic.
     let mut sends = tokio::task::JoinSet::new();
     for number in 0..20 {
@@ -394,18 +399,18 @@ async fn what_is_asked_for_comes_into_being_where_it_may() {
             cluster::send(&mut client, vec![message("by-send", &number.to_string(), "b")]).await
         });
     }
-    while let Some(answer) = sends.join_next().await {
-        assert_eq!(code(&answer.unwrap().status), Code::Ok);
+    while let Some(response) = sends.join_next().await {
+        assert_eq!(code(&response.unwrap().status), Code::Ok);
     }
     // Client settings, a heartbeat and a receive each create a group.
-    let answer = settings(&mut follower, "by-settings").await.unwrap();
-    assert_eq!(answer.backoff_policy.unwrap().max_attempts, 17);
+    let response = settings(&mut follower, "by-settings").await.unwrap();
+    assert_eq!(response.backoff_policy.unwrap().max_attempts, 17);
     let heartbeat = v2::HeartbeatRequest {
         group: Some(resource("by-heartbeat")),
         client_type: v2::ClientType::SimpleConsumer.into(),
     };
-    let answer = follower.heartbeat(cluster::request(heartbeat, PATIENCE)).await.unwrap();
-    assert_eq!(code(&answer.into_inner().status), Code::Ok);
+    let response = follower.heartbeat(cluster::request(heartbeat, TEST_TIMEOUT)).await.unwrap();
+    assert_eq!(code(&response.into_inner().status), Code::Ok);
     let mut received = 0;
     while received < 20 {
         let wait = Duration::from_secs(5);
@@ -415,24 +420,26 @@ async fn what_is_asked_for_comes_into_being_where_it_may() {
     }
     let mut admin = cluster.admin(leader).await;
     let listed = admin.list_topics(wire::ListTopicsRequest::default()).await.unwrap().into_inner();
-    let topics: Vec<_> = listed.topics.iter().map(|it| (&*it.name, it.queue_count)).collect();
+    let topics: Vec<_> =
+        listed.topics.iter().map(|topic| (&*topic.name, topic.queue_count)).collect();
     assert_eq!(topics, [("by-route", 8), ("by-send", 8)]);
     let listed = admin.list_groups(wire::ListGroupsRequest::default()).await.unwrap().into_inner();
-    let groups: Vec<_> = listed.groups.iter().map(|it| (&*it.name, it.max_attempts)).collect();
+    let groups: Vec<_> =
+        listed.groups.iter().map(|group| (&*group.name, group.max_attempts)).collect();
     assert_eq!(groups, [("by-heartbeat", 17), ("by-receive", 17), ("by-settings", 17)]);
 
     // The dead-letter topic of an existing group is created. The system topics of an unknown group
     // and topics with invalid names are not.
     assert_eq!(code(&route(&mut follower, "%DLQ%by-receive").await.status), Code::Ok);
     assert_eq!(code(&route(&mut follower, "%DLQ%g").await.status), Code::TopicNotFound);
-    let answer = cluster::send(&mut follower, vec![message("%RETRY%g", "id", "b")]).await;
-    assert_eq!(code(&answer.status), Code::TopicNotFound);
+    let response = cluster::send(&mut follower, vec![message("%RETRY%g", "id", "b")]).await;
+    assert_eq!(code(&response.status), Code::TopicNotFound);
     assert_eq!(code(&route(&mut follower, "no good").await.status), Code::IllegalTopic);
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_created_is_known_at_every_node() {
+async fn new_topics_and_groups_are_immediately_visible_on_followers() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let mut admin = cluster.admin(leader).await;
@@ -449,13 +456,13 @@ async fn what_was_created_is_known_at_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_comes_into_being_unless_the_configuration_says_so() {
+async fn nothing_is_auto_created_by_default() {
     let cluster = Cluster::start(1).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let mut client = cluster.client(0).await;
     assert_eq!(code(&route(&mut client, "new").await.status), Code::TopicNotFound);
-    let answer = cluster::send(&mut client, vec![message("new", "id", "b")]).await;
-    assert_eq!(code(&answer.status), Code::TopicNotFound);
+    let response = cluster::send(&mut client, vec![message("new", "id", "b")]).await;
+    assert_eq!(code(&response.status), Code::TopicNotFound);
     let (status, _) = receive(&mut client, "t", "new", Duration::ZERO).await;
     assert_eq!(status.code(), Code::ConsumerGroupNotFound);
     let error = settings(&mut client, "new").await.unwrap_err();
@@ -467,22 +474,22 @@ async fn nothing_comes_into_being_unless_the_configuration_says_so() {
 
 /// Regression test: a consumer in the namespace `staging` received messages from outside of it.
 #[tokio::test(flavor = "multi_thread")]
-async fn namespaces_keep_topics_apart() {
+async fn namespaces_isolate_topics() {
     let cluster = Cluster::start(1).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     // Remoting clients and admins write the namespace as a prefix of the name.
-    cluster.create("staging%t", "staging%g").await;
+    cluster.create_topic_and_group("staging%t", "staging%g").await;
     let mut client = cluster.client(0).await;
     let mut staged = message("t", "staged", "x");
     staged.topic.as_mut().unwrap().resource_namespace = "staging".into();
     assert_eq!(code(&cluster::send(&mut client, vec![staged]).await.status), Code::Ok);
     assert_eq!(receive(&mut client, "t", "g", Duration::from_secs(1)).await.1, 0);
-    assert_eq!(receive(&mut client, "staging%t", "staging%g", PATIENCE).await.1, 1);
+    assert_eq!(receive(&mut client, "staging%t", "staging%g", TEST_TIMEOUT).await.1, 1);
 
     // Some clients send the namespace only in a header.
     for (namespace, expected) in [("staging", Code::Ok), ("prod", Code::TopicNotFound)] {
         let query = v2::QueryRouteRequest { topic: Some(resource("t")), ..Default::default() };
-        let mut query = cluster::request(query, PATIENCE);
+        let mut query = cluster::request(query, TEST_TIMEOUT);
         query.metadata_mut().insert("x-mq-namespace", namespace.parse().unwrap());
         let route = client.query_route(query).await.unwrap().into_inner();
         assert_eq!(code(&route.status), expected);
@@ -492,14 +499,14 @@ async fn namespaces_keep_topics_apart() {
 /// Regression test: the series of a deleted topic or consumer group were exported forever and kept
 /// alerts firing.
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_of_a_topic_or_group_go_with_it() {
+async fn deleting_a_topic_or_group_removes_its_metrics() {
     let cluster = Cluster::start(1).await;
-    cluster.create("t", "g").await;
-    cluster.create("other", "h").await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.create_topic_and_group("other", "h").await;
     let mut client = cluster.client(0).await;
     assert_eq!(send_one(&mut client, "id").await.code(), Code::Ok);
     for group in ["g", "h"] {
-        assert_eq!(receive(&mut client, "t", group, PATIENCE).await.1, 1);
+        assert_eq!(receive(&mut client, "t", group, TEST_TIMEOUT).await.1, 1);
     }
     let half = {
         let mut half = message("halves", "half", "x");
@@ -515,20 +522,20 @@ async fn metrics_of_a_topic_or_group_go_with_it() {
     assert_eq!(code(&cluster::send(&mut client, vec![half]).await.status), Code::Ok);
 
     let page = cluster.http_get(0, "/metrics").await;
-    let shows = |page: &str, name: &str, label: &str| {
+    let has_series = |page: &str, name: &str, label: &str| {
         page.lines().any(|line| line.starts_with(&format!("{name}{{")) && line.contains(label))
     };
     for name in ["rocketmq_messages_in_total", "rocketmq_consumer_lag_messages"] {
-        assert!(shows(&page, name, r#"topic="t""#), "{name}: {page}");
+        assert!(has_series(&page, name, r#"topic="t""#), "{name}: {page}");
     }
-    assert!(shows(&page, "rocketmq_half_messages", r#"topic="halves"} 1"#), "{page}");
-    assert!(shows(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="h""#), "{page}");
+    assert!(has_series(&page, "rocketmq_half_messages", r#"topic="halves"} 1"#), "{page}");
+    assert!(has_series(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="h""#), "{page}");
 
     let delete = wire::DeleteGroupRequest { name: "h".into() };
     cluster.admin(0).await.delete_group(delete).await.unwrap();
     let page = cluster.http_get(0, "/metrics").await;
     assert!(!page.contains(r#"consumer_group="h""#), "{page}");
-    assert!(shows(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="g""#), "{page}");
+    assert!(has_series(&page, "rocketmq_consumer_lag_messages", r#"consumer_group="g""#), "{page}");
 
     let delete = wire::DeleteTopicRequest { name: "t".into() };
     cluster.admin(0).await.delete_topic(delete).await.unwrap();

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_broker::Config;
-use raftmq_broker::RaftEnd;
+use raftmq_broker::FatalError;
 use raftmq_broker::command::FEATURE_LEVEL;
 use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use raftmq_proto::raftmq as wire;
@@ -29,20 +29,20 @@ const WAIT: Duration = Duration::from_secs(5);
 /// received bodies, including duplicates.
 async fn drain(
     cluster: &Cluster,
-    number: usize,
+    index: usize,
     topic: &str,
     group: &str,
     count: usize,
 ) -> Vec<String> {
-    let mut client = cluster.client(number).await;
+    let mut client = cluster.client(index).await;
     let mut bodies = Vec::new();
     for _ in 0..count + 20 {
         if bodies.iter().collect::<BTreeSet<_>>().len() >= count {
             break;
         }
         let messages = cluster::receive(&mut client, topic, group, WAIT).await;
-        let answer = cluster::ack(&mut client, topic, group, &messages).await;
-        for (message, entry) in messages.iter().zip(&answer.entries) {
+        let response = cluster::ack(&mut client, topic, group, &messages).await;
+        for (message, entry) in messages.iter().zip(&response.entries) {
             assert_eq!(code(&entry.status), Code::Ok);
             bodies.push(String::from_utf8(message.body.to_vec()).unwrap());
         }
@@ -51,32 +51,32 @@ async fn drain(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_takes_and_gives_messages_and_replicas_agree() {
+async fn every_node_serves_clients_and_replicas_converge() {
     let cluster = Cluster::start(3).await;
-    cluster.create("orders", "billing").await;
-    for number in 0..3 {
-        let mut client = cluster.client(number).await;
+    cluster.create_topic_and_group("orders", "billing").await;
+    for index in 0..3 {
+        let mut client = cluster.client(index).await;
         let messages = (0..10)
-            .map(|i| message("orders", &format!("id-{number}-{i}"), &format!("{number}-{i}")))
+            .map(|i| message("orders", &format!("id-{index}-{i}"), &format!("{index}-{i}")))
             .collect();
-        let answer = cluster::send(&mut client, messages).await;
-        assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
-        assert_eq!(answer.entries.len(), 10);
+        let response = cluster::send(&mut client, messages).await;
+        assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+        assert_eq!(response.entries.len(), 10);
     }
     let follower = (cluster.leader().await + 1) % 3;
     let bodies = drain(&cluster, follower, "orders", "billing", 30).await;
     assert_eq!(bodies.len(), 30, "each message is delivered exactly once");
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_message_id_is_stored_once() {
     let cluster = Cluster::start(1).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let mut client = cluster.client(0).await;
     let first = cluster::send(&mut client, vec![message("t", "same", "body")]).await;
-    let again = cluster::send(&mut client, vec![message("t", "same", "body")]).await;
-    assert_eq!(first.entries[0].offset, again.entries[0].offset);
+    let duplicate = cluster::send(&mut client, vec![message("t", "same", "body")]).await;
+    assert_eq!(first.entries[0].offset, duplicate.entries[0].offset);
     assert_eq!(drain(&cluster, 0, "t", "g", 1).await, ["body"]);
     assert!(cluster::receive(&mut client, "t", "g", Duration::from_millis(300)).await.is_empty());
 }
@@ -84,27 +84,27 @@ async fn a_repeated_message_id_is_stored_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_survive_a_restart_of_all_nodes() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let mut client = cluster.client(0).await;
     for i in 0..100 {
         let sent = vec![message("t", &format!("id-{i}"), &i.to_string())];
         assert_eq!(code(&cluster::send(&mut client, sent).await.status), Code::Ok);
     }
-    for number in 0..3 {
-        cluster.stop_node(number).await;
+    for index in 0..3 {
+        cluster.stop_node(index).await;
     }
-    for number in 0..3 {
-        cluster.start_node(number).await;
+    for index in 0..3 {
+        cluster.start_node(index).await;
     }
-    cluster.ready().await;
+    cluster.wait_until_ready().await;
     assert_eq!(drain(&cluster, 1, "t", "g", 100).await.len(), 100);
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_was_emptied_rejoins_and_catches_up() {
     let mut cluster = Cluster::start(3).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     let mut client = cluster.client(leader).await;
@@ -112,18 +112,18 @@ async fn a_node_whose_disk_was_emptied_rejoins_and_catches_up() {
         cluster::send(&mut client, vec![message("t", &format!("a-{i}"), &i.to_string())]).await;
     }
     cluster.stop_node(victim).await;
-    std::fs::remove_dir_all(cluster.data(victim)).unwrap();
+    std::fs::remove_dir_all(cluster.data_dir(victim)).unwrap();
     for i in 50..100 {
         cluster::send(&mut client, vec![message("t", &format!("a-{i}"), &i.to_string())]).await;
     }
     cluster.start_node(victim).await;
-    voter(&cluster, victim).await;
-    cluster.agree().await;
+    wait_for_voter(&cluster, victim).await;
+    cluster.wait_for_convergence().await;
     assert_eq!(drain(&cluster, victim, "t", "g", 100).await.len(), 100);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot() {
+async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
     // Use small segments and frequent size-based retention.
     let mut cluster = Cluster::start_with(3, |config| {
         config.segment_bytes = 64 << 10;
@@ -131,7 +131,7 @@ async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot()
         config.retention_interval = Duration::from_millis(300);
     })
     .await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     cluster.stop_node(victim).await;
@@ -147,7 +147,7 @@ async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot()
     })
     .await;
     cluster.start_node(victim).await;
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
     // The node installs the state store shortly before it purges its log up to the snapshot.
     wait_for(async || cluster.status(victim).await[victim].raft_first_index > 50).await;
     // The node can lead with the snapshot, and serves every retained message.
@@ -156,17 +156,20 @@ async fn a_node_that_was_away_longer_than_the_log_reaches_back_gets_a_snapshot()
         wire::TransferLeaderCommand { to_node_id: victim as u64 + 1, ..Default::default() };
     admin.transfer_leader(request).await.unwrap();
     wait_for(async || cluster.leader().await == victim).await;
-    let before = cluster.kept(victim, "t").await;
+    let before = cluster.retained_messages(victim, "t").await;
     assert!(before > 0 && before < 200, "{before} messages are retained");
     let read = drain(&cluster, victim, "t", "g", before as usize).await.len() as u64;
     // Retention may delete more messages during the reads.
-    let after = cluster.kept(victim, "t").await;
-    assert!((after..=before).contains(&read), "read {read} messages; retained {before} before and {after} after");
+    let after = cluster.retained_messages(victim, "t").await;
+    assert!(
+        (after..=before).contains(&read),
+        "read {read} messages; retained {before} before and {after} after"
+    );
 }
 
 /// At every possible trim point, some message was stored before the point and enqueued after it.
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
+async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         // Retain messages for longer than their delay. Otherwise retention would relocate pending
@@ -197,26 +200,26 @@ async fn retention_goes_on_where_messages_are_delayed_all_the_time() {
 }
 
 /// Returns the feature level of the broker group, as reported by node `number`.
-async fn feature_level(cluster: &Cluster, number: usize) -> u32 {
-    let status = cluster.admin(number).await.cluster_status(wire::ClusterStatusRequest {}).await;
+async fn feature_level(cluster: &Cluster, index: usize) -> u32 {
+    let status = cluster.admin(index).await.cluster_status(wire::ClusterStatusRequest {}).await;
     status.unwrap().into_inner().feature_level
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older() {
+async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
     // Node 2 runs this version, and the others simulate the next version.
     let (old, new) = (FEATURE_LEVEL, TEST_FEATURE_LEVEL);
     let mut cluster = Cluster::start_with(3, |config| {
         config.feature_level = if config.node_id == 2 { FEATURE_LEVEL } else { TEST_FEATURE_LEVEL };
     })
     .await;
-    for number in 0..3 {
-        wait_for(async || feature_level(&cluster, number).await == old).await;
+    for index in 0..3 {
+        wait_for(async || feature_level(&cluster, index).await == old).await;
     }
 
     // Node 3 is stopped for a downgrade while node 2 is upgraded.
-    for number in [2, 1] {
-        cluster.nodes[number].take().unwrap().stop().await;
+    for index in [2, 1] {
+        cluster.nodes[index].take().unwrap().stop().await;
     }
     cluster.configs[1].feature_level = new;
     cluster.start_node(1).await;
@@ -226,23 +229,26 @@ async fn a_group_has_the_feature_level_of_its_last_node_and_takes_nobody_older()
     cluster.configs[2].feature_level = old;
     cluster.start_node(2).await;
     let node = cluster.nodes[2].take().unwrap();
-    let end = tokio::time::timeout(cluster::PATIENCE, node.failed()).await.expect("the downgraded node kept running");
+    let fatal = tokio::time::timeout(cluster::TEST_TIMEOUT, node.failed())
+        .await
+        .expect("the downgraded node kept running");
     node.stop().await;
-    let RaftEnd::Refused(why) = end else { panic!("{end:?}") };
-    let both = format!("with feature level {old}, and its group uses level {new}: start it with");
-    assert!(why.starts_with("node 3 has raftmq ") && why.contains(&both), "{why}");
+    let FatalError::Rejected(reason) = fatal else { panic!("{fatal:?}") };
+    let levels = format!("with feature level {old}, and its group uses level {new}: start it with");
+    assert!(reason.starts_with("node 3 has raftmq ") && reason.contains(&levels), "{reason}");
 
     // A downgraded node with data of the new feature level fails to start.
     cluster.nodes[1].take().unwrap().stop().await;
     cluster.configs[1].feature_level = old;
-    let why = cluster.try_to_start(1).await.err().expect("the downgraded node started").to_string();
-    assert!(why.starts_with("node 2 has raftmq ") && why.contains(&both), "{why}");
+    let reason =
+        cluster.try_start_node(1).await.err().expect("the downgraded node started").to_string();
+    assert!(reason.starts_with("node 2 has raftmq ") && reason.contains(&levels), "{reason}");
 }
 
 /// The backup would count as the newest one, but lack the entries that the other nodes have stored
 /// since.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_cut_off_from_its_group_makes_no_backup() {
+async fn a_node_without_a_quorum_rejects_backups() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for other in [1, 2] {
@@ -251,34 +257,34 @@ async fn a_node_that_is_cut_off_from_its_group_makes_no_backup() {
     let mut admin = cluster.admin(leader).await;
     wait_for(async || {
         let begun = admin.begin_backup(wire::BeginBackupRequest { at_leader: true }).await;
-        begun.is_err_and(|refused| refused.message().contains("lately"))
+        begun.is_err_and(|error| error.message().contains("lately"))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_has_let_another_node_stop_goes_on() {
+async fn a_leader_rejects_a_drain_while_another_node_is_stopping() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let mut admin = cluster.admin(follower).await;
-    let stops = |number: usize| wire::TransferLeaderCommand {
-        from_node_id: number as u64 + 1,
+    let drain_request = |index: usize| wire::TransferLeaderCommand {
+        from_node_id: index as u64 + 1,
         is_stopping: true,
         ..Default::default()
     };
-    admin.transfer_leader(stops(follower)).await.unwrap();
-    let refused = admin.transfer_leader(stops(leader)).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
+    admin.transfer_leader(drain_request(follower)).await.unwrap();
+    let error = admin.transfer_leader(drain_request(leader)).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::FailedPrecondition, "{error}");
     assert_eq!(cluster.leader().await, leader);
 }
 
-async fn voter(cluster: &Cluster, number: usize) {
+async fn wait_for_voter(cluster: &Cluster, index: usize) {
     wait_for(async || {
-        let statuses = cluster.status(number).await;
+        let statuses = cluster.status(index).await;
         statuses
             .iter()
-            .any(|status| status.node_id == number as u64 + 1 && status.membership == "voter")
+            .any(|status| status.node_id == index as u64 + 1 && status.membership == "voter")
     })
     .await;
 }
@@ -286,57 +292,58 @@ async fn voter(cluster: &Cluster, number: usize) {
 async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < cluster::PATIENCE, "timed out waiting for the condition");
+        assert!(started.elapsed() < cluster::TEST_TIMEOUT, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Floods every port of the running nodes with idle connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_keep_neither_peers_nor_clients_nor_operators_out() {
+async fn idle_connections_do_not_lock_out_peers_clients_or_admins() {
     let mut cluster = Cluster::start_with(3, |config| config.descriptors = 150).await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let follower = (cluster.leader().await + 1) % 3;
     cluster.stop_node(follower).await;
-    let mut strangers = Vec::new();
-    for (number, config) in cluster.configs.iter().enumerate() {
-        if number == follower {
+    let mut idle_connections = Vec::new();
+    for (index, config) in cluster.configs.iter().enumerate() {
+        if index == follower {
             continue;
         }
         let ports = [&config.client_listen, &config.peer_listen, &config.admin_listen];
         for port in ports.into_iter().chain([&config.http_listen]) {
-            for opening in [&b""[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"].repeat(20) {
+            for preface in [&b""[..], b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"].repeat(20) {
                 let mut stream = TcpStream::connect(port).await.unwrap();
-                stream.write_all(opening).await.unwrap();
-                strangers.push(stream);
+                stream.write_all(preface).await.unwrap();
+                idle_connections.push(stream);
             }
         }
     }
 
     cluster.start_node(follower).await;
-    cluster.ready().await;
-    cluster.agree().await;
-    for number in 0..3 {
-        let mut client = cluster.client(number).await;
-        let answer = cluster::send(&mut client, vec![message("t", &number.to_string(), "x")]).await;
-        assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
+    cluster.wait_until_ready().await;
+    cluster.wait_for_convergence().await;
+    for index in 0..3 {
+        let mut client = cluster.client(index).await;
+        let response =
+            cluster::send(&mut client, vec![message("t", &index.to_string(), "x")]).await;
+        assert_eq!(code(&response.status), Code::Ok, "{response:?}");
     }
-    let answer = cluster.http_get(0, "/readyz").await;
-    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    let response = cluster.http_get(0, "/readyz").await;
+    assert!(response.starts_with("HTTP/1.0 200"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_keeps_its_connections_to_a_name_server() {
+async fn a_leader_reuses_its_connections_to_a_name_server() {
     // A broker stands in for the name server. It rejects route registrations, which must not close
     // the connection.
     let server = Cluster::start(1).await;
     let address = server.address(0).to_owned();
-    let counter = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let name_server = counter.local_addr().unwrap().to_string();
+    let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let name_server = proxy.local_addr().unwrap().to_string();
     let count = Arc::new(AtomicUsize::new(0));
     let connections = count.clone();
     tokio::spawn(async move {
-        while let Ok((mut leader, _)) = counter.accept().await {
+        while let Ok((mut leader, _)) = proxy.accept().await {
             connections.fetch_add(1, Ordering::Relaxed);
             let mut server = TcpStream::connect(&address).await.unwrap();
             tokio::spawn(async move {
@@ -344,11 +351,11 @@ async fn a_leader_keeps_its_connections_to_a_name_server() {
             });
         }
     });
-    let change = |config: &mut Config| config.name_servers = vec![name_server.clone()];
-    let cluster = Cluster::start_with(1, change).await;
+    let configure = |config: &mut Config| config.name_servers = vec![name_server.clone()];
+    let cluster = Cluster::start_with(1, configure).await;
     // The leader reports each new topic to the name servers immediately.
     for name in ["a", "b", "c", "d"] {
-        cluster.create(name, name).await;
+        cluster.create_topic_and_group(name, name).await;
     }
     let count = count.load(Ordering::Relaxed);
     assert!((1..=2).contains(&count), "{count} connections");

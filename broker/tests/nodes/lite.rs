@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::resource;
 
@@ -27,10 +27,10 @@ const GROUP: &str = "g";
 /// The long polling timeout for receives that are expected to return messages.
 const WAIT: Duration = Duration::from_secs(20);
 
-/// Starts `nodes` nodes with the topic `sessions` and the group `g`, both adjusted by `change`.
+/// Starts `nodes` nodes with the topic `sessions` and the group `g`, both adjusted by `configure`.
 async fn start(
     nodes: u64,
-    change: impl Fn(&mut wire::CreateTopicRequest, &mut wire::CreateGroupRequest),
+    configure: impl Fn(&mut wire::CreateTopicRequest, &mut wire::CreateGroupRequest),
 ) -> Cluster {
     let cluster = Cluster::start(nodes).await;
     let mut topic = wire::CreateTopicRequest {
@@ -39,20 +39,20 @@ async fn start(
         ..Default::default()
     };
     let mut group = wire::CreateGroupRequest { name: GROUP.into(), ..Default::default() };
-    change(&mut topic, &mut group);
+    configure(&mut topic, &mut group);
     let mut admin = cluster.admin(0).await;
     admin.create_topic(topic).await.unwrap();
     admin.create_group(group).await.unwrap();
     // A node responds to client settings from its local state, so all nodes must have applied the
     // changes.
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
     cluster
 }
 
 type Client = MessagingServiceClient<Channel>;
 
 fn request<T>(client_id: &str, message: T) -> tonic::Request<T> {
-    let mut request = cluster::request(message, PATIENCE);
+    let mut request = cluster::request(message, TEST_TIMEOUT);
     request.metadata_mut().insert("x-mq-client-id", client_id.parse().unwrap());
     request
 }
@@ -76,8 +76,8 @@ async fn sync(client: &mut Client, client_id: &str, action: Action, names: &[&st
         lite_topic_set: names.iter().map(|name| (*name).to_owned()).collect(),
         ..Default::default()
     };
-    let answer = client.sync_lite_subscription(request(client_id, message)).await.unwrap();
-    code(&answer.into_inner().status)
+    let response = client.sync_lite_subscription(request(client_id, message)).await.unwrap();
+    code(&response.into_inner().status)
 }
 
 async fn subscribe(client: &mut Client, client_id: &str, names: &[&str]) {
@@ -112,15 +112,16 @@ async fn receive_as(
     let mut request = request(client_id, message);
     request.metadata_mut().insert("x-mq-language", language.parse().unwrap());
     let parts = client.receive_message(request).await.unwrap();
-    let (mut told, mut parts, mut messages) = (Code::Unspecified, parts.into_inner(), Vec::new());
+    let (mut status_code, mut parts, mut messages) =
+        (Code::Unspecified, parts.into_inner(), Vec::new());
     while let Some(part) = parts.message().await.unwrap() {
         match part.content {
-            Some(Content::Status(status)) => told = status.code(),
+            Some(Content::Status(status)) => status_code = status.code(),
             Some(Content::Message(message)) => messages.push(*message),
             _ => (),
         }
     }
-    (told, messages)
+    (status_code, messages)
 }
 
 async fn received(client: &mut Client, client_id: &str) -> Vec<v2::Message> {
@@ -133,19 +134,19 @@ fn ids(messages: &[v2::Message]) -> Vec<&str> {
 }
 
 async fn ack(client: &mut Client, messages: &[v2::Message]) {
-    let answer = cluster::ack(client, TOPIC, GROUP, messages).await;
-    assert_eq!(code(&answer.status), Code::Ok);
+    let response = cluster::ack(client, TOPIC, GROUP, messages).await;
+    assert_eq!(code(&response.status), Code::Ok);
 }
 
 async fn heartbeat(client: &mut Client, client_id: &str, client_type: ClientType) {
     let group = Some(resource(GROUP));
     let message = v2::HeartbeatRequest { group, client_type: client_type.into() };
-    let answer = client.heartbeat(request(client_id, message)).await.unwrap();
-    assert_eq!(code(&answer.into_inner().status), Code::Ok);
+    let response = client.heartbeat(request(client_id, message)).await.unwrap();
+    assert_eq!(code(&response.into_inner().status), Code::Ok);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_wrong_has_its_code() {
+async fn invalid_lite_requests_are_rejected_with_specific_codes() {
     let cluster = start(1, |topic, group| {
         topic.lite_topics_max = 3;
         group.lite_subscriptions_max = 2;
@@ -173,32 +174,37 @@ async fn what_is_wrong_has_its_code() {
     );
     let written = cluster.status(0).await[0].last_log_index;
     for _ in 0..20 {
-        let refused = sync(client, "c", Action::CompleteAdd, &["a", "b", "x"]).await;
-        assert_eq!(refused, Code::LiteSubscriptionQuotaExceeded);
+        let rejected = sync(client, "c", Action::CompleteAdd, &["a", "b", "x"]).await;
+        assert_eq!(rejected, Code::LiteSubscriptionQuotaExceeded);
     }
     let more = cluster.status(0).await[0].last_log_index - written;
     assert!(more < 10, "rejected requests wrote {more} log entries");
     assert_eq!(send(client, "x", &["1"]).await, Code::Ok);
     assert_eq!(send(client, "y", &["2"]).await, Code::LiteTopicQuotaExceeded);
-    assert_eq!(send(client, "x", &["3"]).await, Code::Ok, "existing lite topics still accept sends");
+    assert_eq!(
+        send(client, "x", &["3"]).await,
+        Code::Ok,
+        "existing lite topics still accept sends"
+    );
 
-    cluster.create("plain", "other").await;
-    let mut elsewhere = v2::SyncLiteSubscriptionRequest {
+    cluster.create_topic_and_group("plain", "other").await;
+    let mut wrong_topic = v2::SyncLiteSubscriptionRequest {
         topic: Some(resource("plain")),
         group: Some(resource(GROUP)),
         ..Default::default()
     };
     for (topic, expected) in [("plain", Code::BadRequest), ("none", Code::TopicNotFound)] {
-        elsewhere.topic = Some(resource(topic));
-        let answer = client.sync_lite_subscription(request("c", elsewhere.clone())).await.unwrap();
-        assert_eq!(code(&answer.into_inner().status), expected);
+        wrong_topic.topic = Some(resource(topic));
+        let response =
+            client.sync_lite_subscription(request("c", wrong_topic.clone())).await.unwrap();
+        assert_eq!(code(&response.into_inner().status), expected);
     }
     heartbeat(client, "ordinary", ClientType::PushConsumer).await;
     assert_eq!(receive(client, "ordinary", WAIT).await.0, Code::BadRequest);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lite_topic_is_in_order_and_holds_up_no_other() {
+async fn a_lite_topic_is_ordered_and_does_not_block_others() {
     let cluster = start(1, |_, _| ()).await;
     let client = &mut cluster.client(0).await;
     subscribe(client, "c", &["a", "b"]).await;
@@ -240,15 +246,15 @@ async fn subscribers_of_the_same_lite_topics_share_their_messages() {
     let began = Instant::now();
     assert_eq!(send(client, "a", &["a1"]).await, Code::Ok);
     assert_eq!(send(client, "b", &["b1"]).await, Code::Ok);
-    let (of_one, of_other) = waiting.await.unwrap();
-    let mut received = [ids(&of_one), ids(&of_other)].concat();
+    let (first_batch, second_batch) = waiting.await.unwrap();
+    let mut received = [ids(&first_batch), ids(&second_batch)].concat();
     received.sort_unstable();
     assert_eq!(received, ["a1", "b1"]);
     cluster::report_latency("lite_wake_up", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_has_one_lite_topic_but_for_simple_consumers() {
+async fn only_simple_consumers_get_several_lite_topics_in_one_response() {
     let cluster = start(1, |_, _| ()).await;
     let client = &mut cluster.client(0).await;
     heartbeat(client, "push", ClientType::LitePushConsumer).await;
@@ -268,32 +274,36 @@ async fn an_answer_has_one_lite_topic_but_for_simple_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_knows_who_subscribes_and_what_is_out() {
+async fn subscriptions_and_inflight_messages_survive_a_leader_change() {
     let mut cluster = start(3, |_, _| ()).await;
     let leader = cluster.leader().await;
     let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let client = &mut cluster.client(follower).await;
     subscribe(client, "c", &["a", "b"]).await;
     assert_eq!(send(client, "a", &["a1"]).await, Code::Ok);
-    let out = received(client, "c").await;
-    assert_eq!(ids(&out), ["a1"]);
+    let inflight = received(client, "c").await;
+    assert_eq!(ids(&inflight), ["a1"]);
     assert_eq!(send(client, "a", &["a2"]).await, Code::Ok);
     cluster.stop_node(leader).await;
     let client = &mut cluster.client(third).await;
     assert_eq!(send(client, "b", &["b1"]).await, Code::Ok);
-    assert_eq!(ids(&received(client, "c").await), ["b1"], "the subscription must survive without a new sync");
-    ack(client, &out).await;
+    assert_eq!(
+        ids(&received(client, "c").await),
+        ["b1"],
+        "the subscription must survive without a new sync"
+    );
+    ack(client, &inflight).await;
     assert_eq!(ids(&received(client, "c").await), ["a2"]);
     cluster.start_node(leader).await;
-    cluster.agree().await;
+    cluster.wait_for_convergence().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_loses_an_exclusive_one_is_told_wherever_it_is() {
+async fn the_former_owner_of_an_exclusive_lite_topic_is_notified_on_any_node() {
     let cluster = start(3, |_, group| group.lite_exclusive = true).await;
     let leader = cluster.leader().await;
     let former = &mut cluster.client((leader + 1) % 3).await;
-    let (say, said) = tokio::sync::mpsc::channel(4);
+    let (sender, outbound) = tokio::sync::mpsc::channel(4);
     let settings = v2::Settings {
         client_type: Some(ClientType::LitePushConsumer.into()),
         pub_sub: Some(v2::settings::PubSub::Subscription(v2::Subscription {
@@ -303,11 +313,12 @@ async fn whoever_loses_an_exclusive_one_is_told_wherever_it_is() {
         ..Default::default()
     };
     let command = Some(Command::Settings(settings));
-    say.send(v2::TelemetryCommand { status: None, command }).await.unwrap();
-    let said = tokio_stream::wrappers::ReceiverStream::new(said);
-    let told = former.telemetry(request("former", said)).await.unwrap();
-    let mut told = told.into_inner();
-    let Some(Command::Settings(settings)) = told.message().await.unwrap().unwrap().command else {
+    sender.send(v2::TelemetryCommand { status: None, command }).await.unwrap();
+    let outbound = tokio_stream::wrappers::ReceiverStream::new(outbound);
+    let inbound = former.telemetry(request("former", outbound)).await.unwrap();
+    let mut inbound = inbound.into_inner();
+    let Some(Command::Settings(settings)) = inbound.message().await.unwrap().unwrap().command
+    else {
         panic!("no settings")
     };
     let Some(v2::settings::PubSub::Subscription(subscription)) = settings.pub_sub else { panic!() };
@@ -317,7 +328,7 @@ async fn whoever_loses_an_exclusive_one_is_told_wherever_it_is() {
     subscribe(former, "former", &["a", "b"]).await;
     let newcomer = &mut cluster.client((leader + 2) % 3).await;
     assert_eq!(sync(newcomer, "newcomer", Action::PartialAdd, &["a"]).await, Code::Ok);
-    let command = tokio::time::timeout(PATIENCE, told.message()).await.unwrap().unwrap();
+    let command = tokio::time::timeout(TEST_TIMEOUT, inbound.message()).await.unwrap().unwrap();
     let Some(Command::NotifyUnsubscribeLiteCommand(command)) = command.unwrap().command else {
         panic!("expected an unsubscribe notification")
     };
@@ -327,13 +338,13 @@ async fn whoever_loses_an_exclusive_one_is_told_wherever_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_go_back_to_their_lite_topic() {
+async fn dead_letters_are_redriven_to_their_lite_topic() {
     let cluster = start(1, |_, _| ()).await;
     let client = &mut cluster.client(0).await;
     subscribe(client, "c", &["a"]).await;
     assert_eq!(send(client, "a", &["a1", "a2"]).await, Code::Ok);
-    for out in received(client, "c").await {
-        let properties = out.system_properties.unwrap();
+    for inflight in received(client, "c").await {
+        let properties = inflight.system_properties.unwrap();
         let forward = v2::ForwardMessageToDeadLetterQueueRequest {
             group: Some(resource(GROUP)),
             topic: Some(resource(TOPIC)),
@@ -346,12 +357,12 @@ async fn dead_letters_go_back_to_their_lite_topic() {
         assert_eq!(code(&forwarded.unwrap().into_inner().status), Code::Ok);
     }
     let mut admin = cluster.admin(0).await;
-    let back = wire::DeadLettersRequest { group: GROUP.into(), count: 1, ..Default::default() };
-    let answer = admin.redrive_dead_letters(back.clone()).await.unwrap().into_inner();
-    assert_eq!((answer.done_count, answer.skipped_count), (1, 0));
-    let again = received(client, "c").await;
-    assert_eq!(ids(&again), ["a1"]);
-    let properties = again[0].system_properties.as_ref().unwrap();
+    let redrive = wire::DeadLettersRequest { group: GROUP.into(), count: 1, ..Default::default() };
+    let response = admin.redrive_dead_letters(redrive.clone()).await.unwrap().into_inner();
+    assert_eq!((response.done_count, response.skipped_count), (1, 0));
+    let redriven = received(client, "c").await;
+    assert_eq!(ids(&redriven), ["a1"]);
+    let properties = redriven[0].system_properties.as_ref().unwrap();
     assert_eq!(properties.lite_topic.as_deref(), Some("a"));
 
     // Recreate the same topic, without its lite topics.
@@ -362,16 +373,16 @@ async fn dead_letters_go_back_to_their_lite_topic() {
         ..Default::default()
     };
     admin.create_topic(topic).await.unwrap();
-    let dry = wire::DeadLettersRequest { dry_run: true, ..back };
-    let would = admin.redrive_dead_letters(dry).await.unwrap().into_inner();
-    assert_eq!((would.done_count, would.skipped_count), (1, 0));
+    let dry = wire::DeadLettersRequest { dry_run: true, ..redrive };
+    let preview = admin.redrive_dead_letters(dry).await.unwrap().into_inner();
+    assert_eq!((preview.done_count, preview.skipped_count), (1, 0));
     let list = wire::ListLiteTopicsRequest { topic: TOPIC.into(), ..Default::default() };
     let listed = admin.list_lite_topics(list).await.unwrap().into_inner();
     assert_eq!(listed.total_count, 0, "a dry run created a lite topic");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_see_lite_topics_and_move_cursors_in_one() {
+async fn admins_can_list_search_and_reset_lite_topics() {
     let cluster = start(1, |_, _| ()).await;
     let client = &mut cluster.client(0).await;
     let mut admin = cluster.admin(0).await;
@@ -380,8 +391,8 @@ async fn operators_see_lite_topics_and_move_cursors_in_one() {
         let ids = [format!("{lite_topic}1"), format!("{lite_topic}2")];
         assert_eq!(send(client, lite_topic, &[&ids[0], &ids[1]]).await, Code::Ok);
     }
-    let out = received(client, "c").await;
-    ack(client, &out).await;
+    let inflight = received(client, "c").await;
+    ack(client, &inflight).await;
 
     let list = wire::ListLiteTopicsRequest { topic: TOPIC.into(), count: 2, ..Default::default() };
     let page = admin.list_lite_topics(list.clone()).await.unwrap().into_inner();
@@ -399,8 +410,8 @@ async fn operators_see_lite_topics_and_move_cursors_in_one() {
         wire::FindMessagesRequest { topic: TOPIC.into(), by: Some(by_id), ..Default::default() };
     let found = admin.find_messages(find.clone()).await.unwrap().into_inner().messages;
     assert_eq!((found.len(), found[0].offset), (1, Some(1)));
-    let ever = wire::TimeRange { from_ms: 0, to_ms: u64::MAX };
-    let by_time = Some(wire::find_messages_request::By::Stored(ever));
+    let all_time = wire::TimeRange { from_ms: 0, to_ms: u64::MAX };
+    let by_time = Some(wire::find_messages_request::By::Stored(all_time));
     let find = wire::FindMessagesRequest { by: by_time, count: 9, ..find };
     let status = admin.find_messages(find.clone()).await.unwrap_err();
     assert!(status.message().contains("--lite-topic"), "{status}");
@@ -431,8 +442,8 @@ async fn operators_see_lite_topics_and_move_cursors_in_one() {
 
 /// Returns the number of data files of node 0, and the thread count and resident bytes of this
 /// process.
-fn costs(cluster: &Cluster) -> (usize, usize, u64) {
-    let files = walk(cluster.data(0));
+fn resource_usage(cluster: &Cluster) -> (usize, usize, u64) {
+    let files = count_files(cluster.data_dir(0));
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let number = |name: &str| {
         let line = status.lines().find(|line| line.starts_with(name)).unwrap();
@@ -441,31 +452,31 @@ fn costs(cluster: &Cluster) -> (usize, usize, u64) {
     (files, number("Threads:") as usize, number("VmRSS:") * 1024)
 }
 
-fn walk(directory: &std::path::Path) -> usize {
+fn count_files(directory: &std::path::Path) -> usize {
     let entries = std::fs::read_dir(directory).unwrap().map(Result::unwrap);
-    entries.map(|it| if it.path().is_dir() { walk(&it.path()) } else { 1 }).sum()
+    entries.map(|entry| if entry.path().is_dir() { count_files(&entry.path()) } else { 1 }).sum()
 }
 
 /// Creates `RAFTMQ_LITE_TOPICS` lite topics. The shard `large` of `make extended` sets it to
 /// 100,000.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
+async fn many_lite_topics_need_no_file_or_thread_each() {
     let count: usize =
         std::env::var("RAFTMQ_LITE_TOPICS").map_or(10_000, |text| text.parse().unwrap());
     let cluster = start(1, |topic, _| topic.lite_topics_max = 2_000_000).await;
     let client = &mut cluster.client(0).await;
     subscribe(client, "first", &["warm"]).await;
-    let (files, threads, memory) = costs(&cluster);
+    let (files, threads, memory) = resource_usage(&cluster);
     let began = Instant::now();
     let names: Vec<String> = (0..count).map(|number| format!("session-{number:07}")).collect();
     for names in names.chunks(1000) {
         let messages = names.iter().map(|name| message(name, name)).collect();
         assert_eq!(code(&cluster::send(client, messages).await.status), Code::Ok);
     }
-    let sent = began.elapsed();
-    let (more_files, more_threads, more_memory) = costs(&cluster);
+    let send_time = began.elapsed();
+    let (more_files, more_threads, more_memory) = resource_usage(&cluster);
     println!(
-        "{count} lite topics with one message each: {sent:.1?}, {} more files, {} more threads, \
+        "{count} lite topics with one message each: {send_time:.1?}, {} more files, {} more threads, \
          {} bytes of memory per lite topic (including caches)",
         more_files as i64 - files as i64,
         more_threads as i64 - threads as i64,
@@ -473,26 +484,34 @@ async fn many_lite_topics_cost_neither_a_file_nor_a_task_each() {
     );
     assert!(more_files < files + 40, "the file count grew from {files} to {more_files}");
     // The limit is generous because concurrent tests also start threads.
-    assert!(more_threads < threads + 1000, "the thread count grew from {threads} to {more_threads}");
+    assert!(
+        more_threads < threads + 1000,
+        "the thread count grew from {threads} to {more_threads}"
+    );
 
     // One client subscribes to 2,000 lite topics and receives only their messages.
-    let mine: Vec<&str> =
+    let subscribed: Vec<&str> =
         names.iter().step_by(count / 2000).map(|name| &**name).take(2000).collect();
     heartbeat(client, "c", ClientType::LiteSimpleConsumer).await;
-    subscribe(client, "c", &mine).await;
+    subscribe(client, "c", &subscribed).await;
     let began = Instant::now();
-    let mut got = BTreeMap::new();
-    while got.len() < mine.len() {
+    let mut seen = BTreeMap::new();
+    while seen.len() < subscribed.len() {
         let messages = received(client, "c").await;
-        assert!(!messages.is_empty(), "received only {} of {} messages", got.len(), mine.len());
+        assert!(
+            !messages.is_empty(),
+            "received only {} of {} messages",
+            seen.len(),
+            subscribed.len()
+        );
         ack(client, &messages).await;
-        got.extend(ids(&messages).into_iter().map(|id| (id.to_owned(), ())));
+        seen.extend(ids(&messages).into_iter().map(|id| (id.to_owned(), ())));
     }
     println!("received from 2000 lite topics in {:.1?}", began.elapsed());
-    assert!(mine.iter().all(|name| got.contains_key(*name)));
+    assert!(subscribed.iter().all(|name| seen.contains_key(*name)));
     // A new message is delivered immediately, regardless of the number of lite topics.
     let began = Instant::now();
-    assert_eq!(send(client, mine[1234], &["one more"]).await, Code::Ok);
+    assert_eq!(send(client, subscribed[1234], &["one more"]).await, Code::Ok);
     assert_eq!(ids(&received(client, "c").await), ["one more"]);
     cluster::report_latency("lite_wake_up", began.elapsed());
 }

@@ -8,17 +8,17 @@
 #![allow(missing_docs)]
 
 mod access;
+mod admin;
 #[path = "../cluster/mod.rs"]
 mod cluster;
 mod console;
-mod damage;
+mod corruption;
 mod find;
 mod flow;
 mod group;
 mod limits;
 mod lite;
 mod neighbours;
-mod operators;
 mod pull;
 mod remoting;
 #[path = "../replica/mod.rs"]

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::request;
@@ -25,7 +25,7 @@ use crate::cluster::resource;
 type Client = MessagingServiceClient<Channel>;
 
 /// A message count above the in-flight limit of a consumer group, which is 20,000.
-const MANY: usize = 21_000;
+const BACKLOG_SIZE: usize = 21_000;
 
 /// Starts one node with a single-queue topic `t` and a group `g`, and connects a client.
 async fn start(message_type: MessageType) -> (Cluster, Client) {
@@ -47,8 +47,8 @@ async fn start(message_type: MessageType) -> (Cluster, Client) {
 
 async fn send(client: &mut Client, messages: Vec<v2::Message>) {
     for messages in messages.chunks(1000) {
-        let answer = cluster::send(client, messages.to_vec()).await;
-        assert_eq!(code(&answer.status), Code::Ok);
+        let response = cluster::send(client, messages.to_vec()).await;
+        assert_eq!(code(&response.status), Code::Ok);
     }
 }
 
@@ -64,11 +64,11 @@ fn grouped(id: &str, message_group: &str) -> v2::Message {
     message
 }
 
-/// Sends one receive request, adjusted by `change`, and returns the IDs of the received messages.
+/// Sends one receive request, adjusted by `configure`, and returns the IDs of the received messages.
 async fn receive(
     client: &mut Client,
     tag: &str,
-    change: impl FnOnce(&mut tonic::Request<v2::ReceiveMessageRequest>),
+    configure: impl FnOnce(&mut tonic::Request<v2::ReceiveMessageRequest>),
 ) -> Vec<String> {
     let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
     let message = v2::ReceiveMessageRequest {
@@ -83,8 +83,8 @@ async fn receive(
         long_polling_timeout: seconds(5),
         ..Default::default()
     };
-    let mut request = request(message, PATIENCE);
-    change(&mut request);
+    let mut request = request(message, TEST_TIMEOUT);
+    configure(&mut request);
     let mut parts = client.receive_message(request).await.unwrap().into_inner();
     let mut ids = Vec::new();
     while let Some(part) = parts.message().await.unwrap() {
@@ -97,41 +97,41 @@ async fn receive(
 
 /// Shortens long polling to 1 ms, so that the receive returns only messages that are already
 /// available.
-fn at_once(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
+fn no_wait(request: &mut tonic::Request<v2::ReceiveMessageRequest>) {
     let wait = prost_types::Duration { seconds: 0, nanos: 1_000_000 };
     request.get_mut().long_polling_timeout = Some(wait);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_gone_holds_up_no_other() {
+async fn a_dead_consumer_at_the_inflight_limit_does_not_block_other_filters() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
     // Register the filter `a` before the messages for `b` arrive.
-    assert!(receive(&mut client, "a", at_once).await.is_empty());
-    send(&mut client, (0..MANY).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
-    let mut taken = 0;
-    while taken < 20_000 {
+    assert!(receive(&mut client, "a", no_wait).await.is_empty());
+    send(&mut client, (0..BACKLOG_SIZE).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
+    let mut delivered = 0;
+    while delivered < 20_000 {
         let receives = (0..16).map(|_| {
             let mut client = client.clone();
             async move { receive(&mut client, "b", |_| ()).await.len() }
         });
         let counts = futures::future::join_all(receives).await;
-        taken += counts.iter().sum::<usize>();
-        assert!(counts.iter().any(|count| *count > 0), "only {taken} messages were delivered");
+        delivered += counts.iter().sum::<usize>();
+        assert!(counts.iter().any(|count| *count > 0), "only {delivered} messages were delivered");
     }
     send(&mut client, vec![tagged("a", "a")]).await;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     while receive(&mut client, "a", |_| ()).await != ["a"] {
         assert!(Instant::now() < deadline, "the live consumer received nothing");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_for_one_filter_delays_no_other() {
+async fn a_backlog_for_one_filter_does_not_delay_other_filters() {
     let (_cluster, mut client) = start(MessageType::Normal).await;
     for tag in ["a", "b"] {
-        assert!(receive(&mut client, tag, at_once).await.is_empty());
+        assert!(receive(&mut client, tag, no_wait).await.is_empty());
     }
-    send(&mut client, (0..MANY).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
+    send(&mut client, (0..BACKLOG_SIZE).map(|id| tagged(&format!("b-{id}"), "b")).collect()).await;
     send(&mut client, vec![tagged("a", "a")]).await;
     // A receive with a third filter moves the cursor past all messages.
     assert!(receive(&mut client, "c", |_| ()).await.is_empty());
@@ -142,11 +142,11 @@ async fn a_backlog_for_one_filter_delays_no_other() {
 
 /// A receive that misses its wake-up still gets the message, but up to a second later.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_wakes_the_receive_with_its_filter_among_others() {
+async fn a_message_wakes_the_receive_whose_filter_matches() {
     const TAGS: [&str; 3] = ["a", "b", "c"];
     let (_cluster, mut client) = start(MessageType::Normal).await;
     for tag in TAGS {
-        assert!(receive(&mut client, tag, at_once).await.is_empty());
+        assert!(receive(&mut client, tag, no_wait).await.is_empty());
     }
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel::<Vec<String>>();
     let members = TAGS.map(|tag| {
@@ -161,7 +161,7 @@ async fn a_message_wakes_the_receive_with_its_filter_among_others() {
             send(&mut client, vec![tagged(&id, tag)]).await;
             let begin = Instant::now();
             let arrival = async { while !received.recv().await.unwrap().contains(&id) {} };
-            let arrived = tokio::time::timeout(PATIENCE, arrival).await;
+            let arrived = tokio::time::timeout(TEST_TIMEOUT, arrival).await;
             assert!(arrived.is_ok(), "message {id} for {tag} is missing");
             cluster::report_latency("filtered_wake_up", begin.elapsed());
         }
@@ -173,10 +173,10 @@ async fn a_message_wakes_the_receive_with_its_filter_among_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_message_group_that_is_stuck_holds_up_no_other() {
+async fn a_stuck_message_group_does_not_block_other_message_groups() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;
     send(&mut client, vec![grouped("stuck", "k")]).await;
-    send(&mut client, (0..MANY).map(|id| grouped(&format!("k-{id}"), "k")).collect()).await;
+    send(&mut client, (0..BACKLOG_SIZE).map(|id| grouped(&format!("k-{id}"), "k")).collect()).await;
     let first = receive(&mut client, "*", |request| request.get_mut().batch_size = 1);
     assert_eq!(first.await, ["stuck"]);
     send(&mut client, vec![grouped("free", "j")]).await;
@@ -187,7 +187,7 @@ async fn a_message_group_that_is_stuck_holds_up_no_other() {
     // blocked.
     let mut ids = Vec::new();
     while ids.is_empty() {
-        assert!(begin.elapsed() < PATIENCE, "the message group is still blocked");
+        assert!(begin.elapsed() < TEST_TIMEOUT, "the message group is still blocked");
         ids = receive(&mut client, "*", |_| ()).await;
     }
     assert_eq!(ids[..3], ["stuck", "k-0", "k-1"]);
@@ -196,7 +196,7 @@ async fn a_message_group_that_is_stuck_holds_up_no_other() {
 /// The Go push consumer continues with the next message of a response when one fails, which would
 /// break the order.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_goes_on_after_a_failure_gets_one_message_of_each_message_group() {
+async fn the_go_push_consumer_gets_one_message_per_message_group() {
     let (_cluster, mut client) = start(MessageType::Fifo).await;
     let messages = ["k1", "k2", "j1"].map(|id| grouped(id, &id[..1]));
     send(&mut client, messages.to_vec()).await;
@@ -208,34 +208,34 @@ async fn a_client_that_goes_on_after_a_failure_gets_one_message_of_each_message_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_takes_back_call_after_call_is_cut_off() {
+async fn a_client_that_rapidly_resets_http2_streams_is_disconnected() {
     let (cluster, _) = start(MessageType::Normal).await;
     let address = &cluster.configs[0].client_advertise;
     let tcp = tokio::net::TcpStream::connect(address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
     let connection = tokio::spawn(connection);
-    let call = || {
+    let new_request = || {
         let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/QueryRoute");
         http::Request::post(uri).body(()).unwrap()
     };
     for _ in 0..20_000 {
         let Ok(ready) = client.ready().await else { break };
         client = ready;
-        let Ok((_, mut stream)) = client.send_request(call(), false) else { break };
+        let Ok((_, mut stream)) = client.send_request(new_request(), false) else { break };
         stream.send_reset(h2::Reason::CANCEL);
     }
-    let ended = tokio::time::timeout(PATIENCE, connection).await;
-    assert!(ended.expect("the connection was not closed").unwrap().is_err());
+    let closed = tokio::time::timeout(TEST_TIMEOUT, connection).await;
+    assert!(closed.expect("the connection was not closed").unwrap().is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_takes_back_calls_that_have_begun_is_cut_off() {
+async fn a_client_that_keeps_cancelling_started_responses_is_disconnected() {
     let (cluster, _) = start(MessageType::Normal).await;
     let address = &cluster.configs[0].client_advertise;
     let tcp = tokio::net::TcpStream::connect(address).await.unwrap();
     let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
     let connection = tokio::spawn(connection);
-    let call = || {
+    let new_request = || {
         let uri = format!("http://{address}/apache.rocketmq.v2.MessagingService/ReceiveMessage");
         let request = http::Request::post(uri).header("content-type", "application/grpc");
         request.header("x-mq-client-id", "test@1").body(()).unwrap()
@@ -250,17 +250,19 @@ async fn a_client_that_takes_back_calls_that_have_begun_is_cut_off() {
     let length = (receive.len() as u32).to_be_bytes();
     let frame = Bytes::from([&[0][..], &length, &receive].concat());
     'calls: for _ in 0..200 {
-        let mut begun = Vec::new();
+        let mut responses = Vec::new();
         for _ in 0..50 {
             let Ok(ready) = client.ready().await else { break 'calls };
             client = ready;
-            let Ok((answer, mut stream)) = client.send_request(call(), false) else { break 'calls };
+            let Ok((response, mut stream)) = client.send_request(new_request(), false) else {
+                break 'calls;
+            };
             let _ = stream.send_data(frame.clone(), true);
-            begun.push(answer);
+            responses.push(response);
         }
         // Wait for the response headers, then cancel the streams by dropping them.
-        drop(futures::future::join_all(begun).await);
+        drop(futures::future::join_all(responses).await);
     }
-    let ended = tokio::time::timeout(PATIENCE, connection).await;
-    assert!(ended.is_ok(), "the connection was not closed");
+    let closed = tokio::time::timeout(TEST_TIMEOUT, connection).await;
+    assert!(closed.is_ok(), "the connection was not closed");
 }

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::request;
@@ -29,19 +29,19 @@ const GROUP: &str = "readers";
 const WAIT: Duration = Duration::from_secs(20);
 
 /// A cluster with a single-queue topic, and a client that is connected to one node.
-struct Queue {
+struct Fixture {
     cluster: Cluster,
     client: MessagingServiceClient<Channel>,
 }
 
 /// The response to one pull.
-struct Pulled {
+struct PullResponse {
     code: Code,
     bodies: Vec<String>,
     next_offset: Option<i64>,
 }
 
-impl Queue {
+impl Fixture {
     async fn start(nodes: u64) -> Self {
         let cluster = Cluster::start(nodes).await;
         let leader = cluster.leader().await;
@@ -61,26 +61,27 @@ impl Queue {
         for body in bodies {
             let mut message = message(TOPIC, &format!("id-{body}"), body);
             message.system_properties.as_mut().unwrap().tag = Some((*body).to_owned());
-            let answer = cluster::send(&mut self.client, vec![message]).await;
-            assert_eq!(code(&answer.status), Code::Ok);
+            let response = cluster::send(&mut self.client, vec![message]).await;
+            assert_eq!(code(&response.status), Code::Ok);
         }
     }
 
-    async fn pull(&mut self, offset: i64, batch_size: i32) -> Pulled {
+    async fn pull(&mut self, offset: i64, batch_size: i32) -> PullResponse {
         self.pull_tag("*", offset, batch_size).await
     }
 
-    async fn pull_tag(&mut self, tag: &str, offset: i64, batch_size: i32) -> Pulled {
+    async fn pull_tag(&mut self, tag: &str, offset: i64, batch_size: i32) -> PullResponse {
         pull(&mut self.client, (FilterType::Tag, tag), offset, batch_size, WAIT).await
     }
 
     async fn stored_offset(&mut self) -> (Code, i64) {
-        let asked = v2::GetOffsetRequest {
+        let query = v2::GetOffsetRequest {
             group: Some(resource(GROUP)),
             message_queue: Some(message_queue()),
         };
-        let answer = self.client.get_offset(request(asked, PATIENCE)).await.unwrap().into_inner();
-        (code(&answer.status), answer.offset)
+        let response =
+            self.client.get_offset(request(query, TEST_TIMEOUT)).await.unwrap().into_inner();
+        (code(&response.status), response.offset)
     }
 
     async fn store_offset(&mut self, offset: i64) -> Code {
@@ -89,20 +90,20 @@ impl Queue {
             message_queue: Some(message_queue()),
             offset,
         };
-        let answer = self.client.update_offset(request(update, PATIENCE)).await.unwrap();
-        code(&answer.into_inner().status)
+        let response = self.client.update_offset(request(update, TEST_TIMEOUT)).await.unwrap();
+        code(&response.into_inner().status)
     }
 
     async fn query_offset(&mut self, policy: QueryOffsetPolicy, at: Option<SystemTime>) -> i64 {
-        let question = v2::QueryOffsetRequest {
+        let query = v2::QueryOffsetRequest {
             message_queue: Some(message_queue()),
             query_offset_policy: policy.into(),
             timestamp: at.map(Into::into),
         };
-        let answer = self.client.query_offset(request(question, PATIENCE)).await.unwrap();
-        let answer = answer.into_inner();
-        assert_eq!(code(&answer.status), Code::Ok);
-        answer.offset
+        let response = self.client.query_offset(request(query, TEST_TIMEOUT)).await.unwrap();
+        let response = response.into_inner();
+        assert_eq!(code(&response.status), Code::Ok);
+        response.offset
     }
 }
 
@@ -116,8 +117,8 @@ async fn pull(
     offset: i64,
     batch_size: i32,
     wait: Duration,
-) -> Pulled {
-    let asked = v2::PullMessageRequest {
+) -> PullResponse {
+    let pull_request = v2::PullMessageRequest {
         group: Some(resource(GROUP)),
         message_queue: Some(message_queue()),
         offset,
@@ -128,8 +129,10 @@ async fn pull(
         }),
         long_polling_timeout: prost_types::Duration::try_from(wait).ok(),
     };
-    let mut parts = client.pull_message(request(asked, PATIENCE)).await.unwrap().into_inner();
-    let mut pulled = Pulled { code: Code::Unspecified, bodies: Vec::new(), next_offset: None };
+    let mut parts =
+        client.pull_message(request(pull_request, TEST_TIMEOUT)).await.unwrap().into_inner();
+    let mut pulled =
+        PullResponse { code: Code::Unspecified, bodies: Vec::new(), next_offset: None };
     while let Some(part) = parts.message().await.unwrap() {
         match part.content.unwrap() {
             Content::Status(status) => pulled.code = status.code(),
@@ -144,7 +147,7 @@ async fn pull(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_is_read_from_any_offset_any_number_of_times() {
-    let mut queue = Queue::start(3).await;
+    let mut queue = Fixture::start(3).await;
     queue.send(&["a", "b", "c", "d", "e"]).await;
     let first = queue.pull(0, 2).await;
     assert_eq!((first.code, first.next_offset), (Code::Ok, Some(2)));
@@ -157,7 +160,7 @@ async fn a_queue_is_read_from_any_offset_any_number_of_times() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pull_at_the_end_waits_for_the_next_message() {
-    let mut queue = Queue::start(3).await;
+    let mut queue = Fixture::start(3).await;
     queue.send(&["a"]).await;
     let mut client = queue.client.clone();
     let waiting = tokio::spawn(async move {
@@ -179,8 +182,8 @@ async fn a_pull_at_the_end_waits_for_the_next_message() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_next_offset_is_after_what_the_filter_excludes() {
-    let mut queue = Queue::start(1).await;
+async fn the_next_offset_skips_filtered_messages() {
+    let mut queue = Fixture::start(1).await;
     queue.send(&["a", "b", "c", "d"]).await;
     let pulled = queue.pull_tag("b || c", 0, 32).await;
     assert_eq!(pulled.bodies, ["b", "c"]);
@@ -196,8 +199,8 @@ async fn the_next_offset_is_after_what_the_filter_excludes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_offset_outside_of_the_queue_is_refused() {
-    let mut queue = Queue::start(1).await;
+async fn an_out_of_range_offset_is_rejected() {
+    let mut queue = Fixture::start(1).await;
     queue.send(&["a", "b"]).await;
     for offset in [-1, 3] {
         let pulled = queue.pull(offset, 32).await;
@@ -211,7 +214,7 @@ async fn an_offset_outside_of_the_queue_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stored_offset_survives_a_restart() {
-    let mut queue = Queue::start(1).await;
+    let mut queue = Fixture::start(1).await;
     queue.send(&["a", "b", "c"]).await;
     assert_eq!(queue.stored_offset().await.0, Code::OffsetNotFound);
     assert_eq!(queue.store_offset(3).await, Code::Ok);
@@ -220,14 +223,14 @@ async fn a_stored_offset_survives_a_restart() {
     assert_eq!(queue.stored_offset().await, (Code::Ok, 2));
     queue.cluster.stop_node(0).await;
     queue.cluster.start_node(0).await;
-    queue.cluster.ready().await;
+    queue.cluster.wait_until_ready().await;
     queue.client = queue.cluster.client(0).await;
     assert_eq!(queue.stored_offset().await, (Code::Ok, 2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn offsets_are_found_by_position_and_by_time() {
-    let mut queue = Queue::start(3).await;
+    let mut queue = Fixture::start(3).await;
     assert_eq!(queue.query_offset(QueryOffsetPolicy::End, None).await, 0);
     queue.send(&["a", "b"]).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
@@ -247,15 +250,15 @@ async fn offsets_are_found_by_position_and_by_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_that_were_sent_together_are_read_from_the_disk_together() {
-    let mut queue = Queue::start(1).await;
+async fn pulling_a_large_batch_does_not_reread_its_entry_for_each_message() {
+    let mut queue = Fixture::start(1).await;
     let body = "x".repeat(1000);
     let messages = (0..1000).map(|number| message(TOPIC, &format!("id-{number}"), &body)).collect();
     assert_eq!(code(&cluster::send(&mut queue.client, messages).await.status), Code::Ok);
     // Restart the node to clear its caches.
     queue.cluster.stop_node(0).await;
     queue.cluster.start_node(0).await;
-    queue.cluster.ready().await;
+    queue.cluster.wait_until_ready().await;
     queue.client = queue.cluster.client(0).await;
     let before = read_bytes();
     let (mut offset, mut count) = (0, 0);

@@ -19,28 +19,28 @@ use raftmq_proto::v2::TransactionResolution;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::resource;
-use crate::damage::segments;
-use crate::find::give_back;
+use crate::corruption::segments;
 use crate::find::history;
+use crate::find::nack;
 
 /// The maximum tolerated delay of a delivery or a deletion. It is generous because tests share few
 /// cores.
-const LATE_MS: u64 = 20_000;
+const LATENESS_MAX_MS: u64 = 20_000;
 /// The size of the filler messages that push old segments out of the log.
-const TRAFFIC_BYTES: usize = 1 << 20;
+const FILLER_BYTES: usize = 1 << 20;
 /// The number of filler messages that add up to twice the retention size.
-const TRAFFIC: usize = 8;
+const FILLER_COUNT: usize = 8;
 /// The number of filler messages that also evict the newest 8 MiB of the log, which can be read
 /// from memory without their files.
-const TRAFFIC_BEYOND_MEMORY: usize = 12;
+const FILLER_COUNT_BEYOND_CACHE: usize = 12;
 
 /// Starts three nodes with a topic `t` for pending messages, a topic `traffic` for filler, and a
 /// group `g`.
-async fn nodes() -> Cluster {
+async fn start_three_nodes() -> Cluster {
     let cluster = Cluster::start_with(3, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 4 << 20;
@@ -52,7 +52,7 @@ async fn nodes() -> Cluster {
         config.transaction_check_max = 1_000_000;
     })
     .await;
-    cluster.create("traffic", "g").await;
+    cluster.create_topic_and_group("traffic", "g").await;
     let types = [MessageType::Normal, MessageType::Delay, MessageType::Transaction];
     let topic = wire::CreateTopicRequest {
         name: "t".into(),
@@ -65,7 +65,7 @@ async fn nodes() -> Cluster {
 }
 
 /// Returns a message with user properties, keys, a tag, a born host and a trace context.
-fn complete(id: &str) -> v2::Message {
+fn full_message(id: &str) -> v2::Message {
     let mut sent = message("t", id, &format!("{id}: {}", "0123456789".repeat(500)));
     sent.user_properties = (0..3).map(|n| (format!("name-{n}"), format!("{id} {n}"))).collect();
     let system = sent.system_properties.as_mut().unwrap();
@@ -76,15 +76,19 @@ fn complete(id: &str) -> v2::Message {
     sent
 }
 
-fn assert_complete(got: &v2::Message, id: &str) {
-    let sent = complete(id);
-    assert_eq!(got.body, sent.body, "{id}");
-    assert_eq!(got.user_properties, sent.user_properties, "{id}");
-    let (got, sent) = (got.system_properties.clone(), sent.system_properties.unwrap());
-    let got = got.unwrap();
-    assert_eq!(got.message_id, id);
-    assert_eq!((got.keys, got.tag), (sent.keys, sent.tag), "{id}");
-    assert_eq!((got.born_host, got.trace_context), (sent.born_host, sent.trace_context), "{id}");
+fn assert_intact(received: &v2::Message, id: &str) {
+    let sent = full_message(id);
+    assert_eq!(received.body, sent.body, "{id}");
+    assert_eq!(received.user_properties, sent.user_properties, "{id}");
+    let (received, sent) = (received.system_properties.clone(), sent.system_properties.unwrap());
+    let received = received.unwrap();
+    assert_eq!(received.message_id, id);
+    assert_eq!((received.keys, received.tag), (sent.keys, sent.tag), "{id}");
+    assert_eq!(
+        (received.born_host, received.trace_context),
+        (sent.born_host, sent.trace_context),
+        "{id}"
+    );
 }
 
 fn now_ms() -> u64 {
@@ -92,7 +96,7 @@ fn now_ms() -> u64 {
 }
 
 /// A delayed or half message that is not in its queue yet.
-struct Waiting {
+struct PendingMessage {
     id: String,
     /// The due time as Unix time in milliseconds, or 0 for a half message.
     due_ms: u64,
@@ -100,69 +104,72 @@ struct Waiting {
 }
 
 async fn send(cluster: &Cluster, message: v2::Message) -> v2::SendResultEntry {
-    let answer = cluster::send(&mut cluster.client(0).await, vec![message]).await;
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
-    answer.entries.into_iter().next().unwrap()
+    let response = cluster::send(&mut cluster.client(0).await, vec![message]).await;
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+    response.entries.into_iter().next().unwrap()
 }
 
-async fn send_delayed(cluster: &Cluster, id: &str, delay: Duration) -> Waiting {
+async fn send_delayed(cluster: &Cluster, id: &str, delay: Duration) -> PendingMessage {
     let due_ms = now_ms() + delay.as_millis() as u64;
-    let mut delayed = complete(id);
+    let mut delayed = full_message(id);
     let due = SystemTime::UNIX_EPOCH + Duration::from_millis(due_ms);
     delayed.system_properties.as_mut().unwrap().delivery_timestamp = Some(due.into());
     let recall_handle = send(cluster, delayed).await.recall_handle;
-    Waiting { id: id.into(), due_ms, recall_handle }
+    PendingMessage { id: id.into(), due_ms, recall_handle }
 }
 
-async fn send_half(cluster: &Cluster, id: &str) -> Waiting {
-    let mut half = complete(id);
+async fn send_half(cluster: &Cluster, id: &str) -> PendingMessage {
+    let mut half = full_message(id);
     half.system_properties.as_mut().unwrap().message_type = MessageType::Transaction.into();
     send(cluster, half).await;
-    Waiting { id: id.into(), due_ms: 0, recall_handle: String::new() }
+    PendingMessage { id: id.into(), due_ms: 0, recall_handle: String::new() }
 }
 
 /// Returns the first log index of each node, according to both its status and its segment files.
-async fn begins(cluster: &Cluster) -> Vec<u64> {
+async fn log_start_indexes(cluster: &Cluster) -> Vec<u64> {
     let statuses = cluster.status(0).await;
     assert_eq!(statuses.len(), 3, "{statuses:?}");
-    let of_node = |status: &wire::NodeStatusResponse| {
-        let directory = cluster.data(status.node_id as usize - 1).join("log");
+    let start_index = |status: &wire::NodeStatusResponse| {
+        let directory = cluster.data_dir(status.node_id as usize - 1).join("log");
         let names = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().file_name());
         let first =
             names.filter_map(|name| name.to_str()?.strip_suffix(".log")?.parse::<u64>().ok()).min();
         first.unwrap().min(status.message_first_index).min(status.raft_first_index)
     };
-    statuses.iter().map(of_node).collect()
+    statuses.iter().map(start_index).collect()
 }
 
 /// Sends `traffic` filler messages, and waits until every node has deleted the segments of all
 /// earlier entries.
-async fn until_deleted(cluster: &Cluster, name: &str, traffic: usize) {
+async fn flush_out_segments(cluster: &Cluster, name: &str, traffic: usize) {
     let last = cluster.status(0).await.iter().map(|status| status.last_log_index).max().unwrap();
-    let body = "x".repeat(TRAFFIC_BYTES);
+    let body = "x".repeat(FILLER_BYTES);
     for number in 0..traffic {
         send(cluster, message("traffic", &format!("{name}-{number}"), &body)).await;
     }
     let started = Instant::now();
     loop {
-        let begins = begins(cluster).await;
-        if begins.iter().all(|begin| *begin > last) {
+        let starts = log_start_indexes(cluster).await;
+        if starts.iter().all(|start| *start > last) {
             return;
         }
-        assert!(started.elapsed() < PATIENCE, "{name}: the logs start at {begins:?}, not after index {last}");
+        assert!(
+            started.elapsed() < TEST_TIMEOUT,
+            "{name}: the logs start at {starts:?}, not after index {last}"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Sends a delayed message that is still pending after retention has deleted both its original
 /// segment and the segment to which it was relocated. Doubles the delay until it is long enough.
-async fn send_outlived(cluster: &Cluster, name: &str) -> Waiting {
+async fn send_and_relocate_twice(cluster: &Cluster, name: &str) -> PendingMessage {
     let mut seconds = 6;
     while seconds < 200 {
         let id = format!("{name}-{seconds}");
         let delayed = send_delayed(cluster, &id, Duration::from_secs(seconds)).await;
-        for (time, traffic) in [("once", TRAFFIC), ("twice", TRAFFIC_BEYOND_MEMORY)] {
-            until_deleted(cluster, &format!("{id}-{time}"), traffic).await;
+        for (round, traffic) in [("once", FILLER_COUNT), ("twice", FILLER_COUNT_BEYOND_CACHE)] {
+            flush_out_segments(cluster, &format!("{id}-{round}"), traffic).await;
         }
         if now_ms() < delayed.due_ms {
             return delayed;
@@ -170,15 +177,15 @@ async fn send_outlived(cluster: &Cluster, name: &str) -> Waiting {
         // On a slow machine, the message became due during the filler and may have been deleted
         // with it.
         let mut client = cluster.client(0).await;
-        let got = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
-        cluster::ack(&mut client, "t", "g", &got).await;
+        let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(1)).await;
+        cluster::ack(&mut client, "t", "g", &received).await;
         seconds *= 2;
     }
     panic!("retention is too slow to delete the segments");
 }
 
 /// Looks up a message by ID in the local state of node `number`.
-async fn find(cluster: &Cluster, number: usize, id: &str) -> wire::FoundMessage {
+async fn find(cluster: &Cluster, node: usize, id: &str) -> wire::FoundMessage {
     let request = wire::FindMessagesRequest {
         topic: "t".into(),
         by: Some(By::MessageId(id.into())),
@@ -187,26 +194,26 @@ async fn find(cluster: &Cluster, number: usize, id: &str) -> wire::FoundMessage 
         ..Default::default()
     };
     let mut found =
-        cluster.admin(number).await.find_messages(request).await.unwrap().into_inner().messages;
+        cluster.admin(node).await.find_messages(request).await.unwrap().into_inner().messages;
     assert_eq!(found.len(), 1, "{id}: {found:?}");
     found.remove(0)
 }
 
 /// Asserts that every node finds the pending messages and reads them intact.
-async fn assert_found(cluster: &Cluster, waiting: &[&Waiting]) {
-    cluster.agree().await;
-    for number in 0..3 {
-        for one in waiting {
-            let found = find(cluster, number, &one.id).await;
-            let expected = match one.due_ms {
+async fn assert_found(cluster: &Cluster, pending: &[&PendingMessage]) {
+    cluster.wait_for_convergence().await;
+    for node in 0..3 {
+        for expected_message in pending {
+            let found = find(cluster, node, &expected_message.id).await;
+            let expected = match expected_message.due_ms {
                 0 => Whereabouts::Half,
                 _ => Whereabouts::Delayed,
             };
-            assert_eq!(found.whereabouts(), expected, "{}", one.id);
+            assert_eq!(found.whereabouts(), expected, "{}", expected_message.id);
             if expected == Whereabouts::Delayed {
-                assert_eq!(found.next_ms, one.due_ms, "{}", one.id);
+                assert_eq!(found.next_ms, expected_message.due_ms, "{}", expected_message.id);
             }
-            assert_complete(&found.message.unwrap(), &one.id);
+            assert_intact(&found.message.unwrap(), &expected_message.id);
         }
     }
 }
@@ -215,28 +222,28 @@ async fn assert_found(cluster: &Cluster, waiting: &[&Waiting]) {
 /// intact on every node.
 async fn assert_delivered(cluster: &Cluster, id: &str, due_ms: u64) {
     let mut client = cluster.client(0).await;
-    let (got, came_ms) = loop {
-        let got = cluster::receive(&mut client, "t", "g", Duration::from_secs(2)).await;
-        if !got.is_empty() {
-            break (got, now_ms());
+    let (received, received_ms) = loop {
+        let received = cluster::receive(&mut client, "t", "g", Duration::from_secs(2)).await;
+        if !received.is_empty() {
+            break (received, now_ms());
         }
-        if now_ms() >= due_ms + LATE_MS {
+        if now_ms() >= due_ms + LATENESS_MAX_MS {
             let found = find(cluster, 0, id).await;
             panic!("{id} was not delivered: {found:#?}");
         }
     };
-    assert!(came_ms >= due_ms, "{id} was delivered early");
-    assert!(came_ms < due_ms + LATE_MS, "{id} was delivered late");
-    assert_eq!(got.len(), 1, "{got:?}");
-    assert_complete(&got[0], id);
-    let answer = cluster::ack(&mut client, "t", "g", &got).await;
-    assert_eq!(code(&answer.entries[0].status), Code::Ok, "{answer:?}");
+    assert!(received_ms >= due_ms, "{id} was delivered early");
+    assert!(received_ms < due_ms + LATENESS_MAX_MS, "{id} was delivered late");
+    assert_eq!(received.len(), 1, "{received:?}");
+    assert_intact(&received[0], id);
+    let response = cluster::ack(&mut client, "t", "g", &received).await;
+    assert_eq!(code(&response.entries[0].status), Code::Ok, "{response:?}");
 
-    cluster.agree().await;
-    for number in 0..3 {
-        let found = find(cluster, number, id).await;
+    cluster.wait_for_convergence().await;
+    for node in 0..3 {
+        let found = find(cluster, node, id).await;
         assert_eq!(found.whereabouts(), Whereabouts::InQueue, "{id}");
-        assert_complete(&found.message.unwrap(), id);
+        assert_intact(&found.message.unwrap(), id);
     }
     let by = By::Key(format!("key of {id}"));
     let request = wire::FindMessagesRequest {
@@ -257,7 +264,7 @@ async fn assert_history(cluster: &Cluster, id: &str, expected: &[Kind]) {
     assert_eq!(events[0].time_ms, 0, "the original entry should have been deleted: {events:#?}");
 }
 
-async fn end(cluster: &Cluster, id: &str, resolution: TransactionResolution) {
+async fn end_transaction(cluster: &Cluster, id: &str, resolution: TransactionResolution) {
     let request = v2::EndTransactionRequest {
         topic: Some(resource("t")),
         message_id: id.into(),
@@ -266,35 +273,35 @@ async fn end(cluster: &Cluster, id: &str, resolution: TransactionResolution) {
         ..Default::default()
     };
     let mut client = cluster.client(0).await;
-    let answer = client.end_transaction(cluster::request(request, PATIENCE)).await.unwrap();
-    assert_eq!(code(&answer.into_inner().status), Code::Ok, "{id}");
+    let response = client.end_transaction(cluster::request(request, TEST_TIMEOUT)).await.unwrap();
+    assert_eq!(code(&response.into_inner().status), Code::Ok, "{id}");
 }
 
-async fn recall(cluster: &Cluster, waiting: &Waiting) {
+async fn recall(cluster: &Cluster, pending: &PendingMessage) {
     let request = v2::RecallMessageRequest {
         topic: Some(resource("t")),
-        recall_handle: waiting.recall_handle.clone(),
+        recall_handle: pending.recall_handle.clone(),
     };
     let mut client = cluster.client(0).await;
-    let answer = client.recall_message(cluster::request(request, PATIENCE)).await.unwrap();
-    let answer = answer.into_inner();
-    assert_eq!(code(&answer.status), Code::Ok, "{answer:?}");
-    assert_eq!(answer.message_id, waiting.id);
-    cluster.agree().await;
-    for number in 0..3 {
-        let found = find(cluster, number, &waiting.id).await;
-        assert_eq!(found.whereabouts(), Whereabouts::Recalled, "{}", waiting.id);
+    let response = client.recall_message(cluster::request(request, TEST_TIMEOUT)).await.unwrap();
+    let response = response.into_inner();
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+    assert_eq!(response.message_id, pending.id);
+    cluster.wait_for_convergence().await;
+    for node in 0..3 {
+        let found = find(cluster, node, &pending.id).await;
+        assert_eq!(found.whereabouts(), Whereabouts::Recalled, "{}", pending.id);
     }
 }
 
 async fn restart(cluster: &mut Cluster) {
-    for number in 0..3 {
-        cluster.stop_node(number).await;
+    for node in 0..3 {
+        cluster.stop_node(node).await;
     }
-    for number in 0..3 {
-        cluster.start_node(number).await;
+    for node in 0..3 {
+        cluster.start_node(node).await;
     }
-    cluster.ready().await;
+    cluster.wait_until_ready().await;
 }
 
 async fn change_leader(cluster: &Cluster) {
@@ -304,13 +311,13 @@ async fn change_leader(cluster: &Cluster) {
     cluster.admin(leader).await.transfer_leader(request).await.unwrap();
     let started = Instant::now();
     while cluster.leader().await != next {
-        assert!(started.elapsed() < PATIENCE, "node {next} did not become the leader");
+        assert!(started.elapsed() < TEST_TIMEOUT, "node {next} did not become the leader");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Creates the compacted topic `table` with two keys: one is overwritten, and the other is deleted.
-async fn create_table(cluster: &Cluster) {
+async fn create_compacted_topic(cluster: &Cluster) {
     let table =
         wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
     cluster.admin(0).await.create_topic(table).await.unwrap();
@@ -320,19 +327,19 @@ async fn create_table(cluster: &Cluster) {
         send(cluster, row).await;
     }
     let no_key = message("table", "5", "x");
-    let refused = cluster::send(&mut cluster.client(0).await, vec![no_key]).await;
-    assert_eq!(code(&refused.status), Code::IllegalMessageKey, "{refused:?}");
+    let rejected = cluster::send(&mut cluster.client(0).await, vec![no_key]).await;
+    assert_eq!(code(&rejected.status), Code::IllegalMessageKey, "{rejected:?}");
 }
 
 /// Asserts that a new group reads only the latest message of each key from `table`.
-async fn assert_table(cluster: &Cluster, group: &str) {
+async fn assert_compacted(cluster: &Cluster, group: &str) {
     let create = wire::CreateGroupRequest { name: group.into(), ..Default::default() };
     cluster.admin(0).await.create_group(create).await.unwrap();
     let (mut client, mut rows) = (cluster.client(0).await, Vec::new());
     while rows.len() < 2 {
-        let got = cluster::receive(&mut client, "table", group, Duration::from_secs(5)).await;
-        assert!(!got.is_empty(), "received only {rows:?}");
-        rows.extend(got.into_iter().map(|row| {
+        let received = cluster::receive(&mut client, "table", group, Duration::from_secs(5)).await;
+        assert!(!received.is_empty(), "received only {rows:?}");
+        rows.extend(received.into_iter().map(|row| {
             let keys = row.system_properties.unwrap().keys;
             format!("{}={}", keys[0], String::from_utf8_lossy(&row.body))
         }));
@@ -342,57 +349,57 @@ async fn assert_table(cluster: &Cluster, group: &str) {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Meanwhile {
-    Nothing,
+enum Disruption {
+    None,
     Restart,
     NewLeader,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_outlives_its_segment() {
-    assert_pending_messages_outlive_their_segment(Meanwhile::Nothing).await;
+async fn pending_messages_outlive_their_segment() {
+    assert_pending_messages_outlive_their_segment(Disruption::None).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_outlives_its_segment_and_a_restart() {
-    assert_pending_messages_outlive_their_segment(Meanwhile::Restart).await;
+async fn pending_messages_outlive_their_segment_and_a_restart() {
+    assert_pending_messages_outlive_their_segment(Disruption::Restart).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_outlives_its_segment_and_a_leader_change() {
-    assert_pending_messages_outlive_their_segment(Meanwhile::NewLeader).await;
+async fn pending_messages_outlive_their_segment_and_a_leader_change() {
+    assert_pending_messages_outlive_their_segment(Disruption::NewLeader).await;
 }
 
-async fn assert_pending_messages_outlive_their_segment(meanwhile: Meanwhile) {
-    let mut cluster = nodes().await;
-    create_table(&cluster).await;
-    let id = |what: &str| format!("{what}-{meanwhile:?}");
+async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
+    let mut cluster = start_three_nodes().await;
+    create_compacted_topic(&cluster).await;
+    let id = |prefix: &str| format!("{prefix}-{disruption:?}");
     let to_recall = send_delayed(&cluster, &id("recalled"), Duration::from_secs(3600)).await;
     let to_commit = send_half(&cluster, &id("committed")).await;
     let to_roll_back = send_half(&cluster, &id("rolled-back")).await;
-    let delayed = send_outlived(&cluster, &id("delayed")).await;
-    match meanwhile {
-        Meanwhile::Nothing => (),
-        Meanwhile::Restart => restart(&mut cluster).await,
-        Meanwhile::NewLeader => change_leader(&cluster).await,
+    let delayed = send_and_relocate_twice(&cluster, &id("delayed")).await;
+    match disruption {
+        Disruption::None => (),
+        Disruption::Restart => restart(&mut cluster).await,
+        Disruption::NewLeader => change_leader(&cluster).await,
     }
     assert_found(&cluster, &[&to_recall, &to_commit, &to_roll_back]).await;
-    assert_table(&cluster, &id("readers")).await;
+    assert_compacted(&cluster, &id("readers")).await;
     recall(&cluster, &to_recall).await;
 
     assert_delivered(&cluster, &delayed.id, delayed.due_ms).await;
     assert_history(&cluster, &delayed.id, &[Kind::Stored, Kind::Due, Kind::HandedOut, Kind::Acked])
         .await;
 
-    end(&cluster, &to_roll_back.id, TransactionResolution::Rollback).await;
+    end_transaction(&cluster, &to_roll_back.id, TransactionResolution::Rollback).await;
     let committed_ms = now_ms();
-    end(&cluster, &to_commit.id, TransactionResolution::Commit).await;
+    end_transaction(&cluster, &to_commit.id, TransactionResolution::Commit).await;
     assert_delivered(&cluster, &to_commit.id, committed_ms).await;
-    let told = [Kind::Stored, Kind::Committed, Kind::HandedOut, Kind::Acked];
-    assert_history(&cluster, &to_commit.id, &told).await;
-    cluster.agree().await;
-    for number in 0..3 {
-        let found = find(&cluster, number, &to_roll_back.id).await;
+    let expected = [Kind::Stored, Kind::Committed, Kind::HandedOut, Kind::Acked];
+    assert_history(&cluster, &to_commit.id, &expected).await;
+    cluster.wait_for_convergence().await;
+    for node in 0..3 {
+        let found = find(&cluster, node, &to_roll_back.id).await;
         assert_eq!(found.whereabouts(), Whereabouts::RolledBack);
     }
     let more =
@@ -402,21 +409,21 @@ async fn assert_pending_messages_outlive_their_segment(meanwhile: Meanwhile) {
 
 /// Regression test: a group that received a message and never returned pinned the log forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_group_abandoned_holds_the_log_for_one_more_retention() {
+async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         config.retention = Duration::from_secs(3);
         config.retention_interval = Duration::from_millis(200);
     })
     .await;
-    cluster.create("t", "g").await;
-    cluster.create("traffic", "readers").await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.create_topic_and_group("traffic", "readers").await;
     send(&cluster, message("t", "abandoned", "x")).await;
     let mut client = cluster.client(0).await;
-    let out = cluster::receive(&mut client, "t", "g", Duration::from_secs(5)).await;
-    assert_eq!(out.len(), 1);
+    let inflight = cluster::receive(&mut client, "t", "g", Duration::from_secs(5)).await;
+    assert_eq!(inflight.len(), 1);
     let visible = Instant::now() + Duration::from_secs(1);
-    give_back(&cluster, &out[0]).await;
+    nack(&cluster, &inflight[0]).await;
     let stored = find(&cluster, 0, "abandoned").await;
     assert_eq!(stored.whereabouts(), Whereabouts::InQueue);
     let body = "x".repeat(100 << 10);
@@ -428,16 +435,19 @@ async fn what_a_group_abandoned_holds_the_log_for_one_more_retention() {
         let found = find(&cluster, 0, "abandoned").await.whereabouts();
         let since_visible = Instant::now().saturating_duration_since(visible);
         if found == Whereabouts::Gone {
-            assert!(since_visible > Duration::from_secs(2), "the message was deleted after only {since_visible:?}");
+            assert!(
+                since_visible > Duration::from_secs(2),
+                "the message was deleted after only {since_visible:?}"
+            );
             return;
         }
-        assert!(since_visible < PATIENCE, "the abandoned message still pins the log");
+        assert!(since_visible < TEST_TIMEOUT, "the abandoned message still pins the log");
     }
 }
 
 /// Regression test: retention deleted nothing as long as any message was in flight.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_keeps_its_size_while_groups_receive() {
+async fn the_log_stays_bounded_while_messages_are_in_flight() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 1 << 20;
@@ -451,27 +461,27 @@ async fn the_log_keeps_its_size_while_groups_receive() {
     cluster.admin(0).await.create_group(group).await.unwrap();
     let mut client = cluster.client(0).await;
     let body = "x".repeat(50 << 10);
-    let mut under_way = Vec::new();
+    let mut inflight = Vec::new();
     let started = Instant::now();
     for sent in 1.. {
         send(&cluster, message("t", &format!("id-{sent}"), &body)).await;
         let next = cluster::receive(&mut client, "t", "readers", Duration::from_secs(5)).await;
         assert_eq!(next.len(), 1);
-        cluster::ack(&mut client, "t", "readers", &under_way).await;
-        under_way = next;
+        cluster::ack(&mut client, "t", "readers", &inflight).await;
+        inflight = next;
         let (first, end) = offsets(&cluster, 0, "t").await;
         assert_eq!(end, sent);
         if sent > 100 && end - first < 50 {
             return;
         }
         let kept = end - first;
-        assert!(started.elapsed() < PATIENCE, "{kept} messages of 50 KiB in a log of 1 MiB");
+        assert!(started.elapsed() < TEST_TIMEOUT, "{kept} messages of 50 KiB in a log of 1 MiB");
     }
 }
 
 /// Regression test: every retention round relocated all messages without freeing any space.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_messages_that_wait_is_left_alone() {
+async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         config.retention_bytes = 1 << 20;
@@ -520,7 +530,7 @@ async fn a_retention_of_zero_keeps_messages() {
 
 /// A copied or restored file can have any modification time.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_time_of_a_file_does_not_age_its_messages() {
+async fn retention_ignores_the_modification_time_of_segment_files() {
     let mut cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
         config.retention = Duration::from_secs(3600);
@@ -541,30 +551,30 @@ async fn the_time_of_a_file_does_not_age_its_messages() {
         send(&cluster, message("t", &format!("id-{number}"), &body)).await;
     }
     cluster.stop_node(0).await;
-    for segment in segments(cluster.data(0)) {
+    for segment in segments(cluster.data_dir(0)) {
         let file = std::fs::OpenOptions::new().write(true).open(segment).unwrap();
         file.set_modified(SystemTime::now() - Duration::from_secs(86_400)).unwrap();
     }
     cluster.start_node(0).await;
-    cluster.ready().await;
+    cluster.wait_until_ready().await;
     send(&cluster, message("short", "id", "x")).await;
     let started = Instant::now();
     while offsets(&cluster, 0, "short").await.0 == 0 {
-        assert!(started.elapsed() < PATIENCE, "retention did not run");
+        assert!(started.elapsed() < TEST_TIMEOUT, "retention did not run");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }
 
-async fn offsets(cluster: &Cluster, number: usize, topic: &str) -> (u64, u64) {
+async fn offsets(cluster: &Cluster, node: usize, topic: &str) -> (u64, u64) {
     let request = wire::DescribeTopicRequest { name: topic.into(), this_node: true };
-    let described = cluster.admin(number).await.describe_topic(request).await.unwrap();
+    let described = cluster.admin(node).await.describe_topic(request).await.unwrap();
     let queue = described.into_inner().queues[0];
     (queue.min_offset, queue.max_offset)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
+async fn a_topic_can_have_a_shorter_retention_than_the_broker() {
     const SHORT_MS: u64 = 1000;
     let mut cluster = Cluster::start_with(3, |config| {
         config.retention = Duration::from_secs(3600);
@@ -578,29 +588,32 @@ async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;
-    let refused = admin.create_topic(topic("short", 3_600_001)).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let rejected = admin.create_topic(topic("short", 3_600_001)).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
     let created = admin.create_topic(topic("short", SHORT_MS)).await.unwrap().into_inner();
     assert_eq!(created.retention_ms, SHORT_MS);
     admin.create_topic(topic("long", 0)).await.unwrap();
-    for meanwhile in [Meanwhile::Nothing, Meanwhile::Restart] {
+    for disruption in [Disruption::None, Disruption::Restart] {
         let stored_ms = now_ms();
         for topic in ["short", "long"] {
-            send(&cluster, message(topic, &format!("{topic}-{meanwhile:?}"), "x")).await;
+            send(&cluster, message(topic, &format!("{topic}-{disruption:?}"), "x")).await;
         }
-        if matches!(meanwhile, Meanwhile::Restart) {
+        if matches!(disruption, Disruption::Restart) {
             restart(&mut cluster).await;
         }
         let (_, end) = offsets(&cluster, cluster.leader().await, "short").await;
         while offsets(&cluster, 0, "short").await != (end, end) {
-            assert!(now_ms() < stored_ms + SHORT_MS + LATE_MS, "{meanwhile:?}: the message did not expire");
+            assert!(
+                now_ms() < stored_ms + SHORT_MS + LATENESS_MAX_MS,
+                "{disruption:?}: the message did not expire"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        assert!(now_ms() >= stored_ms + SHORT_MS, "{meanwhile:?}: the message expired early");
-        cluster.agree().await;
-        for number in 0..3 {
-            assert_eq!(offsets(&cluster, number, "short").await, (end, end));
-            assert_eq!(offsets(&cluster, number, "long").await, (0, end));
+        assert!(now_ms() >= stored_ms + SHORT_MS, "{disruption:?}: the message expired early");
+        cluster.wait_for_convergence().await;
+        for node in 0..3 {
+            assert_eq!(offsets(&cluster, node, "short").await, (end, end));
+            assert_eq!(offsets(&cluster, node, "long").await, (0, end));
         }
     }
 
@@ -611,13 +624,13 @@ async fn a_topic_may_keep_its_messages_for_a_shorter_time() {
         ..Default::default()
     };
     let mut admin = cluster.admin(0).await;
-    let refused = admin.update_topic(update(3_600_001)).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
+    let rejected = admin.update_topic(update(3_600_001)).await.unwrap_err();
+    assert_eq!(rejected.code(), tonic::Code::InvalidArgument);
     admin.update_topic(update(1)).await.unwrap();
     let (_, end) = offsets(&cluster, cluster.leader().await, "long").await;
     let updated_ms = now_ms();
     while offsets(&cluster, 0, "long").await != (end, end) {
-        assert!(now_ms() < updated_ms + LATE_MS, "the messages did not expire");
+        assert!(now_ms() < updated_ms + LATENESS_MAX_MS, "the messages did not expire");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

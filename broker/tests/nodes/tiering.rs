@@ -16,22 +16,22 @@ use raftmq_proto::v2::pull_message_response::Content;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::PATIENCE;
+use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::code;
 use crate::cluster::message;
 use crate::cluster::request;
 use crate::cluster::resource;
-use crate::damage::accept_losses;
+use crate::corruption::accept_losses;
 
 const MESSAGES: usize = 60;
 const BODY_BYTES: usize = 10_000;
 
 /// Configures a node to offload each segment as soon as it is closed, and to cache almost nothing
 /// that it reads from the object store.
-fn tiered(config: &mut Config, place: &Path) {
+fn enable_tiering(config: &mut Config, store: &Path) {
     config.segment_bytes = 64 << 10;
     config.retention_interval = Duration::from_millis(200);
-    config.tier_to = Some(place.to_str().unwrap().to_owned());
+    config.tier_to = Some(store.to_str().unwrap().to_owned());
     config.tier_after = Duration::ZERO;
     config.tier_cache_bytes = 0;
 }
@@ -50,14 +50,14 @@ async fn receive_all(cluster: &Cluster, topic: &str, group: &str, count: usize) 
     let mut client = cluster.client(cluster.leader().await).await;
     let mut ids = BTreeSet::new();
     wait_for("all messages are received", async || {
-        let got = cluster::receive(&mut client, topic, group, Duration::from_secs(1)).await;
-        for message in &got {
+        let received = cluster::receive(&mut client, topic, group, Duration::from_secs(1)).await;
+        for message in &received {
             let properties = message.system_properties.as_ref().unwrap();
             assert_eq!((message.body.len(), properties.delivery_attempt), (BODY_BYTES, Some(1)));
             assert!(ids.insert(properties.message_id.clone()), "{properties:?}");
         }
-        if !got.is_empty() {
-            cluster::ack(&mut client, topic, group, &got).await;
+        if !received.is_empty() {
+            cluster::ack(&mut client, topic, group, &received).await;
         }
         ids.len() == count
     })
@@ -66,14 +66,14 @@ async fn receive_all(cluster: &Cluster, topic: &str, group: &str, count: usize) 
 
 /// Pulls the first message of `t` by offset, and returns the response status.
 async fn pull_first(cluster: &Cluster) -> v2::Status {
-    let asked = v2::PullMessageRequest {
+    let pull = v2::PullMessageRequest {
         group: Some(resource("g")),
         message_queue: Some(v2::MessageQueue { topic: Some(resource("t")), ..Default::default() }),
         batch_size: 1,
         ..Default::default()
     };
     let mut client = cluster.client(cluster.leader().await).await;
-    let mut parts = client.pull_message(request(asked, PATIENCE)).await.unwrap().into_inner();
+    let mut parts = client.pull_message(request(pull, TEST_TIMEOUT)).await.unwrap().into_inner();
     match parts.message().await.unwrap().unwrap().content.unwrap() {
         Content::Status(status) => status,
         other => panic!("the response starts with {other:?} instead of a status"),
@@ -85,45 +85,46 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     items.map(|item| item.unwrap().path()).collect()
 }
 
-fn objects(place: &Path) -> BTreeSet<PathBuf> {
-    files(place).iter().flat_map(|folder| files(folder)).collect()
+fn objects(store: &Path) -> BTreeSet<PathBuf> {
+    files(store).iter().flat_map(|folder| files(folder)).collect()
 }
 
-fn has_moved_all(cluster: &Cluster, number: usize) -> bool {
-    let files = files(&cluster.data(number).join("log"));
-    files.iter().filter(|path| path.extension().is_some_and(|it| it == "log")).count() == 1
+fn has_offloaded_all(cluster: &Cluster, node: usize) -> bool {
+    let files = files(&cluster.data_dir(node).join("log"));
+    files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "log")).count()
+        == 1
 }
 
-async fn wait_for(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+async fn wait_for(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let started = std::time::Instant::now();
     while !condition().await {
-        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_nothing_else() {
+async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     let directory = tempfile::tempdir().unwrap();
-    let (place, lost) = (directory.path().join("store"), directory.path().join("lost"));
-    let mut cluster = Cluster::start_with(3, |config| tiered(config, &place)).await;
-    cluster.create("new", "g").await;
+    let (store, lost) = (directory.path().join("store"), directory.path().join("lost"));
+    let mut cluster = Cluster::start_with(3, |config| enable_tiering(config, &store)).await;
+    cluster.create_topic_and_group("new", "g").await;
     let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
     cluster.admin(0).await.create_topic(topic).await.unwrap();
     send(&cluster, "t", MESSAGES).await;
     wait_for("closed segments are in the store only", async || {
-        (0..3).all(|number| has_moved_all(&cluster, number))
+        (0..3).all(|node| has_offloaded_all(&cluster, node))
     })
     .await;
 
     let replaced = (cluster.leader().await + 1) % 3;
     cluster.stop_node(replaced).await;
-    std::fs::remove_dir_all(cluster.data(replaced)).unwrap();
+    std::fs::remove_dir_all(cluster.data_dir(replaced)).unwrap();
     cluster.start_node(replaced).await;
     let to_node_id = replaced as u64 + 1;
     wait_for("the replaced node is a voter", async || {
         let statuses = cluster.status(replaced).await;
-        statuses.iter().any(|it| it.node_id == to_node_id && it.membership == "voter")
+        statuses.iter().any(|node| node.node_id == to_node_id && node.membership == "voter")
     })
     .await;
     wait_for("the replaced node is the leader", async || {
@@ -140,51 +141,52 @@ async fn a_replaced_node_reads_old_messages_from_the_store_and_its_loss_costs_no
     for other in (0..3).filter(|other| *other != replaced) {
         cluster.stop_node(other).await;
         cluster.start_node(other).await;
-        cluster.agree().await;
+        cluster.wait_for_convergence().await;
     }
-    std::fs::rename(&place, &lost).unwrap();
+    std::fs::rename(&store, &lost).unwrap();
     let status = pull_first(&cluster).await;
     assert_eq!(status.code(), Code::HaNotAvailable, "{status:?}");
     assert!(status.message.contains("old messages lie in"), "{status:?}");
     let late = wire::CreateGroupRequest { name: "late".into(), ..Default::default() };
     cluster.admin(0).await.create_group(late).await.unwrap();
     let mut client = cluster.client(replaced).await;
-    let got = cluster::receive(&mut client, "t", "late", Duration::from_secs(1)).await;
-    assert!(got.is_empty(), "{got:?}");
+    let received = cluster::receive(&mut client, "t", "late", Duration::from_secs(1)).await;
+    assert!(received.is_empty(), "{received:?}");
     send(&cluster, "new", 10).await;
     receive_all(&cluster, "new", "g", 10).await;
     wait_for("a node reports that it cannot see the store", async || {
         let statuses = cluster.status(replaced).await;
-        statuses.iter().any(|it| it.trouble.contains("this node does not see"))
+        statuses.iter().any(|node| node.trouble.contains("this node does not see"))
     })
     .await;
 
     // The rename succeeds only if the nodes wrote nothing to the path of the missing store.
-    std::fs::rename(&lost, &place).unwrap();
+    std::fs::rename(&lost, &store).unwrap();
     receive_all(&cluster, "t", "late", MESSAGES).await;
     receive_all(&cluster, "new", "late", 10).await;
     let first = wire::MessageHistoryRequest { topic: "t".into(), ..Default::default() };
-    let told = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
-    let kinds: Vec<Kind> = told.events.iter().map(wire::HistoryEvent::kind).collect();
+    let history = cluster.admin(replaced).await.message_history(first).await.unwrap().into_inner();
+    let kinds: Vec<Kind> = history.events.iter().map(wire::HistoryEvent::kind).collect();
     assert_eq!(kinds[..3], [Kind::Stored, Kind::HandedOut, Kind::Acked]);
-    assert!(told.events[0].time_ms > 0, "the entry must be read from the store: {told:?}");
+    assert!(history.events[0].time_ms > 0, "the entry must be read from the store: {history:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_learn_in_time_that_the_store_does_not_answer() {
-    let place = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start_with(1, |config| tiered(config, place.path())).await;
-    cluster.create("t", "g").await;
+async fn admin_requests_time_out_when_the_object_store_hangs() {
+    let store = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, store.path())).await;
+    cluster.create_topic_and_group("t", "g").await;
     send(&cluster, "t", 20).await;
-    wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
+    wait_for("closed segments are in the store only", async || has_offloaded_all(&cluster, 0))
+        .await;
     cluster.stop_node(0).await;
     // Reading a named pipe blocks as long as a writer has it open.
-    let first = objects(place.path()).pop_first().unwrap();
+    let first = objects(store.path()).pop_first().unwrap();
     std::fs::remove_file(&first).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(&first).status().unwrap().success());
     let _pipe = std::fs::File::options().read(true).write(true).open(&first).unwrap();
     cluster.start_node(0).await;
-    cluster.ready().await;
+    cluster.wait_until_ready().await;
 
     let (mut peeker, mut finder) = (cluster.admin(0).await, cluster.admin(0).await);
     let peek = wire::PeekMessagesRequest {
@@ -196,8 +198,8 @@ async fn operators_learn_in_time_that_the_store_does_not_answer() {
     let by = Some(By::MessageId("id-0".into()));
     let find = wire::FindMessagesRequest { topic: "t".into(), by, ..Default::default() };
     let both = async { tokio::join!(peeker.peek_messages(peek), finder.find_messages(find)) };
-    let answers = tokio::time::timeout(Duration::from_secs(20), Box::pin(both)).await;
-    let (peeked, found) = answers.expect("the admin requests hang along with the store");
+    let responses = tokio::time::timeout(Duration::from_secs(20), Box::pin(both)).await;
+    let (peeked, found) = responses.expect("the admin requests hang along with the store");
     for status in [peeked.unwrap_err(), found.unwrap_err()] {
         let text = status.message();
         assert!(text.contains("old messages lie in") && text.contains("takes long"), "{status:?}");
@@ -205,18 +207,19 @@ async fn operators_learn_in_time_that_the_store_does_not_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_is_too_large_and_cannot_move_deletes_nothing_in_the_store() {
-    let place = tempfile::tempdir().unwrap();
+async fn size_retention_deletes_no_remote_segments_while_tiering_is_off() {
+    let store = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(1, |config| {
-        tiered(config, place.path());
+        enable_tiering(config, store.path());
         config.retention_bytes = 256 << 10;
         config.retention_interval = Duration::from_millis(5);
     })
     .await;
-    cluster.create("t", "g").await;
-    cluster.create("new", "other").await;
+    cluster.create_topic_and_group("t", "g").await;
+    cluster.create_topic_and_group("new", "other").await;
     send(&cluster, "t", MESSAGES).await;
-    wait_for("closed segments are in the store only", async || has_moved_all(&cluster, 0)).await;
+    wait_for("closed segments are in the store only", async || has_offloaded_all(&cluster, 0))
+        .await;
     cluster.stop_node(0).await;
     let tier_to = cluster.configs[0].tier_to.take();
     cluster.start_node(0).await;
@@ -228,19 +231,19 @@ async fn a_log_that_is_too_large_and_cannot_move_deletes_nothing_in_the_store() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
+async fn nodes_that_do_not_share_a_store_keep_their_local_segments() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start_with(3, |config| {
-        let place = directory.path().join(format!("store-{}", config.node_id));
-        tiered(config, &place);
+        let store = directory.path().join(format!("store-{}", config.node_id));
+        enable_tiering(config, &store);
     })
     .await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     send(&cluster, "t", 20).await;
     let leader = cluster.leader().await;
     wait_for("the followers cannot see the offloaded segments", async || {
         let statuses = cluster.status(leader).await;
-        statuses.iter().filter(|it| it.trouble.contains("this node does not see")).count() == 2
+        statuses.iter().filter(|node| node.trouble.contains("this node does not see")).count() == 2
     })
     .await;
     cluster.stop_node(leader).await;
@@ -250,17 +253,17 @@ async fn nodes_that_do_not_share_a_store_keep_their_own_copies() {
 /// Simulates a leader that was deposed after an upload, before the broker group recorded the
 /// object.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
+async fn a_new_leader_deletes_orphaned_objects() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("store");
-    let mut cluster = Cluster::start_with(1, |config| tiered(config, &place)).await;
-    cluster.create("t", "g").await;
+    let store = directory.path().join("store");
+    let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, &store)).await;
+    cluster.create_topic_and_group("t", "g").await;
     send(&cluster, "t", 20).await;
     wait_for("closed segments are in the store only", async || {
-        !objects(&place).is_empty() && has_moved_all(&cluster, 0)
+        !objects(&store).is_empty() && has_offloaded_all(&cluster, 0)
     })
     .await;
-    let used = objects(&place);
+    let used = objects(&store);
     let first = used.first().unwrap();
     let first_index = first.file_name().unwrap().to_str().unwrap().split_once('-').unwrap().0;
     let next_index = first_index.parse::<u64>().unwrap() + 1;
@@ -270,18 +273,18 @@ async fn a_new_leader_deletes_objects_that_the_group_does_not_use() {
     cluster.stop_node(0).await;
     cluster.start_node(0).await;
     wait_for("the orphan is deleted", async || !orphan.exists()).await;
-    assert!(objects(&place).is_superset(&used));
+    assert!(objects(&store).is_superset(&used));
     receive_all(&cluster, "t", "g", 20).await;
 }
 
 /// This happens to a broker group that was restored from a backup, if the original group has since
 /// deleted the oldest objects.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_object_that_holds_up_retention_is_reported_until_its_loss_is_accepted() {
+async fn a_lost_object_that_blocks_retention_is_reported_until_accepted() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("store");
-    let mut cluster = Cluster::start_with(1, |config| tiered(config, &place)).await;
-    cluster.create("t", "g").await;
+    let store = directory.path().join("store");
+    let mut cluster = Cluster::start_with(1, |config| enable_tiering(config, &store)).await;
+    cluster.create_topic_and_group("t", "g").await;
     let table =
         wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
     cluster.admin(0).await.create_topic(table).await.unwrap();
@@ -291,37 +294,37 @@ async fn a_lost_object_that_holds_up_retention_is_reported_until_its_loss_is_acc
     assert_eq!(code(&sent.status), Code::Ok);
     send(&cluster, "t", 20).await;
     wait_for("closed segments are in the store only", async || {
-        objects(&place).len() >= 2 && has_moved_all(&cluster, 0)
+        objects(&store).len() >= 2 && has_offloaded_all(&cluster, 0)
     })
     .await;
 
     cluster.stop_node(0).await;
-    let old = objects(&place);
+    let old = objects(&store);
     std::fs::remove_file(old.first().unwrap()).unwrap();
     cluster.configs[0].retention = Duration::from_secs(2);
     cluster.start_node(0).await;
     wait_for("the loss is reported", async || {
-        cluster.status(0).await.iter().any(|it| it.trouble.contains("raftmq cluster losses"))
+        cluster.status(0).await.iter().any(|node| node.trouble.contains("raftmq cluster losses"))
     })
     .await;
     assert!(accept_losses(&cluster).await > 0);
     wait_for("retention resumes", async || {
         let statuses = cluster.status(0).await;
-        objects(&place).is_disjoint(&old) && statuses.iter().all(|it| it.trouble.is_empty())
+        objects(&store).is_disjoint(&old) && statuses.iter().all(|node| node.trouble.is_empty())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retention_deletes_messages_in_the_store_but_the_newest_of_each_key() {
+async fn retention_deletes_remote_segments_but_keeps_compacted_messages() {
     let directory = tempfile::tempdir().unwrap();
-    let place = directory.path().join("store");
+    let store = directory.path().join("store");
     let cluster = Cluster::start_with(1, |config| {
-        tiered(config, &place);
+        enable_tiering(config, &store);
         config.retention = Duration::from_secs(2);
     })
     .await;
-    cluster.create("t", "g").await;
+    cluster.create_topic_and_group("t", "g").await;
     let table =
         wire::CreateTopicRequest { name: "table".into(), compacted: true, ..Default::default() };
     cluster.admin(0).await.create_topic(table).await.unwrap();
@@ -330,9 +333,9 @@ async fn retention_deletes_messages_in_the_store_but_the_newest_of_each_key() {
     let mut client = cluster.client(0).await;
     assert_eq!(code(&cluster::send(&mut client, vec![row]).await.status), Code::Ok);
     send(&cluster, "t", 20).await;
-    wait_for("segments are in the store", async || !objects(&place).is_empty()).await;
-    let old = objects(&place);
-    wait_for("the old objects are deleted", async || objects(&place).is_disjoint(&old)).await;
+    wait_for("segments are in the store", async || !objects(&store).is_empty()).await;
+    let old = objects(&store);
+    wait_for("the old objects are deleted", async || objects(&store).is_disjoint(&old)).await;
     let rows = cluster::receive(&mut client, "table", "g", Duration::from_secs(5)).await;
     assert_eq!(rows.len(), 1, "{rows:?}");
 }

@@ -3,9 +3,9 @@
 
 use raftmq_broker::command::Command;
 use raftmq_broker::command::NewMessage;
-use raftmq_broker::command::Release;
 use raftmq_broker::command::Send;
-use raftmq_broker::state::Granted;
+use raftmq_broker::command::Visibility;
+use raftmq_broker::state::Popped;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::v2::TransactionResolution;
@@ -73,7 +73,7 @@ pub fn message(id: &str) -> NewMessage {
         tag_hash: 0,
         message_group_hash: 0,
         key_hashes: Vec::new(),
-        release: Release::AtOnce,
+        visibility: Visibility::Immediate,
         message_id: id.to_owned().into(),
         record: id.to_owned().into(),
         record_offset: 0,
@@ -91,52 +91,52 @@ pub fn send_many(count: u64) -> Command {
 }
 
 pub fn send_at(id: &str, due_ms: u64) -> Command {
-    send(vec![NewMessage { release: Release::At(due_ms), ..message(id) }])
+    send(vec![NewMessage { visibility: Visibility::Delayed(due_ms), ..message(id) }])
 }
 
 pub fn send_half(id: &str, check_ms: u64) -> Command {
-    send(vec![NewMessage { release: Release::OnCommit(check_ms), ..message(id) }])
+    send(vec![NewMessage { visibility: Visibility::OnCommit(check_ms), ..message(id) }])
 }
 
 /// Pops the messages selected by `queues` from topic 1 for group 1.
-pub fn checkout(visible_at_ms: u64, queues: Vec<wire::QueueCheckout>) -> wire::Checkout {
-    wire::Checkout { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
+pub fn pop(visible_at_ms: u64, queues: Vec<wire::QueuePop>) -> wire::Pop {
+    wire::Pop { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
 }
 
 /// Selects new messages of queue 0: advances the cursor over `from..to` and delivers the offsets in
 /// `taken`.
-pub fn fresh(from: u64, to: u64, taken: &[u64]) -> wire::QueueCheckout {
+pub fn new_messages(from: u64, to: u64, taken: &[u64]) -> wire::QueuePop {
     let taken = taken.to_vec();
-    wire::QueueCheckout { from_offset: from, next_offset: to, taken, ..Default::default() }
+    wire::QueuePop { from_offset: from, next_offset: to, taken, ..Default::default() }
 }
 
 /// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred messages.
-pub fn again(offsets: &[u64]) -> wire::QueueCheckout {
-    wire::QueueCheckout { again: offsets.to_vec(), ..Default::default() }
+pub fn redeliveries(offsets: &[u64]) -> wire::QueuePop {
+    wire::QueuePop { again: offsets.to_vec(), ..Default::default() }
 }
 
 /// Returns the receipt for a message that group 1 popped from topic 1.
-pub fn receipt(granted: &Granted) -> wire::Receipt {
+pub fn receipt(popped: &Popped) -> wire::Receipt {
     wire::Receipt {
         group_id: 1,
         topic_id: 1,
-        queue_id: granted.queue_id,
-        offset: granted.offset,
-        nonce: granted.nonce,
+        queue_id: popped.queue_id,
+        offset: popped.offset,
+        nonce: popped.nonce,
     }
 }
 
-pub fn ack(granted: &Granted) -> Command {
-    Command::Ack(wire::Ack { receipt: Some(receipt(granted)) })
+pub fn ack(popped: &Popped) -> Command {
+    Command::Ack(wire::Ack { receipt: Some(receipt(popped)) })
 }
 
-pub fn change(granted: &Granted, visible_at_ms: u64) -> Command {
-    let receipt = Some(receipt(granted));
+pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
+    let receipt = Some(receipt(popped));
     Command::ChangeInvisible(wire::ChangeInvisible { receipt, visible_at_ms, suspended: false })
 }
 
-pub fn dead_letter(granted: &Granted, exhausted: bool) -> Command {
-    let receipt = Some(receipt(granted));
+pub fn dead_letter(popped: &Popped, exhausted: bool) -> Command {
+    let receipt = Some(receipt(popped));
     Command::DeadLetter(wire::DeadLetter { receipt, exhausted })
 }
 
@@ -148,15 +148,20 @@ pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
 
 /// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, at most
 /// twice.
-pub fn fire(until_ms: u64) -> Command {
-    Command::Fire(wire::Fire { until_ms, count: 1000, check_interval_ms: 100, check_max: 2 })
+pub fn fire_timers(until_ms: u64) -> Command {
+    Command::FireTimers(wire::FireTimers {
+        until_ms,
+        count: 1000,
+        check_interval_ms: 100,
+        check_max: 2,
+    })
 }
 
 pub fn recall(timer: &wire::Timer) -> Command {
     Command::Recall(wire::Recall { topic_id: 1, timer: Some(*timer) })
 }
 
-pub fn end(id: &str, resolution: TransactionResolution) -> Command {
+pub fn end_transaction(id: &str, resolution: TransactionResolution) -> Command {
     Command::EndTransaction(wire::EndTransaction {
         topic_id: 1,
         transaction_id: id.to_owned().into(),
@@ -166,7 +171,7 @@ pub fn end(id: &str, resolution: TransactionResolution) -> Command {
 
 /// Moves messages of queue 0 of `topic_id` to queue 0 of topic 1.
 pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
-    let redriven = |offset: &u64| wire::Redriven {
+    let redriven = |offset: &u64| wire::RedrivenMessage {
         queue_id: 0,
         offset: *offset,
         to_topic_id: 1,
@@ -178,8 +183,8 @@ pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
 
 /// Removes the messages at `offsets` from queue 0.
 pub fn discard(topic_id: u32, offsets: &[u64]) -> Command {
-    let place = |offset: &u64| wire::QueueOffset { queue_id: 0, offset: *offset };
-    let messages = offsets.iter().map(place).collect();
+    let position = |offset: &u64| wire::QueueOffset { queue_id: 0, offset: *offset };
+    let messages = offsets.iter().map(position).collect();
     Command::Discard(wire::Discard { topic_id, messages })
 }
 
@@ -188,13 +193,13 @@ pub fn trim(before_log_index: u64) -> Command {
 }
 
 /// Resets the cursor of group 1 in queue 0 of topic 1.
-pub fn reset(offset: u64) -> Command {
+pub fn reset_offset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
     Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues })
 }
 
 /// Commits a consumer offset for group 1 in queue 0 of topic 1.
-pub fn commit(offset: u64) -> Command {
+pub fn commit_offset(offset: u64) -> Command {
     let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
     Command::CommitOffsets(wire::CommitOffsets { group_id: 1, topic_id: 1, queues })
 }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::View;
-use super::view::dead_letters_of;
-use crate::history::{Action, Kind};
+use super::HistoryView;
+use super::view::dead_letter_group;
+use crate::history::{Action, MessageKind};
 
 /// The checkers, in the order in which they are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,22 +87,26 @@ impl Checker {
     }
 
     /// Returns whether the history contains any events relevant to this checker.
-    pub(super) fn has_material(self, view: &View<'_>) -> bool {
-        let sent = |is: fn(&Kind) -> bool| view.sends.iter().any(|send| is(send.kind));
+    pub(super) fn has_relevant_events(self, view: &HistoryView<'_>) -> bool {
+        let sent = |predicate: fn(&MessageKind) -> bool| {
+            view.sends.iter().any(|send| predicate(send.kind))
+        };
         match self {
             Self::Lost | Self::Phantom => !view.sends.is_empty(),
             Self::Duplicate => !view.stored.is_empty() || !view.receives.is_empty(),
             Self::Order | Self::OneValue => view.sightings().next().is_some(),
-            Self::FifoOrder => sent(|kind| matches!(kind, Kind::Fifo { .. } | Kind::Lite { .. })),
-            Self::Lite => sent(|kind| matches!(kind, Kind::Lite { .. })),
-            Self::Delays => sent(|kind| matches!(kind, Kind::Delay { .. })),
-            Self::Transactions => sent(|kind| matches!(kind, Kind::Half { .. })),
+            Self::FifoOrder => {
+                sent(|kind| matches!(kind, MessageKind::Fifo { .. } | MessageKind::Lite { .. }))
+            }
+            Self::Lite => sent(|kind| matches!(kind, MessageKind::Lite { .. })),
+            Self::Delays => sent(|kind| matches!(kind, MessageKind::Delay { .. })),
+            Self::Transactions => sent(|kind| matches!(kind, MessageKind::Half { .. })),
             Self::Pull => {
                 let mut actions = view.operations.iter().map(|operation| operation.action());
                 actions.any(|action| matches!(action, Action::Pull { .. }))
             }
             Self::DeadLetters => {
-                view.stored.iter().any(|one| dead_letters_of(one.place.topic).is_some())
+                view.stored.iter().any(|stored| dead_letter_group(stored.position.topic).is_some())
             }
             Self::Linearizable => !view.admins.is_empty(),
             Self::Leaders | Self::Replicas => !view.statuses.is_empty(),
@@ -134,13 +138,13 @@ pub struct Expectations {
     /// The group must acknowledge sends again within this time, which is shorter than the fault.
     /// The limit shows that the group failed over instead of waiting, so it always applies.
     pub failover_max_ms: Option<u64>,
-    /// Whether the latency limits apply: `write_gap_max_ms`, `settling_max_ms` and `late_max_ms`.
+    /// Whether the latency limits apply: `write_gap_max_ms`, `latency_recovery_max_ms` and `late_max_ms`.
     pub benchmark: bool,
     /// The maximum time without an acknowledged send around a fault, in milliseconds.
     pub write_gap_max_ms: Option<u64>,
     /// The maximum time after a fault ends until the send latency is back to its baseline, in
     /// milliseconds.
-    pub settling_max_ms: Option<u64>,
+    pub latency_recovery_max_ms: Option<u64>,
     /// The tolerance for clock skew and drift on the nodes, in milliseconds. It applies to
     /// invisible times, due times and transaction checks.
     pub clock_slack_ms: u64,
@@ -171,7 +175,7 @@ impl Default for Expectations {
             failover_max_ms: None,
             benchmark: true,
             write_gap_max_ms: None,
-            settling_max_ms: None,
+            latency_recovery_max_ms: None,
             clock_slack_ms: 100,
             late_max_ms: 3000,
         }

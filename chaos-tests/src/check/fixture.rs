@@ -1,7 +1,7 @@
 //! A builder of handwritten histories for the checker tests.
 
-use super::{Checker, Expectations, Finding, View, run};
-use crate::history::{Action, Delivery, Event, Kind, Phase, Stage};
+use super::{Checker, Expectations, Finding, HistoryView, run};
+use crate::history::{Action, Delivery, Event, FaultStage, MessageKind, Phase};
 
 /// A history under construction. Consecutive events are 1 ms apart, and use topic `t` unless
 /// specified otherwise.
@@ -10,7 +10,7 @@ pub struct History {
     next_ns: u64,
 }
 
-const MS: u64 = 1_000_000;
+const NS_PER_MS: u64 = 1_000_000;
 
 impl History {
     pub fn new() -> Self {
@@ -19,7 +19,7 @@ impl History {
 
     /// Returns a valid history with three replicas, a leader change during a fault, a send with an
     /// unknown outcome, a redelivery after the invisible time, and a complete drain.
-    pub fn good() -> Self {
+    pub fn valid() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").admin(9, "topic", "t", "create", Some(false));
         history.status("n1", "leader", 1, 1, 1).sent_at("a", 0).sent_at("b", 1);
@@ -44,7 +44,7 @@ impl History {
 
     /// Returns a long valid history with four concurrent producers, four queues, and a fault that
     /// starts halfway. Each message adds about eight events.
-    pub fn good_and_long(messages: u64) -> Self {
+    pub fn valid_long(messages: u64) -> Self {
         let mut history = Self::new();
         let value = |number| format!("v{number}");
         history.mark("warm_up");
@@ -52,12 +52,14 @@ impl History {
             if first == messages / 8 * 4 {
                 history.mark("faults").fault_begins("kill", "n1");
             }
-            (0..4).for_each(|at| _ = history.send_begins(10 + at, &value(first + u64::from(at))));
-            (0..4).rev().for_each(|at| {
-                history.send_ok(10 + at, &value(first + u64::from(at)), first / 4);
+            (0..4).for_each(|producer| {
+                _ = history.send_begins(10 + producer, &value(first + u64::from(producer)))
+            });
+            (0..4).rev().for_each(|producer| {
+                history.send_ok(10 + producer, &value(first + u64::from(producer)), first / 4);
             });
             history.status("n2", "leader", 1, first, first);
-            let values: Vec<String> = (0..4).map(|at| value(first + at)).collect();
+            let values: Vec<String> = (0..4).map(|producer| value(first + producer)).collect();
             let deliveries: Vec<_> = values.iter().map(|value| (value.as_str(), 1)).collect();
             history.received("g", &deliveries, 30_000);
             values.iter().for_each(|value| _ = history.acked("g", value, 1));
@@ -74,19 +76,19 @@ impl History {
     }
 
     /// Runs one checker on the history, with no tolerance for clock skew.
-    pub fn judged(&self, checker: Checker) -> Finding {
+    pub fn check(&self, checker: Checker) -> Finding {
         let expect = Expectations { clock_slack_ms: 0, ..Expectations::default() };
-        run(checker, &View::new(&self.events), &expect)
+        run(checker, &HistoryView::new(&self.events), &expect)
     }
 
     /// Runs one checker and returns the texts of its violations.
-    pub fn texts(&self, checker: Checker) -> Vec<String> {
-        self.judged(checker).violations.into_iter().map(|violation| violation.text).collect()
+    pub fn violation_texts(&self, checker: Checker) -> Vec<String> {
+        self.check(checker).violations.into_iter().map(|violation| violation.text).collect()
     }
 
     /// Sets the time of the next event.
     pub fn at(&mut self, time_ms: u64) -> &mut Self {
-        self.next_ns = time_ms * MS;
+        self.next_ns = time_ms * NS_PER_MS;
         self
     }
 
@@ -100,40 +102,40 @@ impl History {
         self.events.push(Event {
             index: self.events.len() as u64,
             time_ns: self.next_ns,
-            wall_ms: self.next_ns / MS,
+            wall_ms: self.next_ns / NS_PER_MS,
             process,
             phase,
             action,
             node: node.map(str::to_owned),
             error: None,
         });
-        self.next_ns += MS;
+        self.next_ns += NS_PER_MS;
         self
     }
 
     /// Returns a valid history with FIFO, lite topic, delayed, transactional, pulled and
     /// dead-lettered messages, and one fault after which all clients resume.
-    pub fn good_features() -> Self {
+    pub fn valid_with_all_features() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").group("g", 2, true).status("n1", "leader", 1, 1, 1);
         // FIFO: "x1" is never acknowledged, and "y1" is delivered while message group "x" is
         // blocked.
-        history.sent_in("x", "x1").sent_in("x", "x2").received("g", &[("x1", 1)], 10_000);
+        history.sent_fifo("x", "x1").sent_fifo("x", "x2").received("g", &[("x1", 1)], 10_000);
         history
             .at(3_000)
-            .sent_in("y", "y1")
+            .sent_fifo("y", "y1")
             .received("g", &[("y1", 1)], 10_000)
             .acked("g", "y1", 1);
         history.at(11_000).received("g", &[("x1", 2)], 10_000);
         history.at(22_000).received("g", &[("x2", 1)], 10_000).acked("g", "x2", 1);
         // Delayed messages: one is delivered and one is recalled.
-        history.sent_later("due", 30_000).sent_later("back", 30_000).recall(Phase::Ok, "back");
+        history.sent_delayed("due", 30_000).sent_delayed("back", 30_000).recall(Phase::Ok, "back");
         history.at(29_000).receive_begins(3, "g").at(30_005);
         history.receive_ends(3, "g", &[("due", 1)], 10_000).acked("g", "due", 1);
         // Transactions: one is committed, one is rolled back after a check, and one is never
         // decided.
-        history.sent_half("yes").ended("yes", true).ended("yes", true);
-        history.sent_half("no").at(32_000).checked("no").ended("no", false);
+        history.sent_half("yes").decided("yes", true).decided("yes", true);
+        history.sent_half("no").at(32_000).checked("no").decided("no", false);
         history.end_transaction(Phase::Fail, "no", true).sent_half("never");
         history.received("g", &[("yes", 1)], 10_000).acked("g", "yes", 1);
         history.subscribed(Phase::Ok, "g", &["z"]);
@@ -145,8 +147,8 @@ impl History {
         // "x1" is dead-lettered, but a pull consumer still reads it from its original queue.
         let stored = ["x1", "x2", "y1", "due", "yes", "last", "z1"];
         let all: Vec<_> = stored.into_iter().zip(0..).collect();
-        history.got_offset(None).pulled(0, &all[..4], 4).kept_offset(Phase::Ok, 4);
-        history.got_offset(Some(4)).pulled(4, &all[4..], 7).pulled(7, &[], 7);
+        history.query_offset(None).pulled(0, &all[..4], 4).commit_offset(Phase::Ok, 4);
+        history.query_offset(Some(4)).pulled(4, &all[4..], 7).pulled(7, &[], 7);
         history.mark("drained");
         for node in ["n1", "n2", "n3"] {
             history.status(node, if node == "n2" { "leader" } else { "follower" }, 2, 9, 9);
@@ -189,33 +191,43 @@ impl History {
     }
 
     /// Adds the invocation of a FIFO send.
-    pub fn send_begins_in(&mut self, process: u32, message_group: &str, value: &str) -> &mut Self {
+    pub fn fifo_send_begins(
+        &mut self,
+        process: u32,
+        message_group: &str,
+        value: &str,
+    ) -> &mut Self {
         let message_group = message_group.to_owned();
-        self.push(process, Phase::Invoke, send_of(value, Kind::Fifo { message_group }), None)
+        self.push(
+            process,
+            Phase::Invoke,
+            send_with_kind(value, MessageKind::Fifo { message_group }),
+            None,
+        )
     }
 
     /// Adds an acknowledged FIFO send.
-    pub fn sent_in(&mut self, message_group: &str, value: &str) -> &mut Self {
-        self.send_begins_in(1, message_group, value);
+    pub fn sent_fifo(&mut self, message_group: &str, value: &str) -> &mut Self {
+        self.fifo_send_begins(1, message_group, value);
         let message_group = message_group.to_owned();
-        self.push(1, Phase::Ok, send_of(value, Kind::Fifo { message_group }), None)
+        self.push(1, Phase::Ok, send_with_kind(value, MessageKind::Fifo { message_group }), None)
     }
 
     /// Adds an acknowledged send to a lite topic.
     pub fn sent_lite(&mut self, lite_topic: &str, value: &str) -> &mut Self {
-        let action = send_of(value, Kind::Lite { lite_topic: lite_topic.to_owned() });
+        let action = send_with_kind(value, MessageKind::Lite { lite_topic: lite_topic.to_owned() });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
     /// Adds an acknowledged send of a delayed message that is due at `due_ms`.
-    pub fn sent_later(&mut self, value: &str, due_ms: u64) -> &mut Self {
-        let action = send_of(value, Kind::Delay { due_ms });
+    pub fn sent_delayed(&mut self, value: &str, due_ms: u64) -> &mut Self {
+        let action = send_with_kind(value, MessageKind::Delay { due_ms });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
     /// Adds an acknowledged send of a half message whose transaction check is due after one second.
     pub fn sent_half(&mut self, value: &str) -> &mut Self {
-        let action = send_of(value, Kind::Half { recovery_ms: 1_000 });
+        let action = send_with_kind(value, MessageKind::Half { recovery_ms: 1_000 });
         self.push(1, Phase::Invoke, action.clone(), None).push(1, Phase::Ok, action, None)
     }
 
@@ -227,7 +239,7 @@ impl History {
         self.push(6, Phase::Invoke, action.clone(), None).push(6, phase, action, None)
     }
 
-    pub fn ended(&mut self, value: &str, commit: bool) -> &mut Self {
+    pub fn decided(&mut self, value: &str, commit: bool) -> &mut Self {
         self.end_transaction(Phase::Ok, value, commit)
     }
 
@@ -260,7 +272,7 @@ impl History {
     }
 
     /// Adds a successful request to dead-letter a message.
-    pub fn gave_up(&mut self, group: &str, value: &str, attempt: u32) -> &mut Self {
+    pub fn dead_lettered(&mut self, group: &str, value: &str, attempt: u32) -> &mut Self {
         let (group, topic, value) = (group.to_owned(), "t".to_owned(), value.to_owned());
         let action = Action::DeadLetter { group, topic, value, attempt };
         self.push(4, Phase::Invoke, action.clone(), None).push(4, Phase::Ok, action, None)
@@ -283,13 +295,13 @@ impl History {
         self.push(5, Phase::Ok, action(deliveries.collect(), Some(next)), None)
     }
 
-    pub fn kept_offset(&mut self, phase: Phase, offset: u64) -> &mut Self {
+    pub fn commit_offset(&mut self, phase: Phase, offset: u64) -> &mut Self {
         let (group, topic) = ("g".into(), "t".into());
         let action = Action::UpdateOffset { group, topic, queue_id: 0, offset };
         self.push(5, Phase::Invoke, action.clone(), None).push(5, phase, action, None)
     }
 
-    pub fn got_offset(&mut self, offset: Option<u64>) -> &mut Self {
+    pub fn query_offset(&mut self, offset: Option<u64>) -> &mut Self {
         let action = |offset| {
             let (group, topic) = ("g".into(), "t".into());
             Action::GetOffset { group, topic, queue_id: 0, offset }
@@ -434,23 +446,29 @@ impl History {
     }
 
     pub fn fault_begins(&mut self, name: &str, target: &str) -> &mut Self {
-        self.push(0, Phase::Info, fault(name, target, Stage::Begin, None), None)
+        self.push(0, Phase::Info, fault(name, target, FaultStage::Begin, None), None)
     }
 
-    pub fn fault_ends(&mut self, name: &str, target: &str, bit: bool) -> &mut Self {
-        self.push(0, Phase::Info, fault(name, target, Stage::End, Some(bit)), None)
+    pub fn fault_ends(&mut self, name: &str, target: &str, had_effect: bool) -> &mut Self {
+        self.push(0, Phase::Info, fault(name, target, FaultStage::End, Some(had_effect)), None)
     }
 
-    pub fn mark(&mut self, what: &str) -> &mut Self {
-        self.push(0, Phase::Info, Action::Mark { what: what.into() }, None)
+    pub fn mark(&mut self, name: &str) -> &mut Self {
+        self.push(0, Phase::Info, Action::Mark { what: name.into() }, None)
     }
 }
 
 fn send(value: &str, message_id: Option<String>, offset: Option<u64>) -> Action {
-    Action::Send { topic: "t".into(), value: value.into(), message_id, offset, kind: Kind::Normal }
+    Action::Send {
+        topic: "t".into(),
+        value: value.into(),
+        message_id,
+        offset,
+        kind: MessageKind::Normal,
+    }
 }
 
-fn send_of(value: &str, kind: Kind) -> Action {
+fn send_with_kind(value: &str, kind: MessageKind) -> Action {
     let (topic, value, message_id) = ("t".into(), value.to_owned(), Some(format!("id-{value}")));
     Action::Send { topic, value, message_id, offset: None, kind }
 }
@@ -465,13 +483,13 @@ fn receive(group: &str, deliveries: Vec<Delivery>, invisible_ms: u64) -> Action 
     }
 }
 
-fn delivery(value: &str, attempt: u32, place: Option<(u32, u64)>) -> Delivery {
+fn delivery(value: &str, attempt: u32, position: Option<(u32, u64)>) -> Delivery {
     Delivery {
         value: value.into(),
         message_id: format!("id-{value}"),
         attempt,
-        queue_id: place.map(|(queue_id, _)| queue_id),
-        offset: place.map(|(_, offset)| offset),
+        queue_id: position.map(|(queue_id, _)| queue_id),
+        offset: position.map(|(_, offset)| offset),
     }
 }
 
@@ -479,11 +497,11 @@ fn ack(group: &str, value: &str, attempt: u32) -> Action {
     Action::Ack { group: group.into(), topic: "t".into(), value: value.into(), attempt }
 }
 
-fn fault(name: &str, target: &str, stage: Stage, bit: Option<bool>) -> Action {
+fn fault(name: &str, target: &str, stage: FaultStage, had_effect: Option<bool>) -> Action {
     let parameters = match name {
         "emptied-disk" => serde_json::json!({ "emptied": [target] }),
         _ => serde_json::Value::Null,
     };
     let (name, targets) = (name.into(), vec![target.into()]);
-    Action::Fault { name, targets, stage, bit, evidence: None, parameters }
+    Action::Fault { name, targets, stage, bit: had_effect, evidence: None, parameters }
 }

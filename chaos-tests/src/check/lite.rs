@@ -13,59 +13,60 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::judge::{Judge, ms};
+use super::finding_builder::{FindingBuilder, ns_to_ms};
 use super::operation::{Operation, Outcome};
-use super::view::{Receive, View};
+use super::view::{HistoryView, ReceiveOp};
 use super::window::Window;
 use super::{Checker, Finding};
-use crate::history::{Action, Kind};
+use crate::history::{Action, MessageKind};
 
 /// The maximum time from the end of a fault to the next lite topic delivery.
 const GAP_NS_MAX: u64 = 5_000_000_000;
 
 /// Checks that each delivery went to a subscriber of its lite topic, and that deliveries resume
 /// soon after each fault. The verdict is unknown unless some client resumed without resubscribing.
-pub fn check(view: &View<'_>) -> Finding {
-    let mut judge = Judge::new(Checker::Lite);
-    let subscriptions = Subscriptions::of(view);
+pub fn check(view: &HistoryView<'_>) -> Finding {
+    let mut report = FindingBuilder::new(Checker::Lite);
+    let subscriptions = Subscriptions::new(view);
     let mut deliveries = Vec::new();
-    let mut first_asked_ns: HashMap<&str, u64> = HashMap::new();
+    let mut first_invoke_ns: HashMap<&str, u64> = HashMap::new();
     for receive in &view.receives {
-        let mut asked_ns = receive.operation.invoke_ns();
+        let mut invoke_ns = receive.operation.invoke_ns();
         if let Some(attempt_id) = receive.attempt_id {
-            asked_ns = *first_asked_ns.entry(attempt_id).or_insert(asked_ns);
+            invoke_ns = *first_invoke_ns.entry(attempt_id).or_insert(invoke_ns);
         }
         let Some(end) = receive.operation.end else { continue };
         for delivery in receive.deliveries {
             let message = view.messages.get(&(receive.topic, &*delivery.value));
-            let Some(Kind::Lite { lite_topic }) = message.map(|message| message.send.kind) else {
+            let Some(MessageKind::Lite { lite_topic }) = message.map(|message| message.send.kind)
+            else {
                 continue;
             };
             let process = receive.operation.invoke.process;
             deliveries.push((end.time_ns, process));
-            let between = (asked_ns, end.time_ns);
-            if !subscriptions.may_have(receive, process, lite_topic, between) {
+            let interval = (invoke_ns, end.time_ns);
+            if !subscriptions.may_be_subscribed(receive, process, lite_topic, interval) {
                 let (value, group) = (&delivery.value, receive.group);
                 let text = format!(
                     "group {group}: {value} came to process {process}, which does not subscribe to \
                      {lite_topic}"
                 );
-                judge.violation(text, receive.operation.lines());
+                report.violation(text, receive.operation.event_indexes());
             }
         }
     }
-    let mut kept = 0;
+    let mut resumed = 0;
     for window in &view.windows {
-        judge_gap(view, window, &deliveries, &mut judge);
-        kept += subscriptions.kept(window, &deliveries);
+        check_delivery_gap(view, window, &deliveries, &mut report);
+        resumed += subscriptions.count_resumed(window, &deliveries);
     }
     if deliveries.is_empty() {
-        judge.unknown("no lite topic message was delivered");
-    } else if kept == 0 {
-        judge.unknown("no client resumed receiving after a fault without resubscribing");
+        report.unknown("no lite topic message was delivered");
+    } else if resumed == 0 {
+        report.unknown("no client resumed receiving after a fault without resubscribing");
     }
-    judge.finish(format!(
-        "{} deliveries; clients resumed after a fault without resubscribing {kept} times",
+    report.finish(format!(
+        "{} deliveries; clients resumed after a fault without resubscribing {resumed} times",
         deliveries.len()
     ))
 }
@@ -74,26 +75,26 @@ pub fn check(view: &View<'_>) -> Finding {
 struct Subscriptions<'a>(HashMap<u32, Vec<(Operation<'a>, BTreeSet<&'a str>)>>);
 
 impl<'a> Subscriptions<'a> {
-    fn of(view: &View<'a>) -> Self {
-        let mut said: HashMap<u32, Vec<_>> = HashMap::new();
+    fn new(view: &HistoryView<'a>) -> Self {
+        let mut updates: HashMap<u32, Vec<_>> = HashMap::new();
         for operation in &view.operations {
             let Action::Subscribe { lite_topics, .. } = operation.action() else { continue };
-            let all = lite_topics.iter().map(String::as_str).collect();
-            said.entry(operation.invoke.process).or_default().push((*operation, all));
+            let subscribed = lite_topics.iter().map(String::as_str).collect();
+            updates.entry(operation.invoke.process).or_default().push((*operation, subscribed));
         }
-        Self(said)
+        Self(updates)
     }
 
     /// Returns whether `process` may have been subscribed to `lite_topic` at any time in the
     /// interval.
-    fn may_have(
+    fn may_be_subscribed(
         &self,
-        receive: &Receive<'_>,
+        receive: &ReceiveOp<'_>,
         process: u32,
         lite_topic: &str,
         (from_ns, until_ns): (u64, u64),
     ) -> bool {
-        let of_group = |operation: &Operation<'_>| match operation.action() {
+        let matches_receive = |operation: &Operation<'_>| match operation.action() {
             Action::Subscribe { group, topic, .. } => {
                 group == receive.group && topic == receive.topic
             }
@@ -101,40 +102,46 @@ impl<'a> Subscriptions<'a> {
         };
         // Consider the last update acknowledged before the interval, all later updates, and all
         // updates with an unknown outcome.
-        let said = self.0.get(&process).into_iter().flatten();
-        let said: Vec<_> = said.filter(|(operation, _)| of_group(operation)).collect();
-        let counted =
+        let updates = self.0.get(&process).into_iter().flatten();
+        let updates: Vec<_> = updates.filter(|(operation, _)| matches_receive(operation)).collect();
+        let acknowledged_before =
             |operation: &Operation<'_>| operation.ok_ns().is_some_and(|ok_ns| ok_ns < from_ns);
-        let last = said.iter().rposition(|(operation, _)| counted(operation)).unwrap_or(0);
-        said.iter().enumerate().any(|(position, (operation, all))| {
-            let may_count = match operation.outcome() {
+        let last =
+            updates.iter().rposition(|(operation, _)| acknowledged_before(operation)).unwrap_or(0);
+        updates.iter().enumerate().any(|(position, (operation, subscribed))| {
+            let may_apply = match operation.outcome() {
                 Outcome::Ok => position >= last,
                 Outcome::Unknown => true,
                 Outcome::Fail => false,
             };
-            may_count && operation.invoke_ns() <= until_ns && all.contains(lite_topic)
+            may_apply && operation.invoke_ns() <= until_ns && subscribed.contains(lite_topic)
         })
     }
 
     /// Counts the processes that received a message soon after the fault without having
     /// resubscribed since the fault began.
-    fn kept(&self, window: &Window<'_>, deliveries: &[(u64, u32)]) -> usize {
+    fn count_resumed(&self, window: &Window<'_>, deliveries: &[(u64, u32)]) -> usize {
         let Some(end) = window.end else { return 0 };
         let until_ns = end.time_ns.saturating_add(GAP_NS_MAX);
         let begin_ns = window.begin.time_ns;
-        let silent = |(at_ns, process): &&(u64, u32)| {
-            let said = self.0.get(process).into_iter().flatten();
-            let mut times_ns = said.map(|(operation, _)| operation.invoke_ns());
-            times_ns.all(|said_ns| said_ns < begin_ns || said_ns > *at_ns)
+        let did_not_resubscribe = |(at_ns, process): &&(u64, u32)| {
+            let updates = self.0.get(process).into_iter().flatten();
+            let mut times_ns = updates.map(|(operation, _)| operation.invoke_ns());
+            times_ns.all(|update_ns| update_ns < begin_ns || update_ns > *at_ns)
         };
         let soon = deliveries.iter().filter(|(at_ns, _)| (end.time_ns..until_ns).contains(at_ns));
-        soon.filter(silent).map(|(_, process)| process).collect::<BTreeSet<_>>().len()
+        soon.filter(did_not_resubscribe).map(|(_, process)| process).collect::<BTreeSet<_>>().len()
     }
 }
 
 /// Reports a violation if deliveries do not resume soon after a fault, provided that a message was
 /// sent.
-fn judge_gap(view: &View<'_>, window: &Window<'_>, deliveries: &[(u64, u32)], judge: &mut Judge) {
+fn check_delivery_gap(
+    view: &HistoryView<'_>,
+    window: &Window<'_>,
+    deliveries: &[(u64, u32)],
+    report: &mut FindingBuilder,
+) {
     let Some(end) = window.end else { return };
     let end_ns = end.time_ns;
     let until_ns = end_ns.saturating_add(GAP_NS_MAX);
@@ -143,7 +150,7 @@ fn judge_gap(view: &View<'_>, window: &Window<'_>, deliveries: &[(u64, u32)], ju
     if others.any(|begin_ns| (end_ns..until_ns).contains(&begin_ns)) {
         return;
     }
-    let lite = |kind: &Kind| matches!(kind, Kind::Lite { .. });
+    let lite = |kind: &MessageKind| matches!(kind, MessageKind::Lite { .. });
     let mut sends = view.sends.iter().filter(|send| lite(send.kind));
     let is_sent = sends.any(|send| {
         let ok_ns = send.operation.ok_ns().unwrap_or(0);
@@ -155,10 +162,10 @@ fn judge_gap(view: &View<'_>, window: &Window<'_>, deliveries: &[(u64, u32)], ju
     if is_sent && gap_ns > GAP_NS_MAX {
         let text = format!(
             "no lite topic message was delivered for {} ms after {}",
-            ms(GAP_NS_MAX),
+            ns_to_ms(GAP_NS_MAX),
             window.title()
         );
-        judge.violation(text, window.lines());
+        report.violation(text, window.event_indexes());
     }
 }
 
@@ -177,43 +184,43 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_subscribed_to_must_not_come() {
+    fn delivery_without_subscription_is_a_violation() {
         let mut history = sent();
         history.received("g", &[("x1", 1)], 10_000);
-        assert_eq!(history.texts(Lite), [""; 0]);
+        assert_eq!(history.violation_texts(Lite), [""; 0]);
         history.received("g", &[("y1", 1)], 10_000);
         assert_eq!(
-            history.texts(Lite),
+            history.violation_texts(Lite),
             ["group g: y1 came to process 3, which does not subscribe to y"]
         );
         // The subscription does not apply to another group.
         let mut history = sent();
         history.received("h", &[("x1", 1)], 10_000);
-        assert_eq!(history.texts(Lite).len(), 1);
+        assert_eq!(history.violation_texts(Lite).len(), 1);
     }
 
     #[test]
-    fn what_was_given_up_must_not_come_any_more() {
+    fn delivery_after_unsubscribe_is_a_violation() {
         let mut history = sent();
         history.subscribed(Phase::Ok, "g", &["y"]).received("g", &[("x1", 1)], 10_000);
-        assert_eq!(history.texts(Lite).len(), 1);
+        assert_eq!(history.violation_texts(Lite).len(), 1);
         // After an update with an unknown outcome, either subscription may be in effect.
         let mut history = sent();
         history.subscribed(Phase::Unknown, "g", &["y"]);
         history.received("g", &[("x1", 1), ("y1", 1)], 10_000);
-        assert_eq!(history.texts(Lite), [""; 0]);
+        assert_eq!(history.violation_texts(Lite), [""; 0]);
         let mut history = sent();
         history.subscribed(Phase::Fail, "g", &["y"]).received("g", &[("y1", 1)], 10_000);
-        assert_eq!(history.texts(Lite).len(), 1);
+        assert_eq!(history.violation_texts(Lite).len(), 1);
     }
 
     #[test]
-    fn deliveries_go_on_after_a_fault() {
+    fn deliveries_must_resume_after_a_fault() {
         let after = |ms: u64| {
             let mut history = sent();
             history.at(1_000).fault_begins("kill", "n1").fault_ends("kill", "n1", true);
             history.sent_lite("x", "x2").at(ms).received("g", &[("x1", 1)], 10_000);
-            history.judged(Lite)
+            history.check(Lite)
         };
         assert_eq!(after(2_000).verdict, Verdict::Pass);
         let finding = after(9_000);

@@ -14,58 +14,58 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::chain::{Chain, Key};
-use super::judge::{Judge, ms};
+use super::chain::{ChainKey, DeliveryChain};
+use super::finding_builder::{FindingBuilder, ns_to_ms};
 use super::operation::Outcome;
-use super::view::{Places, Send, View, dead_letters_of};
+use super::view::{HistoryView, Positions, SendOp, dead_letter_group};
 use super::{Checker, Expectations, Finding};
 use crate::history::Action;
 
 /// Checks that every acknowledged send is in the final read of every replica, and was received and
 /// acknowledged by each group that receives from its topic.
-pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
-    let mut judge = Judge::new(Checker::Lost);
+pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
+    let mut report = FindingBuilder::new(Checker::Lost);
     let mut acknowledged = acknowledged(view);
-    let looked_at = format!("acknowledged sends: {}", acknowledged.len());
+    let summary = format!("acknowledged sends: {}", acknowledged.len());
     if acknowledged.is_empty() {
-        judge.unknown("no send was acknowledged");
+        report.unknown("no send was acknowledged");
     }
     let Some(drained) = view.drained() else {
-        judge.unknown("the final read is incomplete: no `drained` mark followed by `end`");
-        return judge.finish(looked_at);
+        report.unknown("the final read is incomplete: no `drained` mark followed by `end`");
+        return report.finish(summary);
     };
-    acknowledged.retain(|send| view.is_owed(send, drained));
-    let storage = Storage::at_the_end(view, expect, drained.index);
-    for node in storage.replicas.iter().filter(|node| !storage.held.contains_key(**node)) {
-        judge.unknown(format!("the final read has no messages from {node}"));
+    acknowledged.retain(|send| view.must_be_delivered(send, drained));
+    let storage = Storage::from_final_read(view, expect, drained.index);
+    for node in storage.replicas.iter().filter(|node| !storage.contents.contains_key(**node)) {
+        report.unknown(format!("the final read has no messages from {node}"));
     }
     if storage.replicas.is_empty() {
-        judge.unknown("no replica was read");
+        report.unknown("no replica was read");
     }
-    let consumption = Consumption::of(view);
-    let trimmed = Trimmed::of(view);
+    let consumption = Consumption::new(view);
+    let trimmed = Trimmed::new(view);
     let mut lost = 0;
     for send in &acknowledged {
-        let may_be_gone = trimmed.may_hold(send);
-        let not_stored = if may_be_gone { None } else { storage.lacking(send) };
-        let not_consumed = consumption.lacking(send, may_be_gone);
-        let ways: Vec<String> = not_stored.into_iter().chain(not_consumed).collect();
-        if !ways.is_empty() {
+        let may_be_trimmed = trimmed.may_include(send);
+        let not_stored = if may_be_trimmed { None } else { storage.describe_missing(send) };
+        let not_consumed = consumption.describe_unconsumed(send, may_be_trimmed);
+        let problems: Vec<String> = not_stored.into_iter().chain(not_consumed).collect();
+        if !problems.is_empty() {
             lost += 1;
-            let at_ms = send.operation.ok_ns().map_or(0, ms);
-            let Send { topic, value, .. } = send;
-            let ways = ways.join(", ");
-            let text = format!("{value} of topic {topic}, acknowledged at {at_ms} ms: {ways}");
-            judge.violation(text, send.operation.lines());
+            let at_ms = send.operation.ok_ns().map_or(0, ns_to_ms);
+            let SendOp { topic, value, .. } = send;
+            let problems = problems.join(", ");
+            let text = format!("{value} of topic {topic}, acknowledged at {at_ms} ms: {problems}");
+            report.violation(text, send.operation.event_indexes());
         }
     }
     let groups = consumption.groups.values().flatten().collect::<BTreeSet<_>>().len();
     let nodes = storage.replicas.len();
-    judge.finish(format!("{looked_at}, replicas: {nodes}, consumer groups: {groups}, lost: {lost}"))
+    report.finish(format!("{summary}, replicas: {nodes}, consumer groups: {groups}, lost: {lost}"))
 }
 
-fn acknowledged<'a, 'v>(view: &'v View<'a>) -> Vec<&'v Send<'a>> {
-    let ok = |send: &&Send<'_>| send.operation.outcome() == Outcome::Ok;
+fn acknowledged<'a, 'v>(view: &'v HistoryView<'a>) -> Vec<&'v SendOp<'a>> {
+    let ok = |send: &&SendOp<'_>| send.operation.outcome() == Outcome::Ok;
     let sends = view.sends.iter().filter(ok);
     sends.filter(|send| !view.is_topic_deleted(send.topic)).collect()
 }
@@ -73,25 +73,25 @@ fn acknowledged<'a, 'v>(view: &'v View<'a>) -> Vec<&'v Send<'a>> {
 /// The contents of each replica in the final read.
 struct Storage<'a> {
     replicas: Vec<&'a str>,
-    held: HashMap<&'a str, HashSet<(&'a str, &'a str)>>,
+    contents: HashMap<&'a str, HashSet<(&'a str, &'a str)>>,
 }
 
 impl<'a> Storage<'a> {
-    fn at_the_end(view: &'a View<'_>, expect: &'a Expectations, drained: u64) -> Self {
-        let mut held: HashMap<&str, HashSet<(&str, &str)>> = HashMap::new();
-        for one in view.stored.iter().filter(|one| one.event.index > drained) {
-            held.entry(one.node).or_default().insert((one.place.topic, one.value));
+    fn from_final_read(view: &'a HistoryView<'_>, expect: &'a Expectations, drained: u64) -> Self {
+        let mut contents: HashMap<&str, HashSet<(&str, &str)>> = HashMap::new();
+        for stored in view.stored.iter().filter(|stored| stored.event.index > drained) {
+            contents.entry(stored.node).or_default().insert((stored.position.topic, stored.value));
         }
         let replicas = view.replicas(&expect.replicas);
-        held.retain(|node, _| replicas.contains(node));
-        Self { replicas, held }
+        contents.retain(|node, _| replicas.contains(node));
+        Self { replicas, contents }
     }
 
     /// Describes the replicas that were read and lack the message, if there are any.
-    fn lacking(&self, send: &Send<'_>) -> Option<String> {
-        let read = self.replicas.iter().filter_map(|node| Some((*node, self.held.get(node)?)));
-        let lacks = read.filter(|(_, held)| !held.contains(&(send.topic, send.value)));
-        let nodes: Vec<&str> = lacks.map(|(node, _)| node).collect();
+    fn describe_missing(&self, send: &SendOp<'_>) -> Option<String> {
+        let read = self.replicas.iter().filter_map(|node| Some((*node, self.contents.get(node)?)));
+        let missing = read.filter(|(_, contents)| !contents.contains(&(send.topic, send.value)));
+        let nodes: Vec<&str> = missing.map(|(node, _)| node).collect();
         (!nodes.is_empty()).then(|| format!("not stored at {}", nodes.join(", ")))
     }
 }
@@ -100,42 +100,43 @@ impl<'a> Storage<'a> {
 struct Consumption<'v> {
     /// The groups that receive from each topic.
     groups: BTreeMap<&'v str, BTreeSet<&'v str>>,
-    chains: &'v BTreeMap<Key<'v>, Chain<'v>>,
+    chains: &'v BTreeMap<ChainKey<'v>, DeliveryChain<'v>>,
     /// The group and value of each dead letter that a replica stored or a consumer received.
-    dead: HashSet<(&'v str, &'v str)>,
+    dead_letters: HashSet<(&'v str, &'v str)>,
 }
 
 impl<'v> Consumption<'v> {
-    fn of(view: &'v View<'v>) -> Self {
+    fn new(view: &'v HistoryView<'v>) -> Self {
         let mut groups = BTreeMap::<_, BTreeSet<_>>::new();
-        let mut dead: HashSet<(&str, &str)> = view.dead_letters.keys().copied().collect();
+        let mut dead_letters: HashSet<(&str, &str)> = view.dead_letters.keys().copied().collect();
         for receive in &view.receives {
             if !view.is_group_deleted(receive.group) {
                 groups.entry(receive.topic).or_default().insert(receive.group);
             }
-            if let Some(by) = dead_letters_of(receive.topic) {
-                dead.extend(receive.deliveries.iter().map(|letter| (by, &*letter.value)));
+            if let Some(group) = dead_letter_group(receive.topic) {
+                dead_letters
+                    .extend(receive.deliveries.iter().map(|letter| (group, &*letter.value)));
             }
         }
-        Self { groups, chains: &view.chains, dead }
+        Self { groups, chains: &view.chains, dead_letters }
     }
 
-    /// Describes each group that has not finished consuming the message. With `may_be_gone`, only
+    /// Describes each group that has not finished consuming the message. With `may_be_trimmed`, only
     /// groups that received the message are reported.
-    fn lacking(&self, send: &Send<'_>, may_be_gone: bool) -> Vec<String> {
+    fn describe_unconsumed(&self, send: &SendOp<'_>, may_be_trimmed: bool) -> Vec<String> {
         let groups = self.groups.get(send.topic).into_iter().flatten();
-        let lacks = groups.filter_map(|group| {
+        let missing = groups.filter_map(|group| {
             let chain = self.chains.get(&(*group, send.topic, send.value));
             let is_acked = chain.is_some_and(|chain| !chain.acks.is_empty());
-            if is_acked || self.dead.contains(&(*group, send.value)) {
+            if is_acked || self.dead_letters.contains(&(*group, send.value)) {
                 None
-            } else if chain.is_some_and(|chain| !chain.handed.is_empty()) {
+            } else if chain.is_some_and(|chain| !chain.deliveries.is_empty()) {
                 Some(format!("received and never acknowledged by group {group}"))
             } else {
-                (!may_be_gone).then(|| format!("never received by group {group}"))
+                (!may_be_trimmed).then(|| format!("never received by group {group}"))
             }
         });
-        lacks.collect()
+        missing.collect()
     }
 }
 
@@ -144,19 +145,19 @@ struct Trimmed<'a> {
     /// The highest observed `min_offset` of each queue. `topics` has the maximum per topic.
     queues: HashMap<(&'a str, u32), u64>,
     topics: HashMap<&'a str, u64>,
-    places: &'a Places<'a>,
+    positions: &'a Positions<'a>,
 }
 
 impl<'a> Trimmed<'a> {
-    fn of(view: &'a View<'a>) -> Self {
+    fn new(view: &'a HistoryView<'a>) -> Self {
         let mut trimmed =
-            Self { queues: HashMap::new(), topics: HashMap::new(), places: view.places() };
+            Self { queues: HashMap::new(), topics: HashMap::new(), positions: view.positions() };
         for event in view.events {
             let Action::Trimmed { topic, queue_id, min_offset } = &event.action else { continue };
             let queue = trimmed.queues.entry((topic, *queue_id)).or_default();
             *queue = (*queue).max(*min_offset);
-            let all = trimmed.topics.entry(topic).or_default();
-            *all = (*all).max(*min_offset);
+            let topic_max = trimmed.topics.entry(topic).or_default();
+            *topic_max = (*topic_max).max(*min_offset);
         }
         trimmed
     }
@@ -164,14 +165,14 @@ impl<'a> Trimmed<'a> {
     /// Returns whether retention may have deleted the message. A send acknowledgement has no queue
     /// ID, so if the message was never observed in a queue, the highest `min_offset` of the topic
     /// is used.
-    fn may_hold(&self, send: &Send<'_>) -> bool {
-        let Some(furthest) = self.topics.get(send.topic) else { return false };
-        match (self.places.get(&(send.topic, send.value)), send.offset) {
-            (Some((place, _)), _) => {
-                let min = self.queues.get(&(place.topic, place.queue_id));
-                min.is_some_and(|min| place.offset < *min)
+    fn may_include(&self, send: &SendOp<'_>) -> bool {
+        let Some(highest_min_offset) = self.topics.get(send.topic) else { return false };
+        match (self.positions.get(&(send.topic, send.value)), send.offset) {
+            (Some((position, _)), _) => {
+                let min = self.queues.get(&(position.topic, position.queue_id));
+                min.is_some_and(|min| position.offset < *min)
             }
-            (None, Some(offset)) => offset < *furthest,
+            (None, Some(offset)) => offset < *highest_min_offset,
             (None, None) => true,
         }
     }
@@ -185,109 +186,113 @@ mod tests {
     use crate::history::Phase;
 
     #[test]
-    fn a_message_that_one_replica_lacks_is_lost() {
+    fn message_missing_on_one_replica_is_lost() {
         let mut history = History::new();
         history.sent("a").sent("b").mark("drained");
         history.stored("n1", 0, 0, "a").stored("n1", 0, 1, "b").stored("n2", 0, 0, "a").mark("end");
-        let finding = history.judged(Lost);
+        let finding = history.check(Lost);
         let text = "b of topic t, acknowledged at 3 ms: not stored at n2".to_owned();
         assert_eq!(finding.violations, [Violation { text, events: vec![2, 3] }]);
         assert_eq!(finding.verdict, Verdict::Fail);
     }
 
     #[test]
-    fn sends_that_failed_or_have_no_known_outcome_may_be_gone() {
+    fn failed_or_unknown_sends_may_be_missing() {
         let mut history = History::new();
         history.sent("a").send_begins(2, "b").send_fails(2, "b").send_begins(2, "c");
         history.send_unknown(2, "c").send_begins(2, "d");
         history.mark("drained").stored("n1", 0, 0, "a").mark("end");
-        assert_eq!(history.judged(Lost).verdict, Verdict::Pass);
+        assert_eq!(history.check(Lost).verdict, Verdict::Pass);
     }
 
     #[test]
-    fn a_group_that_missed_a_message_lost_it() {
+    fn message_not_consumed_by_a_group_is_lost() {
         let mut history = History::new();
         history.sent("a").sent("b").received("g", &[("a", 1)], 10).acked("g", "a", 1);
         history.received("h", &[("a", 1), ("b", 1)], 10).acked("h", "a", 1);
         history.ack_begins(4, "h", "b", 1).ack_ends(4, Phase::Fail, "h", "b", 1);
         history.mark("drained").stored("n1", 0, 0, "a").stored("n1", 0, 1, "b").mark("end");
-        let finding = history.judged(Lost);
-        let ways = "never received by group g, received and never acknowledged by group h";
-        let text = format!("b of topic t, acknowledged at 3 ms: {ways}");
+        let finding = history.check(Lost);
+        let problems = "never received by group g, received and never acknowledged by group h";
+        let text = format!("b of topic t, acknowledged at 3 ms: {problems}");
         assert_eq!(finding.violations, [Violation { text, events: vec![2, 3] }]);
     }
 
     #[test]
-    fn what_is_due_or_committed_is_lost_as_well() {
+    fn missing_due_or_committed_message_is_lost() {
         let mut history = History::new();
-        history.sent_later("due", 1_000).sent_later("far", 90_000).sent_later("back", 1_000);
-        history.recall(Phase::Ok, "back").sent_half("yes").ended("yes", true).sent_half("no");
+        history.sent_delayed("due", 1_000).sent_delayed("far", 90_000).sent_delayed("back", 1_000);
+        history.recall(Phase::Ok, "back").sent_half("yes").decided("yes", true).sent_half("no");
         history
             .received("g", &[], 10)
             .at(5_000)
             .mark("drained")
             .stored("n1", 0, 0, "x")
             .mark("end");
-        let ways = "not stored at n1, never received by group g";
+        let problems = "not stored at n1, never received by group g";
         let expected = [("due", 1), ("yes", 9)].map(|(value, at_ms)| {
-            format!("{value} of topic t, acknowledged at {at_ms} ms: {ways}")
+            format!("{value} of topic t, acknowledged at {at_ms} ms: {problems}")
         });
-        assert_eq!(history.texts(Lost), expected);
+        assert_eq!(history.violation_texts(Lost), expected);
     }
 
     #[test]
-    fn an_ack_without_known_outcome_or_a_dead_letter_ends_consumption() {
+    fn unknown_ack_or_dead_letter_counts_as_consumed() {
         let mut history = History::new();
         history.sent("a").sent("b").received("g", &[("a", 1), ("b", 17)], 10);
         history.ack_begins(4, "g", "a", 1).ack_ends(4, Phase::Unknown, "g", "a", 1);
         history.mark("drained").stored("n1", 0, 0, "a").stored("n1", 0, 1, "b");
         history.stored_in("%DLQ%g", "n1", 0, 0, "b").mark("end");
-        let finding = history.judged(Lost);
+        let finding = history.check(Lost);
         assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
     }
 
     #[test]
-    fn only_what_lies_below_the_min_offset_may_be_trimmed() {
+    fn only_messages_below_min_offset_may_be_trimmed() {
         let mut history = History::new();
         history.sent_at("a", 0).sent_at("b", 1).sent_at("c", 2).trimmed(2);
         history.mark("drained").stored("n1", 0, 9, "x").mark("end");
-        let finding = history.judged(Lost);
+        let finding = history.check(Lost);
         assert_eq!(finding.violation_count, 1);
         assert!(finding.violations[0].text.starts_with("c of topic t"));
         // The queue of "b" is known, and it was not trimmed.
         let mut history = History::new();
         history.sent_at("b", 1).trimmed(2).stored("n1", 5, 1, "b");
         history.mark("drained").stored("n1", 0, 2, "x").mark("end");
-        assert_eq!(history.judged(Lost).violation_count, 1);
+        assert_eq!(history.check(Lost).violation_count, 1);
     }
 
     #[test]
-    fn retention_may_not_take_what_a_group_has_received_and_not_acknowledged() {
+    fn retention_must_not_delete_in_flight_messages() {
         let mut history = History::new();
         history.sent_at("a", 0).sent_at("b", 1).sent_at("c", 2).trimmed(3);
         history.received("g", &[("a", 1), ("b", 1)], 10).acked("g", "a", 1);
         history.mark("drained").stored("n1", 0, 9, "x").mark("end");
-        let finding = history.judged(Lost);
+        let finding = history.check(Lost);
         assert_eq!(finding.violation_count, 1);
         let text = &finding.violations[0].text;
         assert!(text.ends_with("received and never acknowledged by group g"), "{text}");
     }
 
     #[test]
-    fn without_a_complete_final_reading_it_is_unknown() {
+    fn incomplete_final_read_is_unknown() {
         let mut history = History::new();
         history.sent("a").mark("drained").stored("n1", 0, 0, "a");
-        assert_eq!(history.judged(Lost).verdict, Verdict::Unknown);
+        assert_eq!(history.check(Lost).verdict, Verdict::Unknown);
         let mut history = History::new();
         history.sent("a").status("n2", "follower", 1, 1, 1).mark("drained");
         history.stored("n1", 0, 0, "a").mark("end");
-        let finding = history.judged(Lost);
+        let finding = history.check(Lost);
         assert_eq!(finding.verdict, Verdict::Unknown);
-        assert!(finding.note.contains("the final read has no messages from n2"), "{}", finding.note);
+        assert!(
+            finding.note.contains("the final read has no messages from n2"),
+            "{}",
+            finding.note
+        );
         // A `stored` event before the `drained` mark is not part of the final read.
         let mut history = History::new();
         history.sent("a").stored("n1", 0, 0, "a").mark("drained").mark("end");
-        assert_eq!(history.judged(Lost).verdict, Verdict::Unknown);
+        assert_eq!(history.check(Lost).verdict, Verdict::Unknown);
     }
 
     #[test]
@@ -295,6 +300,6 @@ mod tests {
         let mut history = History::new();
         history.sent("a").admin(2, "topic", "t", "delete", Some(true)).mark("drained");
         history.status("n1", "leader", 1, 1, 1).mark("end");
-        assert_eq!(history.judged(Lost).violation_count, 0);
+        assert_eq!(history.check(Lost).violation_count, 0);
     }
 }

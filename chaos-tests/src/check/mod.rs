@@ -25,13 +25,14 @@ pub mod availability;
 mod chain;
 pub mod dead_letters;
 pub mod delays;
+mod deliverable;
 pub mod duplicate;
 mod expectations;
 pub mod fifo_order;
+mod finding_builder;
 #[cfg(test)]
 pub(crate) mod fixture;
-mod judge;
-mod later;
+mod latency_recovery;
 pub mod leaders;
 pub mod linearizable;
 pub mod lite;
@@ -42,7 +43,6 @@ pub mod order;
 pub mod phantom;
 pub mod pull;
 pub mod replicas;
-mod settling;
 pub mod transactions;
 pub mod vacuity;
 mod view;
@@ -53,7 +53,7 @@ use serde::Serialize;
 pub(crate) use self::availability::write_gaps_ms;
 pub use self::expectations::{Checker, Expectations};
 pub(crate) use self::operation::Outcome;
-pub use self::view::View;
+pub use self::view::HistoryView;
 use crate::history::Event;
 
 /// The result of one checker.
@@ -109,16 +109,16 @@ impl Verdict {
 /// it, unless [`Expectations::skipped`] lists it. For example, a drill without lite topics has no
 /// `lite` finding, but if it requires that checker, the finding is unknown.
 pub fn all(events: &[Event], expect: &Expectations) -> Vec<Finding> {
-    let view = View::new(events);
+    let view = HistoryView::new(events);
     let applies = |checker: &Checker| {
         !expect.skipped.contains(checker)
-            && (expect.required.contains(checker) || checker.has_material(&view))
+            && (expect.required.contains(checker) || checker.has_relevant_events(&view))
     };
-    let applying = Checker::ALL.into_iter().filter(applies);
-    applying.map(|checker| run(checker, &view, expect)).collect()
+    let applicable = Checker::ALL.into_iter().filter(applies);
+    applicable.map(|checker| run(checker, &view, expect)).collect()
 }
 
-fn run(checker: Checker, view: &View<'_>, expect: &Expectations) -> Finding {
+fn run(checker: Checker, view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     match checker {
         Checker::Lost => lost::check(view, expect),
         Checker::Phantom => phantom::check(view),
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn good_histories_pass_every_checker() {
         let mut passed = std::collections::BTreeSet::new();
-        for history in [History::good(), History::good_features()] {
+        for history in [History::valid(), History::valid_with_all_features()] {
             let findings = all(&history.events, &Expectations::default());
             for finding in &findings {
                 assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_history_proves_nothing() {
+    fn empty_history_is_unknown_for_every_checker() {
         let expect = Expectations { required: Checker::ALL.into(), ..Expectations::default() };
         let findings = all(&[], &expect);
         assert_eq!(findings.len(), Checker::ALL.len());
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checker_without_material_is_left_out_unless_required_or_skipped() {
+    fn checker_runs_if_relevant_or_required_unless_skipped() {
         let names = |expect: &Expectations| -> Vec<String> {
             let mut history = History::new();
             history.sent("a").mark("end");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn findings_are_the_same_each_time() {
+    fn findings_are_deterministic() {
         let mut history = History::new();
         for number in 0..200 {
             history.sent(&format!("v{number}"));
@@ -203,25 +203,25 @@ mod tests {
 
     #[test]
     fn a_long_good_history_passes() {
-        let history = History::good_and_long(8_000);
+        let history = History::valid_long(8_000);
         for finding in all(&history.events, &Expectations::default()) {
             assert_eq!(finding.verdict, Verdict::Pass, "{finding:?}");
         }
     }
 
-    /// Returns the names of the checkers that fail after `damage` has modified the last event for
+    /// Returns the names of the checkers that fail after `corrupt` has modified the last event for
     /// which it returns `true`.
-    fn failing(damage: fn(&mut Action) -> bool) -> Vec<String> {
-        let mut history = History::good_and_long(100);
-        history.events.iter_mut().rev().any(|event| damage(&mut event.action));
+    fn failing_checkers(corrupt: fn(&mut Action) -> bool) -> Vec<String> {
+        let mut history = History::valid_long(100);
+        history.events.iter_mut().rev().any(|event| corrupt(&mut event.action));
         let findings = all(&history.events, &Expectations::default()).into_iter();
         let failing = findings.filter(|finding| finding.verdict == Verdict::Fail);
         failing.map(|finding| finding.checker).collect()
     }
 
     #[test]
-    fn one_wrong_line_in_a_long_history_is_enough() {
-        assert_eq!(failing(|_| false), [""; 0]);
+    fn one_corrupt_event_in_a_long_history_is_detected() {
+        assert_eq!(failing_checkers(|_| false), [""; 0]);
         let other_value = |action: &mut Action| match action {
             Action::Stored { value, .. } => {
                 *value = "never sent".into();
@@ -229,7 +229,7 @@ mod tests {
             }
             _ => false,
         };
-        assert_eq!(failing(other_value), ["lost", "phantom", "one_value"]);
+        assert_eq!(failing_checkers(other_value), ["lost", "phantom", "one_value"]);
         let other_offset = |action: &mut Action| match action {
             Action::Stored { offset, .. } => {
                 *offset += 1;
@@ -237,7 +237,7 @@ mod tests {
             }
             _ => false,
         };
-        assert_eq!(failing(other_offset), ["duplicate"]);
+        assert_eq!(failing_checkers(other_offset), ["duplicate"]);
         let other_state = |action: &mut Action| match action {
             Action::Status { state_hash, .. } => {
                 *state_hash += 1;
@@ -245,7 +245,7 @@ mod tests {
             }
             _ => false,
         };
-        assert_eq!(failing(other_state), ["replicas"]);
+        assert_eq!(failing_checkers(other_state), ["replicas"]);
         let second_leader = |action: &mut Action| match action {
             Action::Status { role, .. } => {
                 *role = "leader".into();
@@ -253,7 +253,7 @@ mod tests {
             }
             _ => false,
         };
-        assert_eq!(failing(second_leader), ["leaders"]);
+        assert_eq!(failing_checkers(second_leader), ["leaders"]);
         let delivered_again = |action: &mut Action| match action {
             Action::Receive { deliveries, .. } if !deliveries.is_empty() => {
                 deliveries[0] =
@@ -262,40 +262,40 @@ mod tests {
             }
             _ => false,
         };
-        assert_eq!(failing(delivered_again), ["phantom", "duplicate"]);
+        assert_eq!(failing_checkers(delivered_again), ["phantom", "duplicate"]);
     }
 
     /// Generates events of valid histories in random order, some with a different phase, process,
     /// time or node.
-    fn odd_lines() -> impl Strategy<Value = Vec<Event>> {
+    fn malformed_history() -> impl Strategy<Value = Vec<Event>> {
         let phases = [Phase::Invoke, Phase::Ok, Phase::Fail, Phase::Unknown, Phase::Info];
         let phase = prop::option::of(prop::sample::select(phases.to_vec()));
         let times = vec![0, 1, u64::MAX / 2, u64::MAX - 1, u64::MAX];
         let time_ns = prop::option::of(prop::sample::select(times));
-        let good = [History::good().events, History::good_features().events].concat();
+        let good = [History::valid().events, History::valid_with_all_features().events].concat();
         let good = prop::sample::select(good);
-        let line = (good, phase, time_ns, prop::option::of(0_u32..4), any::<bool>());
-        let odd = line.prop_map(|(mut event, phase, time_ns, process, has_node)| {
+        let event_parts = (good, phase, time_ns, prop::option::of(0_u32..4), any::<bool>());
+        let mutated = event_parts.prop_map(|(mut event, phase, time_ns, process, has_node)| {
             event.phase = phase.unwrap_or(event.phase);
             event.time_ns = time_ns.unwrap_or(event.time_ns);
             event.process = process.unwrap_or(event.process);
             event.node = event.node.filter(|_| has_node);
             event
         });
-        prop::collection::vec(odd, 0..60)
+        prop::collection::vec(mutated, 0..60)
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn odd_lines_never_panic(lines in odd_lines()) {
+        fn malformed_history_never_panics(events in malformed_history()) {
             let expect = Expectations {
                 required: Checker::ALL.into(),
                 write_gap_max_ms: Some(10),
                 ..Expectations::default()
             };
-            let findings = all(&lines, &expect);
+            let findings = all(&events, &expect);
             prop_assert_eq!(findings.len(), Checker::ALL.len());
             for finding in findings {
                 let is_failed = finding.verdict == Verdict::Fail;

@@ -2,63 +2,67 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::judge::Judge;
+use super::finding_builder::FindingBuilder;
 use super::operation::Outcome;
-use super::view::{MessagePosition, Sighting, View};
+use super::view::{HistoryView, MessagePosition, Sighting};
 use super::{Checker, Finding};
 
 /// Checks that all replicas and deliveries agree on the message at each topic, queue and offset,
 /// and that each message is stored at the offset in its send response. Deleted topics are excluded.
-pub fn check(view: &View<'_>) -> Finding {
-    let mut judge = Judge::new(Checker::OneValue);
+pub fn check(view: &HistoryView<'_>) -> Finding {
+    let mut report = FindingBuilder::new(Checker::OneValue);
     let mut first: HashMap<MessagePosition<'_>, Sighting<'_>> = HashMap::new();
     // Each conflicting message is reported once per position, however often it is observed.
-    let mut others: BTreeMap<(MessagePosition<'_>, &str, &str), Sighting<'_>> = BTreeMap::new();
+    let mut conflicts: BTreeMap<(MessagePosition<'_>, &str, &str), Sighting<'_>> = BTreeMap::new();
     let mut seen_count = 0;
     for seen in view.sightings() {
         seen_count += 1;
-        match first.get(&seen.place) {
-            None => _ = first.insert(seen.place, seen),
-            Some(first) if same(first, &seen) => (),
+        match first.get(&seen.position) {
+            None => _ = first.insert(seen.position, seen),
+            Some(first) if is_same_message(first, &seen) => (),
             Some(_) => {
-                _ = others.entry((seen.place, seen.value, seen.message_id)).or_insert(seen);
+                _ = conflicts.entry((seen.position, seen.value, seen.message_id)).or_insert(seen);
             }
         }
     }
-    for ((place, ..), other) in &others {
-        if let Some(one) = first.get(place) {
-            let text = format!("{place} is {} and {}", named(one), named(other));
-            judge.violation(text, [one.line, other.line]);
+    for ((position, ..), conflict) in &conflicts {
+        if let Some(original) = first.get(position) {
+            let text = format!("{position} is {} and {}", describe(original), describe(conflict));
+            report.violation(text, [original.event_index, conflict.event_index]);
         }
     }
-    judge_acknowledged(view, &mut judge);
+    check_acknowledged_offsets(view, &mut report);
     if first.is_empty() {
-        judge.unknown("no message has a known position");
+        report.unknown("no message has a known position");
     }
-    judge.finish(format!("{} positions, {seen_count} observations", first.len()))
+    report.finish(format!("{} positions, {seen_count} observations", first.len()))
 }
 
 /// Returns whether two sightings are of the same message. An empty ID matches any ID, because some
 /// clients do not expose IDs.
-fn same(one: &Sighting<'_>, other: &Sighting<'_>) -> bool {
-    let ids = [one.message_id, other.message_id];
-    one.value == other.value && (ids[0] == ids[1] || ids.contains(&""))
+fn is_same_message(left: &Sighting<'_>, right: &Sighting<'_>) -> bool {
+    let ids = [left.message_id, right.message_id];
+    left.value == right.value && (ids[0] == ids[1] || ids.contains(&""))
 }
 
-fn named(seen: &Sighting<'_>) -> String {
-    let whose = seen.node.map_or_else(|| "to a consumer".to_owned(), |node| format!("at {node}"));
-    format!("{} (id {}) {whose}", seen.value, seen.message_id)
+fn describe(seen: &Sighting<'_>) -> String {
+    let source = seen.node.map_or_else(|| "to a consumer".to_owned(), |node| format!("at {node}"));
+    format!("{} (id {}) {source}", seen.value, seen.message_id)
 }
 
-fn judge_acknowledged(view: &View<'_>, judge: &mut Judge) {
-    let places = view.places();
+fn check_acknowledged_offsets(view: &HistoryView<'_>, report: &mut FindingBuilder) {
+    let positions = view.positions();
     for send in view.sends.iter().filter(|send| send.operation.outcome() == Outcome::Ok) {
-        let Some(told) = send.offset else { continue };
-        let Some((place, line)) = places.get(&(send.topic, send.value)) else { continue };
-        if place.offset != told {
-            let text =
-                format!("{} is stored at {place} but its send returned offset {told}", send.value);
-            judge.violation(text, send.operation.lines().chain([*line]));
+        let Some(returned_offset) = send.offset else { continue };
+        let Some((position, event_index)) = positions.get(&(send.topic, send.value)) else {
+            continue;
+        };
+        if position.offset != returned_offset {
+            let text = format!(
+                "{} is stored at {position} but its send returned offset {returned_offset}",
+                send.value
+            );
+            report.violation(text, send.operation.event_indexes().chain([*event_index]));
         }
     }
 }
@@ -70,11 +74,11 @@ mod tests {
     use super::Checker::OneValue;
 
     #[test]
-    fn nodes_that_disagree_about_a_place_are_found() {
+    fn replicas_that_disagree_on_a_position_are_detected() {
         let mut history = History::new();
         history.stored("n1", 0, 0, "a").stored("n2", 0, 0, "b").stored("n3", 0, 0, "b");
         history.stored("n1", 1, 0, "b");
-        let finding = history.judged(OneValue);
+        let finding = history.check(OneValue);
         let text = "topic t queue 0 offset 0 is a (id id-a) at n1 and b (id id-b) at n2";
         assert_eq!(finding.violation_count, 1);
         assert_eq!(finding.violations[0].text, text);
@@ -82,34 +86,34 @@ mod tests {
     }
 
     #[test]
-    fn a_place_that_changes_on_one_node_is_found() {
+    fn position_that_changes_on_one_node_is_detected() {
         let mut history = History::new();
         history.stored("n1", 0, 0, "a").fault_begins("kill", "n1").stored("n1", 0, 0, "b");
-        assert_eq!(history.judged(OneValue).violation_count, 1);
+        assert_eq!(history.check(OneValue).violation_count, 1);
     }
 
     #[test]
-    fn a_consumer_that_got_something_else_from_a_place_is_found() {
+    fn delivery_that_differs_from_the_replica_is_detected() {
         let mut history = History::new();
         history.received_at("g", "a", 0, 0).received_at("h", "a", 0, 0).stored("n1", 0, 0, "b");
-        let finding = history.judged(OneValue);
+        let finding = history.check(OneValue);
         assert_eq!(finding.violation_count, 1);
         assert!(finding.violations[0].text.ends_with("a (id id-a) to a consumer"));
     }
 
     #[test]
-    fn a_message_lies_where_its_producer_was_told() {
+    fn stored_offset_must_match_the_send_response() {
         let mut history = History::new();
         history.sent_at("a", 4).stored("n1", 0, 5, "a");
         let text = "a is stored at topic t queue 0 offset 5 but its send returned offset 4";
-        assert_eq!(history.judged(OneValue).violations[0].text, text);
+        assert_eq!(history.check(OneValue).violations[0].text, text);
     }
 
     #[test]
-    fn a_topic_made_anew_begins_anew() {
+    fn deleted_topic_may_reuse_offsets() {
         let mut history = History::new();
         history.stored("n1", 0, 0, "a").admin(1, "topic", "t", "delete", Some(true));
         history.stored("n1", 0, 0, "b");
-        assert_eq!(history.judged(OneValue).verdict, Verdict::Unknown);
+        assert_eq!(history.check(OneValue).verdict, Verdict::Unknown);
     }
 }

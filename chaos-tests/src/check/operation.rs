@@ -47,7 +47,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Returns the indexes of the invocation and completion events.
-    pub(super) fn lines(&self) -> impl Iterator<Item = u64> + use<> {
+    pub(super) fn event_indexes(&self) -> impl Iterator<Item = u64> + use<> {
         [Some(self.invoke.index), self.end.map(|end| end.index)].into_iter().flatten()
     }
 }
@@ -56,29 +56,32 @@ impl<'a> Operation<'a> {
 /// invocation.
 ///
 /// If a process invokes an operation while another is pending, the earlier one remains unknown.
-pub(super) fn pair(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
-    let (mut operations, mut stray) = (Vec::<Operation<'_>>::new(), Vec::new());
-    let mut open: HashMap<u32, usize> = HashMap::new();
+pub(super) fn pair_events(events: &[Event]) -> (Vec<Operation<'_>>, Vec<u64>) {
+    let (mut operations, mut unmatched_ends) = (Vec::<Operation<'_>>::new(), Vec::new());
+    let mut pending: HashMap<u32, usize> = HashMap::new();
     for event in events {
         match event.phase {
             Phase::Info => (),
             Phase::Invoke => {
-                open.insert(event.process, operations.len());
+                pending.insert(event.process, operations.len());
                 operations.push(Operation { invoke: event, end: None });
             }
             Phase::Ok | Phase::Fail | Phase::Unknown => {
-                let begun = open.remove(&event.process).and_then(|at| operations.get_mut(at));
-                match begun {
-                    Some(begun) if ends(begun.invoke, event) => begun.end = Some(event),
-                    _ => stray.push(event.index),
+                let operation =
+                    pending.remove(&event.process).and_then(|index| operations.get_mut(index));
+                match operation {
+                    Some(operation) if is_completion_of(operation.invoke, event) => {
+                        operation.end = Some(event)
+                    }
+                    _ => unmatched_ends.push(event.index),
                 }
             }
         }
     }
-    (operations, stray)
+    (operations, unmatched_ends)
 }
 
-fn ends(invoke: &Event, end: &Event) -> bool {
+fn is_completion_of(invoke: &Event, end: &Event) -> bool {
     discriminant(&invoke.action) == discriminant(&end.action) && end.time_ns >= invoke.time_ns
 }
 
@@ -88,25 +91,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn begins_and_ends_of_concurrent_processes_are_paired() {
+    fn invocations_and_completions_are_paired_per_process() {
         let mut history = History::new();
         history.send_begins(1, "a").send_begins(2, "b");
         history.send_ok(2, "b", 0).send_fails(1, "a").send_begins(1, "c").send_begins(1, "d");
-        let (operations, stray) = pair(&history.events);
-        let seen: Vec<_> =
-            operations.iter().map(|one| (one.outcome(), one.lines().count())).collect();
+        let (operations, unmatched_ends) = pair_events(&history.events);
+        let seen: Vec<_> = operations
+            .iter()
+            .map(|operation| (operation.outcome(), operation.event_indexes().count()))
+            .collect();
         let (open, none) = ((Outcome::Unknown, 1), Vec::<u64>::new());
         assert_eq!(seen, [(Outcome::Fail, 2), (Outcome::Ok, 2), open, open]);
-        assert_eq!(stray, none);
+        assert_eq!(unmatched_ends, none);
     }
 
     #[test]
-    fn an_end_without_its_begin_is_stray() {
+    fn completion_without_invocation_is_unmatched() {
         let mut history = History::new();
         history.send_ok(1, "a", 0);
         history.send_begins(2, "b").ack_ends(2, Phase::Ok, "g", "b", 1).send_ok(2, "b", 0);
-        let (operations, stray) = pair(&history.events);
-        assert_eq!(stray, [0, 2, 3]);
+        let (operations, unmatched_ends) = pair_events(&history.events);
+        assert_eq!(unmatched_ends, [0, 2, 3]);
         assert_eq!(operations[0].outcome(), Outcome::Unknown);
     }
 }

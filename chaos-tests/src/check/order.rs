@@ -5,60 +5,63 @@
 
 use std::collections::BTreeMap;
 
-use super::judge::{Judge, ms};
-use super::view::{MessagePosition, Send, View};
+use super::finding_builder::{FindingBuilder, ns_to_ms};
+use super::view::{HistoryView, MessagePosition, SendOp};
 use super::{Checker, Finding};
-use crate::history::Kind;
+use crate::history::MessageKind;
 
 /// Checks that, within each queue, A has a lower offset than B if send A was acknowledged before
 /// send B was invoked. The outcome of B is irrelevant once B is stored. Deleted topics are
 /// excluded.
-pub fn check(view: &View<'_>) -> Finding {
-    let mut judge = Judge::new(Checker::Order);
+pub fn check(view: &HistoryView<'_>) -> Finding {
+    let mut report = FindingBuilder::new(Checker::Order);
     let queues = queues(view);
     let messages: usize = queues.values().map(Vec::len).sum();
-    queues.values().for_each(|queue| judge_queue(queue, &mut judge));
+    queues.values().for_each(|queue| check_queue(queue, &mut report));
     if messages == 0 {
-        judge.unknown("no sent message has a known position");
+        report.unknown("no sent message has a known position");
     }
-    judge.finish(format!("{messages} messages in {} queues", queues.len()))
+    report.finish(format!("{messages} messages in {} queues", queues.len()))
 }
 
-struct Placed<'v> {
-    send: &'v Send<'v>,
-    place: MessagePosition<'v>,
-    line: u64,
+struct QueuedSend<'v> {
+    send: &'v SendOp<'v>,
+    position: MessagePosition<'v>,
+    event_index: u64,
 }
 
 /// Returns the messages of each queue in offset order, keyed by topic and queue ID.
-fn queues<'v>(view: &'v View<'_>) -> BTreeMap<(&'v str, u32), Vec<Placed<'v>>> {
-    let mut queues: BTreeMap<(&str, u32), Vec<Placed<'_>>> = BTreeMap::new();
+fn queues<'v>(view: &'v HistoryView<'_>) -> BTreeMap<(&'v str, u32), Vec<QueuedSend<'v>>> {
+    let mut queues: BTreeMap<(&str, u32), Vec<QueuedSend<'_>>> = BTreeMap::new();
     // Delayed and half messages are appended to their queue at an unknown time after the send.
-    let at_once = |send: &&Send<'_>| {
-        matches!(send.kind, Kind::Normal | Kind::Fifo { .. } | Kind::Lite { .. })
+    let is_immediate = |send: &&SendOp<'_>| {
+        matches!(
+            send.kind,
+            MessageKind::Normal | MessageKind::Fifo { .. } | MessageKind::Lite { .. }
+        )
     };
     // A retry with the same message ID is deduplicated, so only the first send counts.
-    for send in view.messages.values().map(|message| &message.send).filter(at_once) {
-        if let Some((place, line)) = view.places().get(&(send.topic, send.value)) {
-            let queue = queues.entry((place.topic, place.queue_id)).or_default();
-            queue.push(Placed { send, place: *place, line: *line });
+    for send in view.messages.values().map(|message| &message.send).filter(is_immediate) {
+        if let Some((position, event_index)) = view.positions().get(&(send.topic, send.value)) {
+            let queue = queues.entry((position.topic, position.queue_id)).or_default();
+            queue.push(QueuedSend { send, position: *position, event_index: *event_index });
         }
     }
     for queue in queues.values_mut() {
-        queue.sort_by_key(|one| (one.place.offset, one.send.operation.invoke.index));
+        queue.sort_by_key(|queued| (queued.position.offset, queued.send.operation.invoke.index));
     }
     queues
 }
 
-fn judge_queue(queue: &[Placed<'_>], judge: &mut Judge) {
+fn check_queue(queue: &[QueuedSend<'_>], report: &mut FindingBuilder) {
     // The earliest acknowledged message among the messages at higher offsets.
-    let mut first: Option<(u64, &Placed<'_>)> = None;
+    let mut first: Option<(u64, &QueuedSend<'_>)> = None;
     for late in queue.iter().rev() {
         let began_ns = late.send.operation.invoke_ns();
         if let Some((ok_ns, early)) = first.filter(|(ok_ns, _)| *ok_ns < began_ns)
-            && early.place.offset > late.place.offset
+            && early.position.offset > late.position.offset
         {
-            judge.violation(sentence(early, ok_ns, late), lines(early, late));
+            report.violation(violation_text(early, ok_ns, late), cited_events(early, late));
         }
         if let Some(ok_ns) = late.send.operation.ok_ns()
             && first.is_none_or(|(first_ns, _)| ok_ns < first_ns)
@@ -68,19 +71,19 @@ fn judge_queue(queue: &[Placed<'_>], judge: &mut Judge) {
     }
 }
 
-fn sentence(early: &Placed<'_>, ok_ns: u64, late: &Placed<'_>) -> String {
-    let (ok_ms, began_ms) = (ms(ok_ns), ms(late.send.operation.invoke_ns()));
-    let (early_place, late_offset) = (early.place, late.place.offset);
+fn violation_text(early: &QueuedSend<'_>, ok_ns: u64, late: &QueuedSend<'_>) -> String {
+    let (ok_ms, began_ms) = (ns_to_ms(ok_ns), ns_to_ms(late.send.operation.invoke_ns()));
+    let (early_position, late_offset) = (early.position, late.position.offset);
     let (early, late) = (early.send.value, late.send.value);
     format!(
-        "{early} at {early_place}, acknowledged at {ok_ms} ms, is stored after {late} at offset \
+        "{early} at {early_position}, acknowledged at {ok_ms} ms, is stored after {late} at offset \
          {late_offset}, whose send began at {began_ms} ms"
     )
 }
 
-fn lines(early: &Placed<'_>, late: &Placed<'_>) -> Vec<u64> {
-    let sends = early.send.operation.lines().chain(late.send.operation.lines());
-    sends.chain([early.line, late.line]).collect()
+fn cited_events(early: &QueuedSend<'_>, late: &QueuedSend<'_>) -> Vec<u64> {
+    let sends = early.send.operation.event_indexes().chain(late.send.operation.event_indexes());
+    sends.chain([early.event_index, late.event_index]).collect()
 }
 
 #[cfg(test)]
@@ -90,10 +93,10 @@ mod tests {
     use super::Checker::Order;
 
     #[test]
-    fn a_later_send_must_not_lie_before_an_earlier_one() {
+    fn later_send_at_lower_offset_is_a_violation() {
         let mut history = History::new();
         history.sent("a").sent("b").stored("n1", 0, 0, "b").stored("n1", 0, 1, "a");
-        let finding = history.judged(Order);
+        let finding = history.check(Order);
         assert_eq!(finding.verdict, Verdict::Fail);
         assert_eq!(
             finding.violations[0].text,
@@ -104,19 +107,19 @@ mod tests {
     }
 
     #[test]
-    fn a_later_send_without_known_outcome_must_not_lie_before_either() {
+    fn later_unknown_send_at_lower_offset_is_a_violation() {
         let mut history = History::new();
         history.sent("a").send_begins(2, "b").send_unknown(2, "b");
         history.stored("n1", 0, 0, "b").stored("n1", 0, 1, "a");
-        assert_eq!(history.judged(Order).violation_count, 1);
+        assert_eq!(history.check(Order).violation_count, 1);
     }
 
     #[test]
-    fn a_repeated_send_lies_where_the_first_one_does() {
+    fn retried_send_is_ordered_by_its_first_attempt() {
         let mut history = History::new();
         history.sent("a").sent("b").sent("a");
         history.stored("n1", 0, 0, "a").stored("n1", 0, 1, "b");
-        assert_eq!(history.judged(Order).verdict, Verdict::Pass);
+        assert_eq!(history.check(Order).verdict, Verdict::Pass);
     }
 
     #[test]
@@ -127,11 +130,11 @@ mod tests {
         history.stored("n1", 0, 0, "b").stored("n1", 0, 1, "a").stored("n1", 1, 0, "c");
         // "d" took effect after its send had timed out.
         history.stored("n1", 1, 1, "e").stored("n1", 1, 2, "d");
-        assert_eq!(history.judged(Order).verdict, Verdict::Pass);
+        assert_eq!(history.check(Order).verdict, Verdict::Pass);
     }
 
     #[test]
-    fn an_early_send_far_behind_is_found() {
+    fn early_send_at_much_higher_offset_is_detected() {
         let mut history = History::new();
         for value in 0..100 {
             history.sent(&value.to_string());
@@ -140,6 +143,6 @@ mod tests {
         for value in 1..100 {
             history.stored("n1", 0, value, &value.to_string());
         }
-        assert_eq!(history.judged(Order).violation_count, 99);
+        assert_eq!(history.check(Order).violation_count, 99);
     }
 }

@@ -8,52 +8,52 @@
 
 use std::collections::BTreeMap;
 
-use super::judge::Judge;
+use super::finding_builder::FindingBuilder;
 use super::operation::{Operation, Outcome};
-use super::view::{MessagePosition, View};
+use super::view::{HistoryView, MessagePosition};
 use super::{Checker, Finding};
 use crate::history::{Action, Delivery};
 
 /// Checks that no pull has gaps, that offset queries return the committed offsets, and that every
 /// message in the final read of a pulled queue was pulled.
-pub fn check(view: &View<'_>) -> Finding {
-    let mut judge = Judge::new(Checker::Pull);
-    let mut readings: BTreeMap<Key<'_>, Reading<'_>> = BTreeMap::new();
-    let (mut pulls, mut pulled, mut kept, mut told) = (0, 0, 0, 0);
+pub fn check(view: &HistoryView<'_>) -> Finding {
+    let mut report = FindingBuilder::new(Checker::Pull);
+    let mut queues: BTreeMap<Key<'_>, QueueOperations<'_>> = BTreeMap::new();
+    let (mut pulls, mut pulled, mut commits, mut queries) = (0, 0, 0, 0);
     for operation in &view.operations {
         match operation.action() {
             Action::Pull { group, topic, queue_id, from_offset, deliveries, next_offset } => {
-                let reading = readings.entry((group, topic, *queue_id)).or_default();
+                let queue = queues.entry((group, topic, *queue_id)).or_default();
                 if let (Outcome::Ok, Some(next)) = (operation.outcome(), next_offset) {
                     (pulls, pulled) = (pulls + 1, pulled + deliveries.len());
                     let pull = Pull { from: *from_offset, next: *next, deliveries, operation };
-                    pull.judge(&mut judge);
-                    reading.pulls.push(pull);
+                    pull.report(&mut report);
+                    queue.pulls.push(pull);
                 }
             }
             Action::UpdateOffset { group, topic, queue_id, .. } => {
-                kept += usize::from(operation.outcome() == Outcome::Ok);
-                let reading = readings.entry((group, topic, *queue_id)).or_default();
-                reading.places.push(operation);
+                commits += usize::from(operation.outcome() == Outcome::Ok);
+                let queue = queues.entry((group, topic, *queue_id)).or_default();
+                queue.offset_operations.push(operation);
             }
             Action::GetOffset { group, topic, queue_id, .. } => {
-                told += usize::from(operation.outcome() == Outcome::Ok);
-                let reading = readings.entry((group, topic, *queue_id)).or_default();
-                reading.places.push(operation);
+                queries += usize::from(operation.outcome() == Outcome::Ok);
+                let queue = queues.entry((group, topic, *queue_id)).or_default();
+                queue.offset_operations.push(operation);
             }
             _ => (),
         }
     }
-    for (key, reading) in &readings {
-        reading.judge_places(key, view, &mut judge);
-        reading.judge_whole(key, view, &mut judge);
+    for (key, queue) in &queues {
+        queue.check_offsets(key, view, &mut report);
+        queue.check_all_pulled(key, view, &mut report);
     }
     if pulled == 0 {
-        judge.unknown("nothing was pulled");
+        report.unknown("nothing was pulled");
     }
-    judge.finish(format!(
-        "{pulled} messages in {pulls} pulls of {} queues, {kept} offset commits, {told} queries",
-        readings.len()
+    report.finish(format!(
+        "{pulled} messages in {pulls} pulls of {} queues, {commits} offset commits, {queries} queries",
+        queues.len()
     ))
 }
 
@@ -68,46 +68,52 @@ struct Pull<'a> {
 }
 
 impl Pull<'_> {
-    fn judge(&self, judge: &mut Judge) {
-        let offsets: Vec<u64> = self.deliveries.iter().filter_map(|one| one.offset).collect();
+    fn report(&self, report: &mut FindingBuilder) {
+        let offsets: Vec<u64> =
+            self.deliveries.iter().filter_map(|delivery| delivery.offset).collect();
         let expected = (self.from..).take(self.deliveries.len());
         let next = self.from + self.deliveries.len() as u64;
         if offsets.len() < self.deliveries.len() || !offsets.iter().copied().eq(expected) {
             let text = format!("a pull from offset {} returned offsets {offsets:?}", self.from);
-            judge.violation(text, self.operation.lines());
+            report.violation(text, self.operation.event_indexes());
         } else if self.next != next {
-            let (from, told) = (self.from, self.next);
+            let (from, returned_next) = (self.from, self.next);
             let text = format!(
-                "a pull from offset {from} returned {} messages and next offset {told}",
+                "a pull from offset {from} returned {} messages and next offset {returned_next}",
                 offsets.len()
             );
-            judge.violation(text, self.operation.lines());
+            report.violation(text, self.operation.event_indexes());
         }
     }
 }
 
 /// The operations of one consumer group on one queue.
 #[derive(Default)]
-struct Reading<'a> {
+struct QueueOperations<'a> {
     pulls: Vec<Pull<'a>>,
     /// The offset commits and queries, in invocation order.
-    places: Vec<&'a Operation<'a>>,
+    offset_operations: Vec<&'a Operation<'a>>,
 }
 
-impl Reading<'_> {
+impl QueueOperations<'_> {
     /// Checks offset queries against earlier commits. Only one client at a time owns a queue, so
     /// these operations are totally ordered.
-    fn judge_places(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
-        let is_trimmed_to = |offset: Option<u64>, asked: &Operation<'_>| {
-            let end = asked.lines().max().unwrap_or(0);
+    fn check_offsets(
+        &self,
+        (group, topic, queue_id): &Key<'_>,
+        view: &HistoryView<'_>,
+        report: &mut FindingBuilder,
+    ) {
+        let is_trimmed_to = |offset: Option<u64>, query: &Operation<'_>| {
+            let end = query.event_indexes().max().unwrap_or(0);
             view.events.iter().take_while(|event| event.index < end).any(|event| {
-                matches!(&event.action, Action::Trimmed { topic: of, queue_id: id, min_offset }
-                    if of == topic && id == queue_id && Some(*min_offset) >= offset)
+                matches!(&event.action, Action::Trimmed { topic: trimmed_topic, queue_id: id, min_offset }
+                    if trimmed_topic == topic && id == queue_id && Some(*min_offset) >= offset)
             })
         };
         let mut certain: (Option<u64>, Option<&Operation<'_>>) = (None, None);
         let mut possible: Vec<u64> = Vec::new();
-        for operation in &self.places {
+        for operation in &self.offset_operations {
             match (operation.action(), operation.outcome()) {
                 (Action::UpdateOffset { offset, .. }, Outcome::Ok) => {
                     certain = (Some(*offset), Some(operation));
@@ -115,10 +121,15 @@ impl Reading<'_> {
                 (Action::UpdateOffset { offset, .. }, Outcome::Unknown) => possible.push(*offset),
                 (Action::GetOffset { offset, .. }, Outcome::Ok) => {
                     // Once a group has committed an offset in one queue, its other queues report 0.
-                    let at_begin = certain.0.is_none() && *offset == Some(0);
-                    let may_be = offset.is_some_and(|offset| possible.contains(&offset));
-                    let is_overtaken = *offset > certain.0 && is_trimmed_to(*offset, operation);
-                    if *offset != certain.0 && !may_be && !at_begin && !is_overtaken {
+                    let at_queue_start = certain.0.is_none() && *offset == Some(0);
+                    let is_possible = offset.is_some_and(|offset| possible.contains(&offset));
+                    let advanced_by_retention =
+                        *offset > certain.0 && is_trimmed_to(*offset, operation);
+                    if *offset != certain.0
+                        && !is_possible
+                        && !at_queue_start
+                        && !advanced_by_retention
+                    {
                         let name = |offset: Option<u64>| {
                             offset.map_or_else(|| "none".to_owned(), |offset| offset.to_string())
                         };
@@ -128,8 +139,9 @@ impl Reading<'_> {
                             name(*offset),
                             name(certain.0)
                         );
-                        let before = certain.1.into_iter().flat_map(|before| before.lines());
-                        judge.violation(text, before.chain(operation.lines()));
+                        let before =
+                            certain.1.into_iter().flat_map(|before| before.event_indexes());
+                        report.violation(text, before.chain(operation.event_indexes()));
                     }
                     certain = (*offset, Some(operation));
                 }
@@ -139,26 +151,32 @@ impl Reading<'_> {
     }
 
     /// Checks that every message in the final read of the queue was pulled.
-    fn judge_whole(&self, (group, topic, queue_id): &Key<'_>, view: &View<'_>, judge: &mut Judge) {
+    fn check_all_pulled(
+        &self,
+        (group, topic, queue_id): &Key<'_>,
+        view: &HistoryView<'_>,
+        report: &mut FindingBuilder,
+    ) {
         let Some(drained) = view.drained() else { return };
-        let in_queue =
-            |place: &MessagePosition<'_>| place.topic == *topic && place.queue_id == *queue_id;
-        let stored = view.stored.iter().filter(|one| one.event.index > drained.index);
-        let there = stored.filter(|one| in_queue(&one.place));
-        let there: BTreeMap<u64, u64> =
-            there.map(|one| (one.place.offset, one.event.index)).collect();
+        let in_queue = |position: &MessagePosition<'_>| {
+            position.topic == *topic && position.queue_id == *queue_id
+        };
+        let stored = view.stored.iter().filter(|stored| stored.event.index > drained.index);
+        let final_read = stored.filter(|stored| in_queue(&stored.position));
+        let final_read: BTreeMap<u64, u64> =
+            final_read.map(|stored| (stored.position.offset, stored.event.index)).collect();
         let mut ranges: Vec<(u64, u64)> =
             self.pulls.iter().map(|pull| (pull.from, pull.next)).collect();
         ranges.sort_unstable();
         let mut ranges = ranges.into_iter().peekable();
         let mut reached = 0;
         let mut missed = Vec::new();
-        for (offset, line) in there {
+        for (offset, event_index) in final_read {
             while let Some((_, next)) = ranges.next_if(|(from, _)| *from <= offset) {
                 reached = reached.max(next);
             }
             if offset >= reached {
-                missed.push((offset, line));
+                missed.push((offset, event_index));
             }
         }
         if let (Some(first), Some(last)) = (missed.first(), missed.last()) {
@@ -168,7 +186,7 @@ impl Reading<'_> {
                  pulled, from offset {} to {last}",
                 first.0
             );
-            judge.violation(text, [first.1]);
+            report.violation(text, [first.1]);
         }
     }
 }
@@ -180,44 +198,55 @@ mod tests {
     use crate::history::Phase;
 
     #[test]
-    fn a_pull_has_no_hole_and_no_message_twice() {
+    fn pull_must_have_no_gaps_or_duplicates() {
         let mut history = History::new();
         history.pulled(3, &[("a", 3), ("b", 4)], 5);
-        assert_eq!(history.texts(Pull), [""; 0]);
+        assert_eq!(history.violation_texts(Pull), [""; 0]);
         history.pulled(5, &[("c", 6)], 7).pulled(7, &[("d", 7), ("d", 7)], 9);
         history.pulled(9, &[("e", 9)], 11);
-        let texts = history.texts(Pull);
+        let texts = history.violation_texts(Pull);
         assert_eq!(texts[0], "a pull from offset 5 returned offsets [6]");
         assert_eq!(texts[1], "a pull from offset 7 returned offsets [7, 7]");
         assert_eq!(texts[2], "a pull from offset 9 returned 1 messages and next offset 11");
     }
 
     #[test]
-    fn a_place_that_was_kept_is_found_again() {
+    fn query_must_return_the_committed_offset() {
         let mut history = History::new();
-        history.got_offset(None).got_offset(Some(0)).kept_offset(Phase::Ok, 5).got_offset(Some(5));
-        history.kept_offset(Phase::Unknown, 9).got_offset(Some(5)).got_offset(Some(9));
-        history.kept_offset(Phase::Fail, 12).got_offset(Some(9));
-        assert_eq!(history.texts(Pull), [""; 0]);
-        history.got_offset(Some(12)).kept_offset(Phase::Ok, 20).got_offset(None);
-        let who = "group g, topic t queue 0: the offset is";
+        history
+            .query_offset(None)
+            .query_offset(Some(0))
+            .commit_offset(Phase::Ok, 5)
+            .query_offset(Some(5));
+        history.commit_offset(Phase::Unknown, 9).query_offset(Some(5)).query_offset(Some(9));
+        history.commit_offset(Phase::Fail, 12).query_offset(Some(9));
+        assert_eq!(history.violation_texts(Pull), [""; 0]);
+        history.query_offset(Some(12)).commit_offset(Phase::Ok, 20).query_offset(None);
+        let prefix = "group g, topic t queue 0: the offset is";
         assert_eq!(
-            history.texts(Pull),
-            [format!("{who} 12 but 9 was committed"), format!("{who} none but 20 was committed"),]
+            history.violation_texts(Pull),
+            [
+                format!("{prefix} 12 but 9 was committed"),
+                format!("{prefix} none but 20 was committed"),
+            ]
         );
     }
 
     #[test]
-    fn retention_moves_a_place_to_the_beginning_of_its_queue() {
+    fn retention_may_advance_the_offset_to_the_queue_start() {
         let mut history = History::new();
-        history.kept_offset(Phase::Ok, 5).trimmed(8).got_offset(Some(8));
-        assert_eq!(history.texts(Pull), [""; 0]);
-        history.got_offset(Some(9)).trimmed(20).got_offset(Some(3));
-        assert_eq!(history.texts(Pull).len(), 2, "the offset must not pass min_offset or decrease");
+        history.commit_offset(Phase::Ok, 5).trimmed(8).query_offset(Some(8));
+        assert_eq!(history.violation_texts(Pull), [""; 0]);
+        history.query_offset(Some(9)).trimmed(20).query_offset(Some(3));
+        assert_eq!(
+            history.violation_texts(Pull).len(),
+            2,
+            "the offset must not pass min_offset or decrease"
+        );
     }
 
     #[test]
-    fn everything_is_pulled_in_the_end() {
+    fn every_stored_message_must_be_pulled() {
         let mut history = History::new();
         history.pulled(0, &[("a", 0)], 1).pulled(2, &[("c", 2)], 3).mark("drained");
         for (offset, value) in (0..).zip(["a", "b", "c", "d"]) {
@@ -225,6 +254,6 @@ mod tests {
         }
         history.stored("n1", 1, 0, "of another queue").mark("end");
         let text = "group g, topic t queue 0: 2 messages were never pulled, from offset 1 to 3";
-        assert_eq!(history.texts(Pull), [text]);
+        assert_eq!(history.violation_texts(Pull), [text]);
     }
 }

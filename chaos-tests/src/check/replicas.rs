@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::judge::Judge;
-use super::view::{Status, View};
+use super::finding_builder::FindingBuilder;
+use super::view::{HistoryView, Status};
 use super::{Checker, Expectations, Finding};
 
 /// Checks that nodes at the same applied index have the same state hash, and that all replicas were
@@ -11,14 +11,14 @@ use super::{Checker, Expectations, Finding};
 ///
 /// Hashes at index 0 are not compared, because a node reports 0 both before and after applying the
 /// first entry.
-pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
-    let mut judge = Judge::new(Checker::Replicas);
-    let indexes = judge_hashes(view, &mut judge);
+pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
+    let mut report = FindingBuilder::new(Checker::Replicas);
+    let indexes = check_hashes(view, &mut report);
     let replicas = view.replicas(&expect.replicas);
-    let looked_at = format!("{} replicas, {indexes} applied indexes seen twice", replicas.len());
+    let summary = format!("{} replicas, {indexes} applied indexes seen twice", replicas.len());
     let Some(drained) = view.mark("drained") else {
-        judge.unknown("the history has no `drained` mark");
-        return judge.finish(looked_at);
+        report.unknown("the history has no `drained` mark");
+        return report.finish(summary);
     };
     let mut seen: BTreeMap<&str, BTreeSet<u64>> = BTreeMap::new();
     for status in view.statuses.iter().filter(|status| status.event.index > drained.index) {
@@ -27,44 +27,50 @@ pub fn check(view: &View<'_>, expect: &Expectations) -> Finding {
         }
     }
     for node in replicas.iter().filter(|node| !seen.contains_key(*node)) {
-        judge.unknown(format!("{node} reported no status after the drain"));
+        report.unknown(format!("{node} reported no status after the drain"));
     }
     if replicas.len() < 2 {
-        judge.unknown("fewer than two replicas were seen");
+        report.unknown("fewer than two replicas were seen");
     }
     let common = seen.values().cloned().reduce(|common, indexes| &common & &indexes);
     if common.is_some_and(|common| common.is_empty()) {
         let last = |indexes: &BTreeSet<u64>| indexes.last().copied().unwrap_or_default();
-        let at: Vec<String> =
+        let last_indexes: Vec<String> =
             seen.iter().map(|(node, indexes)| format!("{node} at {}", last(indexes))).collect();
-        judge.unknown(format!("the replicas have not reached the same index: {}", at.join(", ")));
+        report.unknown(format!(
+            "the replicas have not reached the same index: {}",
+            last_indexes.join(", ")
+        ));
     }
-    judge.finish(looked_at)
+    report.finish(summary)
 }
 
 /// Reports state hashes that differ at the same applied index. Returns the number of indexes that
 /// were observed more than once.
-fn judge_hashes(view: &View<'_>, judge: &mut Judge) -> usize {
-    struct First<'v> {
+fn check_hashes(view: &HistoryView<'_>, report: &mut FindingBuilder) -> usize {
+    struct FirstObservation<'v> {
         status: &'v Status<'v>,
-        again: bool,
-        told: bool,
+        seen_again: bool,
+        reported: bool,
     }
-    let mut first: HashMap<u64, First<'_>> = HashMap::new();
+    let mut first: HashMap<u64, FirstObservation<'_>> = HashMap::new();
     for status in view.statuses.iter().filter(|status| status.applied_index > 0) {
-        let one = first.entry(status.applied_index);
-        let one = one.or_insert(First { status, again: false, told: false });
-        one.again |= one.status.event.index != status.event.index;
-        if one.status.state_hash != status.state_hash && !std::mem::replace(&mut one.told, true) {
+        let observation = first.entry(status.applied_index);
+        let observation =
+            observation.or_insert(FirstObservation { status, seen_again: false, reported: false });
+        observation.seen_again |= observation.status.event.index != status.event.index;
+        if observation.status.state_hash != status.state_hash
+            && !std::mem::replace(&mut observation.reported, true)
+        {
             let (index, hash, other) =
-                (status.applied_index, one.status.state_hash, status.state_hash);
-            let (node, other_node) = (one.status.node, status.node);
+                (status.applied_index, observation.status.state_hash, status.state_hash);
+            let (node, other_node) = (observation.status.node, status.node);
             let text =
                 format!("at index {index} {node} has state {hash:016x}, {other_node} {other:016x}");
-            judge.violation(text, [one.status.event.index, status.event.index]);
+            report.violation(text, [observation.status.event.index, status.event.index]);
         }
     }
-    first.values().filter(|one| one.again).count()
+    first.values().filter(|observation| observation.seen_again).count()
 }
 
 #[cfg(test)]
@@ -96,7 +102,7 @@ mod tests {
         let mut history = drained_at([9, 9]);
         falsify_last_hash(&mut history);
         let text = "at index 9 n1 has state 0000000000000117, n2 0000000000000118";
-        assert_eq!(history.judged(Replicas).violations[0].text, text);
+        assert_eq!(history.check(Replicas).violations[0].text, text);
     }
 
     #[test]
@@ -104,25 +110,29 @@ mod tests {
         let mut history = drained_at([9, 9]);
         history.status("n3", "follower", 2, 3, 3);
         falsify_last_hash(&mut history);
-        assert_eq!(history.judged(Replicas).verdict, Verdict::Fail);
+        assert_eq!(history.check(Replicas).verdict, Verdict::Fail);
     }
 
     #[test]
-    fn replicas_at_different_indexes_prove_nothing() {
-        let finding = drained_at([9, 8]).judged(Replicas);
+    fn replicas_at_different_indexes_are_unknown() {
+        let finding = drained_at([9, 8]).check(Replicas);
         assert_eq!(finding.verdict, Verdict::Unknown);
         let reason = "the replicas have not reached the same index: n1 at 9, n2 at 8";
         assert!(finding.note.ends_with(reason), "{}", finding.note);
-        assert_eq!(drained_at([8, 8]).judged(Replicas).verdict, Verdict::Pass);
+        assert_eq!(drained_at([8, 8]).check(Replicas).verdict, Verdict::Pass);
     }
 
     #[test]
-    fn a_replica_that_is_silent_after_the_drain_makes_it_unknown() {
+    fn replica_without_status_after_drain_is_unknown() {
         let mut history = History::new();
         history.status("n1", "leader", 2, 3, 3).status("n2", "follower", 2, 3, 3);
-        assert_eq!(history.judged(Replicas).verdict, Verdict::Unknown);
+        assert_eq!(history.check(Replicas).verdict, Verdict::Unknown);
         history.mark("drained").status("n1", "leader", 2, 3, 3);
-        let finding = history.judged(Replicas);
-        assert!(finding.note.ends_with("n2 reported no status after the drain"), "{}", finding.note);
+        let finding = history.check(Replicas);
+        assert!(
+            finding.note.ends_with("n2 reported no status after the drain"),
+            "{}",
+            finding.note
+        );
     }
 }

@@ -4,26 +4,26 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
 
-use super::chain::{Chain, Key, chains};
-use super::operation::{Operation, Outcome, pair};
+use super::chain::{ChainKey, DeliveryChain, chains};
+use super::operation::{Operation, Outcome, pair_events};
 use super::window::{Window, windows};
-use crate::history::{Action, Delivery, Event, Kind};
+use crate::history::{Action, Delivery, Event, MessageKind};
 
 /// The operations and observations of a history, grouped by type. It is built once for all
 /// checkers.
-pub struct View<'a> {
+pub struct HistoryView<'a> {
     pub(super) events: &'a [Event],
     /// All operations, in invocation order.
     pub(super) operations: Vec<Operation<'a>>,
     /// The indexes of completions and fault ends that have no matching start event.
-    pub(super) stray: Vec<u64>,
-    pub(crate) sends: Vec<Send<'a>>,
+    pub(super) unmatched_ends: Vec<u64>,
+    pub(crate) sends: Vec<SendOp<'a>>,
     /// The sent messages, keyed by topic and value.
     pub(super) messages: HashMap<(&'a str, &'a str), Message<'a>>,
-    places: Places<'a>,
-    pub(crate) receives: Vec<Receive<'a>>,
-    pub(super) chains: BTreeMap<Key<'a>, Chain<'a>>,
-    pub(super) admins: Vec<Admin<'a>>,
+    positions: Positions<'a>,
+    pub(crate) receives: Vec<ReceiveOp<'a>>,
+    pub(super) chains: BTreeMap<ChainKey<'a>, DeliveryChain<'a>>,
+    pub(super) admins: Vec<AdminOp<'a>>,
     pub(super) stored: Vec<Stored<'a>>,
     /// The index of the first `stored` event of each dead letter, keyed by group and value.
     pub(super) dead_letters: HashMap<(&'a str, &'a str), u64>,
@@ -36,28 +36,28 @@ pub struct View<'a> {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) struct Send<'a> {
+pub(crate) struct SendOp<'a> {
     pub topic: &'a str,
     pub value: &'a str,
     pub message_id: Option<&'a str>,
     pub offset: Option<u64>,
-    pub kind: &'a Kind,
+    pub kind: &'a MessageKind,
     pub operation: Operation<'a>,
 }
 
 /// One message, which may have been sent several times because of retries.
 pub(super) struct Message<'a> {
     /// The first send that was invoked.
-    pub send: Send<'a>,
+    pub send: SendOp<'a>,
     /// The time of the earliest acknowledgement of any of the sends.
     pub ok_ns: Option<u64>,
     /// The recalls of the message, in invocation order.
     pub recalls: Vec<Operation<'a>>,
     /// The commits and rollbacks of the message's transaction, in invocation order.
-    pub ends: Vec<Operation<'a>>,
+    pub decisions: Vec<Operation<'a>>,
 }
 
-pub(crate) struct Receive<'a> {
+pub(crate) struct ReceiveOp<'a> {
     pub group: &'a str,
     pub topic: &'a str,
     pub deliveries: &'a [Delivery],
@@ -65,7 +65,7 @@ pub(crate) struct Receive<'a> {
     pub operation: Operation<'a>,
 }
 
-pub(super) struct Admin<'a> {
+pub(super) struct AdminOp<'a> {
     pub kind: &'a str,
     pub name: &'a str,
     pub verb: &'a str,
@@ -75,7 +75,7 @@ pub(super) struct Admin<'a> {
 
 pub(super) struct Stored<'a> {
     pub node: &'a str,
-    pub place: MessagePosition<'a>,
+    pub position: MessagePosition<'a>,
     pub value: &'a str,
     pub message_id: &'a str,
     pub event: &'a Event,
@@ -108,32 +108,32 @@ impl std::fmt::Display for MessagePosition<'_> {
 }
 
 /// The position of each message and the index of an event that shows it, keyed by topic and value.
-pub(super) type Places<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
+pub(super) type Positions<'a> = HashMap<(&'a str, &'a str), (MessagePosition<'a>, u64)>;
 
 /// A message observed at a known position, either on a replica or in a delivery.
 pub(super) struct Sighting<'a> {
-    pub place: MessagePosition<'a>,
+    pub position: MessagePosition<'a>,
     pub value: &'a str,
     pub message_id: &'a str,
     /// The node of the replica, or `None` for a delivery.
     pub node: Option<&'a str>,
-    pub line: u64,
+    pub event_index: u64,
 }
 
-impl<'a> View<'a> {
+impl<'a> HistoryView<'a> {
     /// Indexes the events of a history.
     pub fn new(events: &'a [Event]) -> Self {
-        let (operations, mut stray) = pair(events);
-        let (windows, stray_faults) = windows(events);
-        stray.extend(stray_faults);
-        stray.sort_unstable();
+        let (operations, mut unmatched_ends) = pair_events(events);
+        let (windows, unmatched_fault_ends) = windows(events);
+        unmatched_ends.extend(unmatched_fault_ends);
+        unmatched_ends.sort_unstable();
         let mut view = Self {
             events,
             operations: Vec::new(),
-            stray,
+            unmatched_ends,
             sends: Vec::new(),
             messages: HashMap::new(),
-            places: HashMap::new(),
+            positions: HashMap::new(),
             receives: Vec::new(),
             chains: chains(&operations),
             admins: Vec::new(),
@@ -147,16 +147,16 @@ impl<'a> View<'a> {
         };
         operations.iter().for_each(|operation| view.add_operation(*operation));
         events.iter().for_each(|event| view.add_observation(event));
-        view.note_deleted();
+        view.record_deletions();
         view.operations = operations;
         view.messages = messages(&view.sends, &view.operations);
-        view.places = places(view.sightings());
+        view.positions = first_positions(view.sightings());
         view
     }
 
     fn add_operation(&mut self, operation: Operation<'a>) {
         match operation.action() {
-            Action::Send { topic, value, message_id, offset, kind } => self.sends.push(Send {
+            Action::Send { topic, value, message_id, offset, kind } => self.sends.push(SendOp {
                 topic,
                 value,
                 message_id: message_id.as_deref(),
@@ -166,10 +166,10 @@ impl<'a> View<'a> {
             }),
             Action::Receive { group, topic, deliveries, attempt_id, .. } => {
                 let attempt_id = attempt_id.as_deref();
-                self.receives.push(Receive { group, topic, deliveries, attempt_id, operation });
+                self.receives.push(ReceiveOp { group, topic, deliveries, attempt_id, operation });
             }
             Action::Admin { kind, name, verb, existed } => {
-                self.admins.push(Admin { kind, name, verb, existed: *existed, operation });
+                self.admins.push(AdminOp { kind, name, verb, existed: *existed, operation });
             }
             _ => (),
         }
@@ -179,9 +179,9 @@ impl<'a> View<'a> {
         let node = event.node.as_deref().unwrap_or_default();
         match &event.action {
             Action::Stored { topic, queue_id, offset, value, message_id } => {
-                let place = MessagePosition { topic, queue_id: *queue_id, offset: *offset };
-                self.stored.push(Stored { node, place, value, message_id, event });
-                if let Some(group) = dead_letters_of(topic) {
+                let position = MessagePosition { topic, queue_id: *queue_id, offset: *offset };
+                self.stored.push(Stored { node, position, value, message_id, event });
+                if let Some(group) = dead_letter_group(topic) {
                     self.dead_letters.entry((group, value)).or_insert(event.index);
                 }
             }
@@ -204,13 +204,13 @@ impl<'a> View<'a> {
         }
     }
 
-    fn note_deleted(&mut self) {
+    fn record_deletions(&mut self) {
         for admin in &self.admins {
-            let may_have =
+            let may_have_deleted =
                 admin.operation.outcome() != Outcome::Fail && admin.existed != Some(false);
             match (admin.verb, admin.kind) {
-                ("delete", "topic") if may_have => self.deleted_topics.insert(admin.name),
-                ("delete", "group") if may_have => self.deleted_groups.insert(admin.name),
+                ("delete", "topic") if may_have_deleted => self.deleted_topics.insert(admin.name),
+                ("delete", "group") if may_have_deleted => self.deleted_groups.insert(admin.name),
                 _ => continue,
             };
         }
@@ -251,9 +251,10 @@ impl<'a> View<'a> {
     }
 
     /// Returns the last mark event with this name.
-    pub(super) fn mark(&self, wanted: &str) -> Option<&'a Event> {
-        let is = |event: &&Event| matches!(&event.action, Action::Mark { what } if what == wanted);
-        self.events.iter().rev().find(is)
+    pub(super) fn mark(&self, name: &str) -> Option<&'a Event> {
+        let is_match =
+            |event: &&Event| matches!(&event.action, Action::Mark { what } if what == name);
+        self.events.iter().rev().find(is_match)
     }
 
     /// Returns the `drained` mark if an `end` mark follows it. At that mark, all messages have been
@@ -266,24 +267,24 @@ impl<'a> View<'a> {
     /// Returns every observation of a message at a known position: first on replicas, then in
     /// receives, then in pulls. Deleted topics are excluded, because their offsets restart.
     pub(super) fn sightings(&self) -> impl Iterator<Item = Sighting<'a>> + '_ {
-        let stored = self.stored.iter().map(|one| Sighting {
-            place: one.place,
-            value: one.value,
-            message_id: one.message_id,
-            node: Some(one.node),
-            line: one.event.index,
+        let stored = self.stored.iter().map(|stored| Sighting {
+            position: stored.position,
+            value: stored.value,
+            message_id: stored.message_id,
+            node: Some(stored.node),
+            event_index: stored.event.index,
         });
         let delivered = self.receives.iter().flat_map(|receive| {
-            let line = receive.operation.end.map_or(0, |end| end.index);
+            let event_index = receive.operation.end.map_or(0, |end| end.index);
             receive.deliveries.iter().filter_map(move |delivery| {
                 let (queue_id, offset) = (delivery.queue_id?, delivery.offset?);
-                let place = MessagePosition { topic: receive.topic, queue_id, offset };
+                let position = MessagePosition { topic: receive.topic, queue_id, offset };
                 let (value, message_id) = (&*delivery.value, &*delivery.message_id);
-                Some(Sighting { place, value, message_id, node: None, line })
+                Some(Sighting { position, value, message_id, node: None, event_index })
             })
         });
         let pulled = self.operations.iter().flat_map(|operation| {
-            let line = operation.end.map_or(0, |end| end.index);
+            let event_index = operation.end.map_or(0, |end| end.index);
             let (topic, queue_id, deliveries) = match operation.action() {
                 Action::Pull { topic, queue_id, deliveries, .. } => {
                     (topic.as_str(), *queue_id, deliveries.as_slice())
@@ -291,39 +292,44 @@ impl<'a> View<'a> {
                 _ => ("", 0, &[][..]),
             };
             deliveries.iter().filter_map(move |delivery| {
-                let place = MessagePosition { topic, queue_id, offset: delivery.offset? };
+                let position = MessagePosition { topic, queue_id, offset: delivery.offset? };
                 let (value, message_id) = (&*delivery.value, &*delivery.message_id);
-                Some(Sighting { place, value, message_id, node: None, line })
+                Some(Sighting { position, value, message_id, node: None, event_index })
             })
         });
         stored
             .chain(delivered)
             .chain(pulled)
-            .filter(|seen| !self.is_topic_deleted(seen.place.topic))
+            .filter(|sighting| !self.is_topic_deleted(sighting.position.topic))
     }
 
-    pub(super) fn places(&self) -> &Places<'a> {
-        &self.places
+    pub(super) fn positions(&self) -> &Positions<'a> {
+        &self.positions
     }
 }
 
 fn messages<'a>(
-    sends: &[Send<'a>],
+    sends: &[SendOp<'a>],
     operations: &[Operation<'a>],
 ) -> HashMap<(&'a str, &'a str), Message<'a>> {
     let mut messages: HashMap<(&'a str, &'a str), Message<'a>> = HashMap::new();
     for send in sends {
-        let first = Message { send: *send, ok_ns: None, recalls: Vec::new(), ends: Vec::new() };
+        let first =
+            Message { send: *send, ok_ns: None, recalls: Vec::new(), decisions: Vec::new() };
         let message = messages.entry((send.topic, send.value)).or_insert(first);
         message.ok_ns = message.ok_ns.into_iter().chain(send.operation.ok_ns()).min();
     }
     for operation in operations {
         match operation.action() {
             Action::Recall { topic, value } => {
-                messages.entry((topic, value)).and_modify(|one| one.recalls.push(*operation));
+                messages
+                    .entry((topic, value))
+                    .and_modify(|message| message.recalls.push(*operation));
             }
             Action::EndTransaction { topic, value, .. } => {
-                messages.entry((topic, value)).and_modify(|one| one.ends.push(*operation));
+                messages
+                    .entry((topic, value))
+                    .and_modify(|message| message.decisions.push(*operation));
             }
             _ => (),
         }
@@ -331,16 +337,18 @@ fn messages<'a>(
     messages
 }
 
-fn places<'a>(sightings: impl Iterator<Item = Sighting<'a>>) -> Places<'a> {
-    let mut places = HashMap::new();
-    for seen in sightings {
-        places.entry((seen.place.topic, seen.value)).or_insert((seen.place, seen.line));
+fn first_positions<'a>(sightings: impl Iterator<Item = Sighting<'a>>) -> Positions<'a> {
+    let mut positions = HashMap::new();
+    for sighting in sightings {
+        positions
+            .entry((sighting.position.topic, sighting.value))
+            .or_insert((sighting.position, sighting.event_index));
     }
-    places
+    positions
 }
 
 /// Returns the consumer group that owns `topic` if it is a dead-letter topic.
-pub(super) fn dead_letters_of(topic: &str) -> Option<&str> {
+pub(super) fn dead_letter_group(topic: &str) -> Option<&str> {
     topic.strip_prefix(DEAD_LETTER_PREFIX)
 }
 
@@ -350,35 +358,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reading_is_final_only_between_drained_and_end() {
+    fn final_read_requires_drained_mark_followed_by_end() {
         let mut history = History::new();
         history.mark("drained");
-        assert!(View::new(&history.events).drained().is_none());
+        assert!(HistoryView::new(&history.events).drained().is_none());
         history.mark("end");
-        assert_eq!(View::new(&history.events).drained().map(|event| event.index), Some(0));
+        assert_eq!(HistoryView::new(&history.events).drained().map(|event| event.index), Some(0));
         history.mark("drained");
-        assert!(View::new(&history.events).drained().is_none());
+        assert!(HistoryView::new(&history.events).drained().is_none());
     }
 
     #[test]
-    fn only_what_may_have_been_deleted_counts_as_deleted() {
+    fn deleting_a_missing_object_does_not_count_as_deletion() {
         let mut history = History::new();
         history.admin(1, "topic", "gone", "delete", Some(true));
         history.admin(1, "topic", "never", "delete", Some(false));
         history.admin(1, "group", "gone", "delete", None);
-        let view = View::new(&history.events);
+        let view = HistoryView::new(&history.events);
         assert!(view.is_topic_deleted("gone") && view.is_group_deleted("gone"));
         assert!(!view.is_topic_deleted("never") && !view.is_group_deleted("never"));
     }
 
     #[test]
-    fn places_come_from_replicas_and_from_deliveries() {
+    fn positions_come_from_replicas_and_deliveries() {
         let mut history = History::new();
         history.stored("n1", 3, 8, "a");
         history.received_at("g", "b", 4, 9);
-        let view = View::new(&history.events);
-        let places = view.places();
-        assert_eq!(places[&("t", "a")].0, MessagePosition { topic: "t", queue_id: 3, offset: 8 });
-        assert_eq!(places[&("t", "b")].0, MessagePosition { topic: "t", queue_id: 4, offset: 9 });
+        let view = HistoryView::new(&history.events);
+        let positions = view.positions();
+        assert_eq!(
+            positions[&("t", "a")].0,
+            MessagePosition { topic: "t", queue_id: 3, offset: 8 }
+        );
+        assert_eq!(
+            positions[&("t", "b")].0,
+            MessagePosition { topic: "t", queue_id: 4, offset: 9 }
+        );
     }
 }

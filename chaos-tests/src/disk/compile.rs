@@ -14,10 +14,10 @@ use anyhow::Context;
 use super::tool;
 use crate::{owner, paths};
 
-const COMPILE_LIMIT: Duration = Duration::from_secs(60);
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A library or program that is compiled from one C file.
-pub(super) struct Product {
+pub(super) struct Artifact {
     name: &'static str,
     source: &'static str,
     flags: &'static [&'static str],
@@ -26,7 +26,7 @@ pub(super) struct Product {
 }
 
 /// The fault injection library that is loaded with `LD_PRELOAD`.
-pub(super) static SHIM: Product = Product {
+pub(super) static SHIM: Artifact = Artifact {
     name: "shim.so",
     source: include_str!("../../shim/shim.c"),
     flags: &["-O2", "-fPIC", "-shared", "-pthread", "-ldl"],
@@ -34,14 +34,14 @@ pub(super) static SHIM: Product = Product {
 };
 
 /// The program that simulates a power cut by shutting down file systems.
-pub(super) static VOLUME: Product = Product {
+pub(super) static VOLUME: Artifact = Artifact {
     name: "volume",
     source: include_str!("../../shim/volume.c"),
     flags: &["-O2", "-pthread"],
     built: OnceLock::new(),
 };
 
-impl Product {
+impl Artifact {
     /// Returns the path of the output, compiling it on first use.
     pub(super) fn path(&'static self) -> anyhow::Result<&'static Path> {
         let built = self.built.get_or_init(|| self.build().map_err(|error| format!("{error:#}")));
@@ -53,21 +53,21 @@ impl Product {
         (self.source, self.flags).hash(&mut hasher);
         let directory = paths::target()?.join("chaos-shim");
         std::fs::create_dir_all(&directory)?;
-        let product = directory.join(format!("{:016x}-{}", hasher.finish(), self.name));
-        if product.exists() {
-            return Ok(product);
+        let output = directory.join(format!("{:016x}-{}", hasher.finish(), self.name));
+        if output.exists() {
+            return Ok(output);
         }
         // Build under a temporary name, because several processes may compile concurrently.
-        let mark = owner::mark()?;
-        let source = directory.join(format!("{}.{mark}.c", self.name));
-        let built = directory.join(format!("{}.{mark}.new", self.name));
+        let owner_tag = owner::current_id()?;
+        let source = directory.join(format!("{}.{owner_tag}.c", self.name));
+        let built = directory.join(format!("{}.{owner_tag}.new", self.name));
         std::fs::write(&source, self.source)?;
         let mut arguments: Vec<OsString> = vec!["-o".into(), (&built).into(), (&source).into()];
         arguments.extend(self.flags.iter().map(OsString::from));
-        let compiled = tool::run("cc", &arguments, COMPILE_LIMIT);
+        let compiled = tool::run("cc", &arguments, COMPILE_TIMEOUT);
         std::fs::remove_file(&source)?;
         compiled.context("failed to compile the fault shim; a C compiler named cc is required")?;
-        std::fs::rename(&built, &product)?;
-        Ok(product)
+        std::fs::rename(&built, &output)?;
+        Ok(output)
     }
 }

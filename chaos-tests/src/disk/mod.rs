@@ -2,7 +2,7 @@
 //!
 //! - [`volume`] gives each node a dedicated file system that can lose power or fill up.
 //! - [`shim`] delays, blocks or fails the system calls of one process, and skews its clocks.
-//! - [`damage`] corrupts the files of a stopped node.
+//! - [`corruption`] corrupts the files of a stopped node.
 //!
 //! These modules never touch a disk, clock or file outside the run, and never set the host's clock.
 //! Resources are removed when their owner is dropped. If a run is killed, the next run removes its
@@ -10,7 +10,7 @@
 //!
 //! The `fault` module chooses the target, such as the leader, and the time of each fault.
 
-pub mod damage;
+pub mod corruption;
 pub mod shim;
 pub mod volume;
 

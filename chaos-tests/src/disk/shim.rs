@@ -48,7 +48,7 @@ const CONTROL_BYTES: u64 = 8192;
 const EXTENSION: &str = "shim";
 /// The preferred directory for control files. It is in memory, so that updating a counter never
 /// blocks on the disk under test.
-const MEMORY: &str = "/dev/shm";
+const SHARED_MEMORY_DIR: &str = "/dev/shm";
 /// The allowed drift: from one tenth to ten times the real speed.
 const DRIFT_PPM: std::ops::RangeInclusive<i64> = -900_000..=9_000_000;
 const MILLION: i128 = 1_000_000;
@@ -113,12 +113,12 @@ pub struct Shim {
     path: PathBuf,
     control: File,
     sequence: u64,
-    monotonic: Monotonic,
+    monotonic: MonotonicSkew,
 }
 
 /// The skew of `CLOCK_MONOTONIC`, which reads `real + offset + drift × (real - anchor)`.
 #[derive(Clone, Copy, Default)]
-struct Monotonic {
+struct MonotonicSkew {
     offset_ns: i64,
     drift_ppm: i64,
     anchor_ns: i64,
@@ -132,14 +132,14 @@ impl Shim {
     pub fn create() -> anyhow::Result<Self> {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let library = compile::SHIM.path()?;
-        let memory = PathBuf::from(MEMORY);
+        let memory = PathBuf::from(SHARED_MEMORY_DIR);
         let directory = if memory.is_dir() { memory } else { std::env::temp_dir() };
         owner::remove_orphans(&directory, EXTENSION);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let path = directory.join(format!("raftmq-{number}.{}.{EXTENSION}", owner::mark()?));
+        let path = directory.join(format!("raftmq-{number}.{}.{EXTENSION}", owner::current_id()?));
         let control = File::options().read(true).write(true).create_new(true).open(&path)?;
         let mut shim =
-            Self { library, path, control, sequence: 0, monotonic: Monotonic::default() };
+            Self { library, path, control, sequence: 0, monotonic: MonotonicSkew::default() };
         shim.control.set_len(CONTROL_BYTES)?;
         shim.reset()?;
         shim.control.write_all_at(&MAGIC.to_le_bytes(), 0)?;
@@ -161,15 +161,18 @@ impl Shim {
     /// Fails without changing anything if the drift is out of range or the path exceeds 1024 bytes.
     pub fn set(&mut self, settings: &Settings) -> anyhow::Result<()> {
         let clocks = settings.clocks;
-        ensure!(DRIFT_PPM.contains(&clocks.drift_ppm), "clock drift must be within {DRIFT_PPM:?} ppm");
+        ensure!(
+            DRIFT_PPM.contains(&clocks.drift_ppm),
+            "clock drift must be within {DRIFT_PPM:?} ppm"
+        );
         let path = absolute(&settings.path)?;
         let path = path.as_os_str().as_bytes();
         // Reduce "/" to the empty prefix, which matches every file.
         let path = path.strip_suffix(b"/").unwrap_or(path);
         ensure!(path.len() <= PATH_BYTES, "path exceeds {PATH_BYTES} bytes");
         let now_ns = monotonic_ns().cast_signed();
-        let monotonic = Monotonic {
-            offset_ns: self.monotonic.at(now_ns),
+        let monotonic = MonotonicSkew {
+            offset_ns: self.monotonic.offset_at(now_ns),
             drift_ppm: if clocks.drift_monotonic { clocks.drift_ppm } else { 0 },
             anchor_ns: now_ns,
         };
@@ -234,9 +237,9 @@ impl Drop for Shim {
     }
 }
 
-impl Monotonic {
+impl MonotonicSkew {
     /// Returns the offset from the real monotonic clock when that clock reads `now_ns`.
-    fn at(self, now_ns: i64) -> i64 {
+    fn offset_at(self, now_ns: i64) -> i64 {
         let elapsed_ns = i128::from(now_ns - self.anchor_ns);
         self.offset_ns + (elapsed_ns * i128::from(self.drift_ppm) / MILLION) as i64
     }
@@ -264,11 +267,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_monotonic_clock_goes_on_from_what_it_shows() {
-        let fast = Monotonic { offset_ns: 5, drift_ppm: 1_000_000, anchor_ns: 100 };
-        assert_eq!(fast.at(100), 5);
-        assert_eq!(fast.at(400), 305);
-        let slow = Monotonic { drift_ppm: -500_000, ..fast };
-        assert_eq!(slow.at(400), -145);
+    fn monotonic_drift_accumulates_from_the_current_offset() {
+        let fast = MonotonicSkew { offset_ns: 5, drift_ppm: 1_000_000, anchor_ns: 100 };
+        assert_eq!(fast.offset_at(100), 5);
+        assert_eq!(fast.offset_at(400), 305);
+        let slow = MonotonicSkew { drift_ppm: -500_000, ..fast };
+        assert_eq!(slow.offset_at(400), -145);
     }
 }

@@ -6,8 +6,8 @@ use anyhow::{Context, ensure};
 
 use super::tool;
 
-const LIMIT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_micros(500);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// Sends SIGSTOP to the processes and waits until none of their threads can run in user space.
 ///
@@ -19,12 +19,12 @@ pub(super) fn stop(process_ids: &[u32]) -> anyhow::Result<()> {
     }
     let mut arguments = vec!["-STOP".to_owned()];
     arguments.extend(process_ids.iter().map(u32::to_string));
-    tool::run("kill", &arguments, LIMIT)?;
-    let begin = Instant::now();
+    tool::run("kill", &arguments, STOP_TIMEOUT)?;
+    let start = Instant::now();
     for process_id in process_ids {
         while !is_stopped(*process_id)? {
-            ensure!(begin.elapsed() < LIMIT, "process {process_id} did not stop on SIGSTOP");
-            std::thread::sleep(PAUSE);
+            ensure!(start.elapsed() < STOP_TIMEOUT, "process {process_id} did not stop on SIGSTOP");
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())
@@ -39,7 +39,7 @@ fn is_stopped(process_id: u32) -> anyhow::Result<bool> {
         let (_, fields) = stat.rsplit_once(')').context("malformed thread stat file")?;
         states.push(fields.trim_start().chars().next().unwrap_or('?'));
     }
-    let is_still = states.iter().all(|state| "TtDZX".contains(*state));
+    let is_quiescent = states.iter().all(|state| "TtDZX".contains(*state));
     // The first thread to handle the signal stops the others, so one must already be stopped.
-    Ok(is_still && (states.len() == 1 || states.contains(&'T')))
+    Ok(is_quiescent && (states.len() == 1 || states.contains(&'T')))
 }

@@ -7,39 +7,39 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs a program to completion and returns its trimmed standard output. The output is read only
 /// after the program exits, so it must not exceed one page.
 ///
 /// # Errors
 /// Fails if the program exits unsuccessfully; the error contains the command line and the standard
-/// error output. Kills the program and fails if it runs longer than `limit`.
+/// error output. Kills the program and fails if it runs longer than `timeout`.
 pub(super) fn run<A: AsRef<OsStr>>(
     program: impl AsRef<OsStr>,
     arguments: &[A],
-    limit: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let shown = format!("{command:?}");
-    let mut child = command.spawn().with_context(|| format!("failed to run {shown}"))?;
-    let begin = Instant::now();
+    let command_line = format!("{command:?}");
+    let mut child = command.spawn().with_context(|| format!("failed to run {command_line}"))?;
+    let start = Instant::now();
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if begin.elapsed() > limit {
+        if start.elapsed() > timeout {
             child.kill()?;
             // Do not reap the child: a process that is blocked on disk I/O does not exit when
             // killed.
-            bail!("{shown} timed out after {limit:?}");
+            bail!("{command_line} timed out after {timeout:?}");
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     };
-    let (mut printed, mut complaint) = (String::new(), String::new());
-    child.stdout.take().context("no standard output")?.read_to_string(&mut printed)?;
-    child.stderr.take().context("no standard error")?.read_to_string(&mut complaint)?;
-    ensure!(status.success(), "{shown} failed with {status}: {}", complaint.trim());
-    Ok(printed.trim().to_owned())
+    let (mut stdout, mut stderr) = (String::new(), String::new());
+    child.stdout.take().context("no standard output")?.read_to_string(&mut stdout)?;
+    child.stderr.take().context("no standard error")?.read_to_string(&mut stderr)?;
+    ensure!(status.success(), "{command_line} failed with {status}: {}", stderr.trim());
+    Ok(stdout.trim().to_owned())
 }

@@ -21,7 +21,7 @@
 //! # Blocking
 //!
 //! All functions block, usually for milliseconds. A power cut with a remount takes a few hundred
-//! milliseconds. `TOOL_LIMIT` bounds each external command.
+//! milliseconds. `COMMAND_TIMEOUT` bounds each external command.
 //!
 //! # Limitations
 //!
@@ -43,13 +43,13 @@ use super::{compile, stop, tool};
 use crate::owner;
 
 /// The timeout of one external command. Unmounting has to wait for the disk.
-const TOOL_LIMIT: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for retrying an unmount. The kernel closes the files of a killed process shortly
 /// after it reports the exit.
-const BUSY_LIMIT: Duration = Duration::from_secs(10);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for unmounting a dropped volume before falling back to a lazy unmount.
-const ABANDON_LIMIT: Duration = Duration::from_secs(2);
-const BUSY_PAUSE: Duration = Duration::from_millis(10);
+const CLEANUP_UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(10);
 const EXTENSION: &str = "volume";
 /// The name of the file that occupies the free space of a filled volume.
 const FILLER: &str = "filler";
@@ -77,8 +77,8 @@ pub fn supported() -> Result<(), String> {
 fn probe() -> anyhow::Result<()> {
     let uid = std::fs::metadata("/proc/self")?.uid();
     ensure!(uid == 0, "mounting requires root, but the current uid is {uid}");
-    let mark = owner::mark()?;
-    let directory = std::env::temp_dir().join(format!("raftmq-volume-probe.{mark}"));
+    let owner_tag = owner::current_id()?;
+    let directory = std::env::temp_dir().join(format!("raftmq-volume-probe.{owner_tag}"));
     std::fs::create_dir_all(&directory)?;
     let probed = (|| {
         let volume = Volume::create(&directory, "probe", PROBE_BYTES)?;
@@ -117,7 +117,7 @@ impl Volume {
         let mount = directory.join(name);
         std::fs::create_dir_all(&mount)?;
         let mount = mount.canonicalize()?;
-        let image = mount.with_file_name(format!("{name}.{}.{EXTENSION}", owner::mark()?));
+        let image = mount.with_file_name(format!("{name}.{}.{EXTENSION}", owner::current_id()?));
         File::create_new(&image)
             .with_context(|| format!("failed to create image {}", image.display()))?
             .set_len(size_bytes)?;
@@ -128,7 +128,7 @@ impl Volume {
         let options = ["-q", "-F", "-b", "4096", "-m", "0", "-E", "nodiscard,lazy_itable_init=0"];
         let mut arguments: Vec<&std::ffi::OsStr> = options.iter().map(AsRef::as_ref).collect();
         arguments.push(volume.image.as_ref());
-        tool::run("mkfs.ext4", &arguments, TOOL_LIMIT)?;
+        tool::run("mkfs.ext4", &arguments, COMMAND_TIMEOUT)?;
         volume.attach()?;
         std::fs::remove_dir(volume.mount.join("lost+found"))?;
         Ok(volume)
@@ -151,7 +151,7 @@ impl Volume {
     /// Fails if a process still uses the volume after 10 s. If mounting fails, the volume stays
     /// unmounted.
     pub fn remount(&self) -> anyhow::Result<()> {
-        unmount(&self.mount, BUSY_LIMIT)?;
+        unmount(&self.mount, UNMOUNT_TIMEOUT)?;
         self.attach()
     }
 
@@ -167,7 +167,7 @@ impl Volume {
             .append(true)
             .open(self.mount.join(FILLER))
             .context("failed to create the filler file")?;
-        let mut taken = filler.metadata()?.len();
+        let mut allocated = filler.metadata()?.len();
         let available = self.available_bytes()?;
         ensure!(available >= leave_bytes, "only {available} bytes are available");
         let mut step = available - leave_bytes;
@@ -177,8 +177,8 @@ impl Volume {
             if step == 0 {
                 break;
             }
-            match rustix::fs::fallocate(&filler, FallocateFlags::empty(), taken, step) {
-                Ok(()) => taken += step,
+            match rustix::fs::fallocate(&filler, FallocateFlags::empty(), allocated, step) {
+                Ok(()) => allocated += step,
                 Err(Errno::NOSPC) => step /= 2,
                 Err(error) => bail!("failed to fill {}: {error}", self.mount.display()),
             }
@@ -198,12 +198,15 @@ impl Volume {
     fn attach(&self) -> anyhow::Result<()> {
         let image = self.image.as_os_str();
         let device =
-            tool::run("losetup", &["--find".as_ref(), "--show".as_ref(), image], TOOL_LIMIT)?;
+            tool::run("losetup", &["--find".as_ref(), "--show".as_ref(), image], COMMAND_TIMEOUT)?;
         let arguments = ["-t", "ext4", "-o", "noatime", &device].map(AsRef::as_ref);
-        let mounted =
-            tool::run("mount", &[&arguments[..], &[self.mount.as_os_str()]].concat(), TOOL_LIMIT);
+        let mounted = tool::run(
+            "mount",
+            &[&arguments[..], &[self.mount.as_os_str()]].concat(),
+            COMMAND_TIMEOUT,
+        );
         // The kernel detaches an unused device immediately, and a mounted one on unmount.
-        let detached = tool::run("losetup", &["--detach", &device], TOOL_LIMIT);
+        let detached = tool::run("losetup", &["--detach", &device], COMMAND_TIMEOUT);
         mounted?;
         detached.map(drop)
     }
@@ -211,7 +214,7 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        clean_up(&self.mount, &self.image, ABANDON_LIMIT);
+        clean_up(&self.mount, &self.image, CLEANUP_UNMOUNT_TIMEOUT);
     }
 }
 
@@ -233,25 +236,25 @@ pub fn power_cut(volumes: &[&Volume], process_ids: &[u32]) -> anyhow::Result<()>
 /// Removes the leftovers of killed runs: all their mounts and loop devices, and their images in
 /// `directory`. Errors are ignored, because another run may be cleaning up concurrently.
 fn remove_leftovers(directory: &Path) {
-    for item in std::fs::read_dir("/sys/block").into_iter().flatten().flatten() {
-        let device = item.file_name().to_string_lossy().into_owned();
-        let Ok(image) = std::fs::read_to_string(item.path().join("loop/backing_file")) else {
+    for entry in std::fs::read_dir("/sys/block").into_iter().flatten().flatten() {
+        let device = entry.file_name().to_string_lossy().into_owned();
+        let Ok(image) = std::fs::read_to_string(entry.path().join("loop/backing_file")) else {
             continue;
         };
         let image = PathBuf::from(image.trim().trim_end_matches(" (deleted)"));
         let name = image.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let mark = owner::mark_in(&name, EXTENSION);
-        if mark.is_none_or(owner::is_alive) {
+        let owner_tag = owner::id_in_file_name(&name, EXTENSION);
+        if owner_tag.is_none_or(owner::is_alive) {
             continue;
         }
         let device = format!("/dev/{device}");
         let arguments = ["--noheadings", "--output", "TARGET", "--source", &device];
-        let mounts = tool::run("findmnt", &arguments, TOOL_LIMIT).unwrap_or_default();
+        let mounts = tool::run("findmnt", &arguments, COMMAND_TIMEOUT).unwrap_or_default();
         for mount in mounts.lines() {
             clean_up(Path::new(mount), &image, Duration::ZERO);
         }
         // The device is attached but not mounted if the run died between the two steps.
-        let _detached = tool::run("losetup", &["--detach", &device], TOOL_LIMIT);
+        let _detached = tool::run("losetup", &["--detach", &device], COMMAND_TIMEOUT);
         let _gone = std::fs::remove_file(&image);
     }
     owner::remove_orphans(directory, EXTENSION);
@@ -259,30 +262,30 @@ fn remove_leftovers(directory: &Path) {
 
 /// Shuts down several mounted file systems simultaneously. See `shim/volume.c`.
 fn shut_down(mounts: &[&Path]) -> anyhow::Result<()> {
-    tool::run(compile::VOLUME.path()?, mounts, TOOL_LIMIT).map(drop)
+    tool::run(compile::VOLUME.path()?, mounts, COMMAND_TIMEOUT).map(drop)
 }
 
-fn unmount(mount: &Path, limit: Duration) -> anyhow::Result<()> {
-    let begin = Instant::now();
-    while let Err(error) = tool::run("umount", &[mount], TOOL_LIMIT) {
-        if begin.elapsed() > limit {
+fn unmount(mount: &Path, timeout: Duration) -> anyhow::Result<()> {
+    let start = Instant::now();
+    while let Err(error) = tool::run("umount", &[mount], COMMAND_TIMEOUT) {
+        if start.elapsed() > timeout {
             return Err(error.context("a process still uses the volume"));
         }
-        std::thread::sleep(BUSY_PAUSE);
+        std::thread::sleep(UNMOUNT_RETRY_DELAY);
     }
     Ok(())
 }
 
 /// Unmounts a volume in any state and deletes its image, ignoring errors.
-fn clean_up(mount: &Path, image: &Path, limit: Duration) {
+fn clean_up(mount: &Path, image: &Path, timeout: Duration) {
     if is_mounted(mount).unwrap_or(true) {
         // Shutting down avoids writing back unneeded data, and fails the I/O of any process that
         // still uses the volume.
         let _cut = shut_down(&[mount]);
-        if unmount(mount, limit).is_err() {
+        if unmount(mount, timeout).is_err() {
             // The kernel removes the mount and its loop device when the last user exits.
             let _unmounted =
-                tool::run("umount", &["--lazy".as_ref(), mount.as_os_str()], TOOL_LIMIT);
+                tool::run("umount", &["--lazy".as_ref(), mount.as_os_str()], COMMAND_TIMEOUT);
         }
     }
     let _deleted = std::fs::remove_file(image);

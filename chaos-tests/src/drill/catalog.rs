@@ -6,29 +6,29 @@
 
 use super::Drill;
 use super::loads::{CLIENTS, FEATURES, Load, MESSAGES, loads};
-use super::messages::{LEFT_OUT, adjusted};
-use super::parts::refused_in_time;
+use super::messages::{EXCLUDED_PLANS, adjusted};
+use super::parts::no_failed_remoting_sends;
 use super::plans::PLANS;
 
 impl Drill {
     /// Returns a drill that runs this drill's faults under `load`.
-    pub fn under(self, load: &Load) -> Self {
+    pub fn with_load(self, load: &Load) -> Self {
         // Leaking is acceptable because a process creates only a few drills.
         let drill = Self {
             name: format!("{}-{}", load.name, self.name).leak(),
             needs: [self.needs, load.needs].concat().leak(),
             broker_options: [self.broker_options, load.broker_options].concat().leak(),
             workloads: load.workloads,
-            requires: load.requires,
+            required_checkers: load.required_checkers,
             is_ordered: load.is_ordered,
             ..self
         };
         if load.name == MESSAGES.name {
             adjusted(self.name, drill)
         } else if load.name.starts_with("classic") && self.name == "isolate-leader" {
-            Self { expect: refused_in_time, ..drill }
+            Self { expect: no_failed_remoting_sends, ..drill }
         } else if self.keeps_load {
-            Self { workloads: self.workloads, further_workloads: load.workloads, ..drill }
+            Self { workloads: self.workloads, extra_workloads: load.workloads, ..drill }
         } else {
             drill
         }
@@ -38,9 +38,9 @@ impl Drill {
 /// Returns the drill with this name, which is either `<plan>` or `<load>-<plan>`.
 pub fn find(name: &str) -> Option<Drill> {
     let plan = |name: &str| PLANS.iter().copied().find(|plan| plan.name == name);
-    let under =
-        |load: &Load| Some(plan(name.strip_prefix(load.name)?.strip_prefix('-')?)?.under(load));
-    plan(name).or_else(|| loads().find_map(under))
+    let with_load =
+        |load: &Load| Some(plan(name.strip_prefix(load.name)?.strip_prefix('-')?)?.with_load(load));
+    plan(name).or_else(|| loads().find_map(with_load))
 }
 
 /// Returns the drills of a suite, or `None` if the name is unknown.
@@ -50,20 +50,22 @@ pub fn find(name: &str) -> Option<Drill> {
 /// - `ci` runs most plans under their default loads, and a few under each other load.
 pub fn suite(name: &str) -> Option<Vec<Drill>> {
     let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
-    let times = |loads: &'static [Load], plans: &'static [&'static str]| {
-        let loads = loads.iter().filter(|load| !RARE_CLIENTS.contains(&load.name));
-        loads.flat_map(move |load| named(plans).map(move |plan| plan.under(load)))
+    let cross_product = |loads: &'static [Load], plans: &'static [&'static str]| {
+        let loads = loads.iter().filter(|load| !CLIENTS_NOT_IN_CI.contains(&load.name));
+        loads.flat_map(move |load| named(plans).map(move |plan| plan.with_load(load)))
     };
     Some(match name {
         "smoke" => named(SMOKE).collect(),
         "messages" => {
-            let plans = PLANS.iter().filter(|plan| LEFT_OUT.iter().all(|it| it.0 != plan.name));
-            plans.map(|plan| plan.under(&MESSAGES)).collect()
+            let plans = PLANS
+                .iter()
+                .filter(|plan| EXCLUDED_PLANS.iter().all(|excluded| excluded.0 != plan.name));
+            plans.map(|plan| plan.with_load(&MESSAGES)).collect()
         }
         // Start the longest drills first, so that none of them delays the end of the suite.
-        "ci" => named(TELLING)
-            .chain(times(CLIENTS, CLIENT_PLANS))
-            .chain(times(FEATURES, FEATURE_PLANS))
+        "ci" => named(LONG_CI_DRILLS)
+            .chain(cross_product(CLIENTS, CLIENT_PLANS))
+            .chain(cross_product(FEATURES, FEATURE_PLANS))
             .chain(PLANS.iter().copied().filter(|plan| !NOT_IN_CI.contains(&plan.name)))
             .collect(),
         _ => return None,
@@ -76,7 +78,7 @@ const SMOKE: &[&str] = &["features", "administration", "power-cut-all"];
 
 /// The long-running drills of the `ci` suite. They move all message state to another node, or
 /// expose it to faults that no other drill in the suite does.
-const TELLING: &[&str] = &[
+const LONG_CI_DRILLS: &[&str] = &[
     "messages-bad-links",
     "messages-restart-storm",
     "messages-emptied-disk",
@@ -89,7 +91,7 @@ const CLIENT_PLANS: &[&str] =
     &["kill-leader", "kill-all", "pause-leader", "slow-restart", "isolate-leader"];
 
 /// The client loads that the `ci` suite omits to stay within its time budget.
-const RARE_CLIENTS: &[&str] = &["go", "node", "rust"];
+const CLIENTS_NOT_IN_CI: &[&str] = &["go", "node", "rust"];
 /// The plans that the `ci` suite does not run under their default load. They run under other loads,
 /// only measure distributions, or need an older binary.
 const NOT_IN_CI: &[&str] =
@@ -102,31 +104,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_plan_under_each_load_has_a_name_that_finds_it() {
+    fn every_plan_and_load_combination_has_a_unique_name() {
         let mut names = BTreeSet::from_iter(PLANS.iter().map(|plan| plan.name));
         assert_eq!(names.len(), PLANS.len());
         for (plan, load) in PLANS.iter().flat_map(|plan| loads().map(move |load| (plan, load))) {
-            let drill = plan.under(load);
+            let drill = plan.with_load(load);
             assert!(names.insert(drill.name), "duplicate drill name {}", drill.name);
-            assert_eq!(find(drill.name).map(|found| found.about), Some(plan.about));
-            let topics = Vec::from_iter(drill.all_workloads().iter().flat_map(|it| it.topics()));
-            let of_load = (load.workloads)().into_iter().flat_map(|it| it.topics());
-            assert!(of_load.into_iter().all(|it| topics.contains(&it)), "{}", drill.name);
+            assert_eq!(find(drill.name).map(|found| found.description), Some(plan.description));
+            let topics =
+                Vec::from_iter(drill.all_workloads().iter().flat_map(|workload| workload.topics()));
+            let load_topics = (load.workloads)().into_iter().flat_map(|workload| workload.topics());
+            assert!(load_topics.into_iter().all(|topic| topics.contains(&topic)), "{}", drill.name);
         }
     }
 
     #[test]
     fn a_plan_keeps_the_load_that_its_fault_needs() {
-        let names =
-            |name| Vec::from_iter(find(name).unwrap().all_workloads().iter().map(|it| it.name()));
+        let names = |name| {
+            Vec::from_iter(
+                find(name).unwrap().all_workloads().iter().map(|workload| workload.name()),
+            )
+        };
         assert_eq!(names("java-overload"), ["queue", "flood", "java"]);
         assert_eq!(names("fifo-kill-all"), ["fifo"]);
     }
 
     #[test]
-    fn suites_name_only_what_exists() {
+    fn suites_reference_only_existing_drills() {
         assert!(suite("other").is_none());
-        for name in [SMOKE, TELLING, FEATURE_PLANS, CLIENT_PLANS, NOT_IN_CI].concat() {
+        for name in [SMOKE, LONG_CI_DRILLS, FEATURE_PLANS, CLIENT_PLANS, NOT_IN_CI].concat() {
             assert!(find(name).is_some(), "{name}");
         }
         let ci = Vec::from_iter(suite("ci").unwrap().iter().map(|drill| drill.name));

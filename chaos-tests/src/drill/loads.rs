@@ -1,7 +1,7 @@
 //! Named sets of workloads. Any load can run under any plan: `chaos drill PLAN --load LOAD`.
 
-use super::Need;
-use super::messages::{OF_MESSAGES, messages};
+use super::Requirement;
+use super::messages::{MESSAGE_CHECKERS, messages};
 use super::parts::SHORT_TRANSACTIONS;
 use crate::check::Checker;
 use crate::driver::Client;
@@ -13,24 +13,24 @@ pub struct Load {
     /// The name shown by `chaos list`.
     pub name: &'static str,
     /// One sentence that describes the workloads and the property under test.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The capabilities that the machine must have.
-    pub needs: &'static [Need],
+    pub needs: &'static [Requirement],
     pub(super) broker_options: &'static [&'static str],
     pub(super) workloads: fn() -> Vec<Box<dyn Workload>>,
     /// The checkers that must find operations to check, in addition to the default ones.
-    pub(super) requires: &'static [Checker],
+    pub(super) required_checkers: &'static [Checker],
     /// Whether some messages are enqueued at send time, so that the queue order can be checked.
     pub(super) is_ordered: bool,
 }
 
-const PLAIN: Load = Load {
+const DEFAULTS: Load = Load {
     name: "",
-    about: "",
+    description: "",
     needs: &[],
     broker_options: &[],
     workloads: Vec::new,
-    requires: &[],
+    required_checkers: &[],
     is_ordered: true,
 };
 
@@ -43,61 +43,61 @@ pub fn loads() -> impl Iterator<Item = &'static Load> {
 pub(super) const FEATURES: &[Load] = &[
     Load {
         name: "fifo",
-        about: "FIFO messages: each message group stays in order, and a poison message blocks only \
+        description: "FIFO messages: each message group stays in order, and a poison message blocks only \
                 its group.",
         workloads: || vec![Box::new(Fifo::default())],
-        requires: &[Checker::FifoOrder],
-        ..PLAIN
+        required_checkers: &[Checker::FifoOrder],
+        ..DEFAULTS
     },
     Load {
         name: "lite",
-        about: "Lite topics: each stays in order, and subscriptions survive without being resent.",
+        description: "Lite topics: each stays in order, and subscriptions survive without being resent.",
         workloads: || vec![Box::new(Lite)],
-        requires: &[Checker::FifoOrder, Checker::Lite],
-        ..PLAIN
+        required_checkers: &[Checker::FifoOrder, Checker::Lite],
+        ..DEFAULTS
     },
     Load {
         name: "delay",
-        about: "Delayed messages: none is early, lost, or delivered after its recall.",
+        description: "Delayed messages: none is early, lost, or delivered after its recall.",
         workloads: || vec![Box::new(Delay::default())],
-        requires: &[Checker::Delays],
+        required_checkers: &[Checker::Delays],
         is_ordered: false,
-        ..PLAIN
+        ..DEFAULTS
     },
     Load {
         name: "transactions",
-        about: "Transactions: each is resolved once, as its producer decided.",
+        description: "Transactions: each is resolved once, as its producer decided.",
         broker_options: SHORT_TRANSACTIONS,
         workloads: || vec![Box::new(Transactions::default())],
-        requires: &[Checker::Transactions],
+        required_checkers: &[Checker::Transactions],
         is_ordered: false,
-        ..PLAIN
+        ..DEFAULTS
     },
     Load {
         name: "pull",
-        about: "Pull consumers: they miss no message and read back the offsets that they \
+        description: "Pull consumers: they miss no message and read back the offsets that they \
                 committed.",
         workloads: || vec![Box::new(Pull::default())],
-        requires: &[Checker::Pull],
-        ..PLAIN
+        required_checkers: &[Checker::Pull],
+        ..DEFAULTS
     },
     Load {
         name: "dead-letters",
-        about: "Dead letters: an unacknowledged message is dead-lettered once, after the maximum \
+        description: "Dead letters: an unacknowledged message is dead-lettered once, after the maximum \
                 number of attempts.",
         workloads: || vec![Box::new(DeadLetters::default())],
-        requires: &[Checker::DeadLetters],
-        ..PLAIN
+        required_checkers: &[Checker::DeadLetters],
+        ..DEFAULTS
     },
 ];
 
 pub(super) const MESSAGES: Load = Load {
     name: "messages",
-    about: "FIFO, delayed and transactional messages, pulls and dead letters, all at once.",
+    description: "FIFO, delayed and transactional messages, pulls and dead letters, all at once.",
     broker_options: SHORT_TRANSACTIONS,
     workloads: messages,
-    requires: OF_MESSAGES,
-    ..PLAIN
+    required_checkers: MESSAGE_CHECKERS,
+    ..DEFAULTS
 };
 
 /// Defines a load that runs an official client alongside the `Queue` workload.
@@ -105,13 +105,13 @@ macro_rules! client {
     ($name:literal, $client:ident) => {
         Load {
             name: $name,
-            about: "A producer and consumers of this official client.",
-            needs: &[Need::Client(Client::$client)],
+            description: "A producer and consumers of this official client.",
+            needs: &[Requirement::Client(Client::$client)],
             workloads: || {
                 let queue = Queue { rate_per_s: 50.0, ..Queue::default() };
                 vec![Box::new(queue), Box::new(Official::new(Client::$client))]
             },
-            ..PLAIN
+            ..DEFAULTS
         }
     };
 }
@@ -122,7 +122,7 @@ pub(super) const CLIENTS: &[Load] = &[
     client!("go", Go),
     client!("node", Node),
     client!("rust", Rust),
-    client!("classic", ClassicJava),
-    client!("classic-java-4", ClassicJava4),
-    client!("classic-go", ClassicGo),
+    client!("classic", RemotingJava),
+    client!("classic-java-4", RemotingJava4),
+    client!("classic-go", RemotingGo),
 ];

@@ -1,6 +1,6 @@
 //! The `messages` load: FIFO, delayed and transactional messages, pulls and dead letters at once.
 //!
-//! The `messages` suite runs every plan except those in [`LEFT_OUT`]. A test verifies that the
+//! The `messages` suite runs every plan except those in [`EXCLUDED_PLANS`]. A test verifies that the
 //! suite still injects every fault that any plan injects.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::check::{Checker, Expectations};
 use crate::load::{Churn, DeadLetters, Delay, Fifo, Flood, Pull, Queue, Transactions, Workload};
 
 /// The checkers that the `messages` load requires.
-pub(super) const OF_MESSAGES: &[Checker] = &[
+pub(super) const MESSAGE_CHECKERS: &[Checker] = &[
     Checker::FifoOrder,
     Checker::Delays,
     Checker::Transactions,
@@ -24,7 +24,7 @@ pub(super) const OF_MESSAGES: &[Checker] = &[
 const LOAD_AFTER: Duration = Duration::from_secs(14);
 
 /// The plans that add no new fault, each with the plans that cover its faults.
-pub(super) const LEFT_OUT: &[(&str, &str)] = &[
+pub(super) const EXCLUDED_PLANS: &[(&str, &str)] = &[
     ("nothing", "injects no fault"),
     ("administration", "kill-leader"),
     ("retried-sends", "kill-leader, pause-leader"),
@@ -39,26 +39,26 @@ pub(super) const LEFT_OUT: &[(&str, &str)] = &[
 ];
 
 /// Adapts a drill to the `messages` load.
-type Change = fn(Drill) -> Drill;
+type Adjustment = fn(Drill) -> Drill;
 
 /// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
 /// retention deletes every segment that is not pinned once the log reaches this size.
 const LONGER_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=8388608", "--retention-interval-ms=500"];
 
-fn under_large_messages(drill: Drill) -> Drill {
+fn with_large_messages(drill: Drill) -> Drill {
     let broker_options = [LONGER_LOG, SHORT_TRANSACTIONS].concat().leak();
     Drill { workloads: large_messages, broker_options, ..drill }
 }
 
 /// The plans that need adjustments to run under the `messages` load.
-const OTHERWISE: &[(&str, Change)] = &[
+const ADJUSTMENTS: &[(&str, Adjustment)] = &[
     ("overload", |drill| Drill { workloads: messages_and_flood, ..drill }),
     ("churn", |drill| Drill { workloads: messages_and_churn, ..drill }),
-    ("lagging-node", under_large_messages),
-    ("interrupted-snapshot", under_large_messages),
-    ("interrupted-sender", under_large_messages),
-    ("interrupted-link", under_large_messages),
+    ("lagging-node", with_large_messages),
+    ("interrupted-snapshot", with_large_messages),
+    ("interrupted-sender", with_large_messages),
+    ("interrupted-link", with_large_messages),
     // The clocks run at half speed for 2 × 5 s, and the time in the log catches up by only 0.5 %.
     // Delayed messages are late by the lost time, and message timestamps are early.
     ("slow-timers", |drill| Drill {
@@ -69,15 +69,15 @@ const OTHERWISE: &[(&str, Change)] = &[
 
 /// Applies the adjustments for `plan` to `drill`, which is that plan under the `messages` load.
 pub(super) fn adjusted(plan: &str, drill: Drill) -> Drill {
-    let drill = Drill { load_after: LOAD_AFTER, ..drill };
-    let otherwise = OTHERWISE.iter().find(|(name, _)| *name == plan);
-    otherwise.map_or(drill, |(_, change)| change(drill))
+    let drill = Drill { load_after_heal: LOAD_AFTER, ..drill };
+    let adjustment = ADJUSTMENTS.iter().find(|(name, _)| *name == plan);
+    adjustment.map_or(drill, |(_, change)| change(drill))
 }
 
 /// Returns the workloads of the `messages` load, each at a lower rate than when it runs alone.
 pub(super) fn messages() -> Vec<Box<dyn Workload>> {
     let queue = Queue { rate_per_s: 12.0, ..Pull::default().queue };
-    with(Pull { queue }, DeadLetters::default())
+    feature_workloads(Pull { queue }, DeadLetters::default())
 }
 
 /// Returns the `messages` workloads with enough data for retention to truncate the log.
@@ -87,16 +87,19 @@ pub(super) fn messages() -> Vec<Box<dyn Workload>> {
 /// to need a snapshot.
 fn large_messages() -> Vec<Box<dyn Workload>> {
     let queue = Queue { rate_per_s: 100.0, body_bytes: 4096, ..Pull::default().queue };
-    with(Pull { queue }, DeadLetters { max_attempts: 2, ..DeadLetters::default() })
+    feature_workloads(Pull { queue }, DeadLetters { max_attempts: 2, ..DeadLetters::default() })
 }
 
-fn with(pull: Pull, letters: DeadLetters) -> Vec<Box<dyn Workload>> {
+fn feature_workloads(pull: Pull, dead_letters: DeadLetters) -> Vec<Box<dyn Workload>> {
     vec![
         Box::new(Fifo { rate_per_s: 2.0 }),
         Box::new(Delay { rate_per_s: 10.0 }),
         Box::new(Transactions { rate_per_s: 10.0 }),
         Box::new(pull),
-        Box::new(DeadLetters { queue: Queue { rate_per_s: 12.0, ..letters.queue }, ..letters }),
+        Box::new(DeadLetters {
+            queue: Queue { rate_per_s: 12.0, ..dead_letters.queue },
+            ..dead_letters
+        }),
     ]
 }
 
@@ -129,11 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_made_under_messages() {
+    fn messages_suite_injects_every_fault() {
         let under_messages = suite("messages").expect("a suite");
         assert_eq!(faults(&under_messages), faults(PLANS));
         for drill in under_messages {
-            let names: Vec<_> = drill.all_workloads().iter().map(|it| it.name()).collect();
+            let names: Vec<_> =
+                drill.all_workloads().iter().map(|workload| workload.name()).collect();
             for name in ["fifo", "delay", "transactions", "pull", "dead-letters"] {
                 assert!(names.contains(&name), "{} lacks {name}", drill.name);
             }
@@ -141,15 +145,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_or_otherwise_is_a_drill_and_its_faults_are_made_elsewhere() {
-        for (name, _) in OTHERWISE {
+    fn adjusted_plans_exist_and_excluded_plans_are_covered() {
+        for (name, _) in ADJUSTMENTS {
             assert!(find(&format!("messages-{name}")).is_some(), "{name}");
         }
-        for (name, elsewhere) in LEFT_OUT {
-            let left_out = find(name).unwrap_or_else(|| panic!("unknown drill {name}"));
-            let others = elsewhere.split(", ").filter_map(|name| find(&format!("messages-{name}")));
+        for (name, covered_by) in EXCLUDED_PLANS {
+            let excluded = find(name).unwrap_or_else(|| panic!("unknown drill {name}"));
+            let others =
+                covered_by.split(", ").filter_map(|name| find(&format!("messages-{name}")));
             let others: Vec<Drill> = others.collect();
-            assert!(faults(&[left_out]).is_subset(&faults(&others)), "{name}");
+            assert!(faults(&[excluded]).is_subset(&faults(&others)), "{name}");
         }
     }
 }

@@ -23,10 +23,10 @@ use rand_chacha::ChaCha8Rng;
 pub use self::catalog::{find, suite};
 pub use self::loads::{Load, loads};
 pub use self::plans::PLANS;
-pub(crate) use self::run::subject;
+pub(crate) use self::run::binary_version;
 pub use self::run::{Options, directory, prepare, run};
 use crate::check::{Checker, Expectations};
-use crate::cluster::Size;
+use crate::cluster::ClusterSize;
 use crate::driver::Client;
 use crate::fault::Fault;
 use crate::load::Workload;
@@ -37,11 +37,11 @@ pub struct Drill {
     /// The name shown by `chaos list`.
     pub name: &'static str,
     /// One sentence that describes the faults and the property under test.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The number of name servers and brokers.
-    pub size: Size,
+    pub size: ClusterSize,
     /// The capabilities that the machine must have.
-    pub needs: &'static [Need],
+    pub needs: &'static [Requirement],
     /// Extra command-line options for each broker.
     pub broker_options: &'static [&'static str],
     /// Creates the workloads that run during the faults.
@@ -50,13 +50,13 @@ pub struct Drill {
     /// replacing them.
     pub keeps_load: bool,
     /// Creates the workloads of the added load, if `keeps_load` is set.
-    pub further_workloads: fn() -> Vec<Box<dyn Workload>>,
+    pub extra_workloads: fn() -> Vec<Box<dyn Workload>>,
     /// Generates the sequence of faults, using only the given random generator.
     pub plan: fn(&mut ChaCha8Rng) -> Vec<Step>,
     /// The time for which the workloads continue after the cluster is healed.
-    pub load_after: Duration,
+    pub load_after_heal: Duration,
     /// The checkers that must find operations to check, in addition to the default ones.
-    pub requires: &'static [Checker],
+    pub required_checkers: &'static [Checker],
     /// Returns the remaining checker expectations, such as availability limits.
     pub expect: fn() -> Expectations,
     /// Whether the queue order is checked.
@@ -73,16 +73,16 @@ impl Drill {
         if self.benchmark && expect.benchmark_requires_all_sends {
             expect.sends_may_fail = false;
         }
-        expect.required.extend(self.requires);
+        expect.required.extend(self.required_checkers);
         expect.skipped.extend((!self.is_ordered).then_some(Checker::Order));
         expect
     }
 
-    /// Returns `workloads` plus the `further_workloads` that have different names.
+    /// Returns `workloads` plus the `extra_workloads` that have different names.
     fn all_workloads(&self) -> Vec<Box<dyn Workload>> {
-        let (mut own, mut further) = ((self.workloads)(), (self.further_workloads)());
-        further.retain(|further| own.iter().all(|own| own.name() != further.name()));
-        own.extend(further);
+        let (mut own, mut extra) = ((self.workloads)(), (self.extra_workloads)());
+        extra.retain(|further| own.iter().all(|own| own.name() != further.name()));
+        own.extend(extra);
         own
     }
 }
@@ -93,16 +93,16 @@ pub struct Step {
     /// The fault to inject.
     pub fault: Fault,
     /// The duration of the fault.
-    pub hold: Duration,
+    pub duration: Duration,
     /// The pause after the fault ends.
-    pub rest: Duration,
+    pub cooldown: Duration,
     /// Whether the fault ends only when all brokers have caught up.
-    pub settles: bool,
+    pub wait_for_catch_up: bool,
 }
 
 /// A capability that a drill requires from the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum Requirement {
     /// A proxied network whose links can fail.
     Network,
     /// A file system per broker that can lose power.
@@ -112,10 +112,10 @@ pub enum Need {
     /// An official client and the toolchain that builds its driver.
     Client(Client),
     /// The binary of an older version, named by `RAFTMQ_OLD`.
-    Older,
+    OldBinary,
 }
 
-impl Need {
+impl Requirement {
     /// Returns the name shown by `chaos probe`.
     pub fn name(self) -> &'static str {
         match self {
@@ -123,7 +123,7 @@ impl Need {
             Self::Volumes => "volumes",
             Self::Shim => "shim",
             Self::Client(client) => client.name(),
-            Self::Older => "older",
+            Self::OldBinary => "older",
         }
     }
 }

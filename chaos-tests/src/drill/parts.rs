@@ -20,21 +20,22 @@ pub(super) const SHORT_TRANSACTIONS: &[&str] = &[
     "--transaction-check-max=15",
 ];
 
-pub(super) fn step(fault: Fault, hold_s: f64, rest_s: f64) -> Step {
-    let (hold, rest) = (Duration::from_secs_f64(hold_s), Duration::from_secs_f64(rest_s));
-    Step { fault, hold, rest, settles: false }
+pub(super) fn step(fault: Fault, duration_s: f64, cooldown_s: f64) -> Step {
+    let (duration, cooldown) =
+        (Duration::from_secs_f64(duration_s), Duration::from_secs_f64(cooldown_s));
+    Step { fault, duration, cooldown, wait_for_catch_up: false }
 }
 
 /// Returns a step that ends only when all brokers have caught up. In a rapid series of faults, this
 /// ensures that the broker group can tolerate the next failure.
-pub(super) fn settled(fault: Fault, hold_s: f64, rest_s: f64) -> Step {
-    Step { settles: true, ..step(fault, hold_s, rest_s) }
+pub(super) fn step_with_catch_up(fault: Fault, duration_s: f64, cooldown_s: f64) -> Step {
+    Step { wait_for_catch_up: true, ..step(fault, duration_s, cooldown_s) }
 }
 
 /// Returns a workload that acknowledges every delivery, because an abandoned message pins the log
 /// until it is redelivered.
 pub(super) fn consumed_queue() -> Vec<Box<dyn Workload>> {
-    vec![Box::new(Queue { body_bytes: 4096, abandon: 0.0, ..Queue::default() })]
+    vec![Box::new(Queue { body_bytes: 4096, abandon_probability: 0.0, ..Queue::default() })]
 }
 
 pub(super) fn queue_and_admin() -> Vec<Box<dyn Workload>> {
@@ -42,7 +43,7 @@ pub(super) fn queue_and_admin() -> Vec<Box<dyn Workload>> {
 }
 
 /// Returns the expectations for a drill without faults.
-pub(super) fn calm() -> Expectations {
+pub(super) fn fault_free() -> Expectations {
     Expectations { faults_min: 0, write_gap_max_ms: Some(5000), ..Expectations::default() }
 }
 
@@ -60,7 +61,7 @@ pub(super) fn available() -> Expectations {
 
 /// Extends [`available`]: no send of an official client fails, because the client retries on
 /// another broker.
-pub(super) fn unnoticed() -> Expectations {
+pub(super) fn no_failed_sends() -> Expectations {
     Expectations { sends_may_fail: false, ..available() }
 }
 
@@ -72,11 +73,11 @@ pub(super) fn silent_failure() -> Expectations {
 
 /// Extends [`silent_failure`]: no send of a remoting client fails. A node without a leader rejects
 /// a send after 2.5 s, which leaves 0.5 s for the retry, so this applies only to benchmarks.
-pub(super) fn refused_in_time() -> Expectations {
+pub(super) fn no_failed_remoting_sends() -> Expectations {
     Expectations { benchmark_requires_all_sends: true, ..silent_failure() }
 }
 
 /// Returns the expectations for faults during which no send can be acknowledged.
-pub(super) fn interrupted() -> Expectations {
+pub(super) fn outage_allowed() -> Expectations {
     Expectations { faults_min: 1, ok_sends_per_fault_min: 0, ..Expectations::default() }
 }

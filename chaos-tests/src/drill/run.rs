@@ -15,22 +15,22 @@ use tokio_util::task::TaskTracker;
 
 use super::Drill;
 use crate::check::{self, Finding, Verdict, Violation};
-use crate::fault::Field;
+use crate::fault::Testbed;
 use crate::history::{Action, Recorder};
 use crate::load::{self, Context, Failures, Workload};
-use crate::report::{FaultWindow, Run};
-use crate::{Unmet, paths, until};
+use crate::report::{FaultSummary, Run};
+use crate::{ClusterFailure, paths, wait_for};
 
 /// The duration of the load before the first fault, which establishes a baseline.
 const WARM_UP: Duration = Duration::from_secs(4);
 /// The timeout for client processes to get ready. Covers the slowest runtime on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const CLIENT_START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for in-flight sends to complete. Longer than any client's request timeout.
-const SENDING_LIMIT: Duration = Duration::from_secs(75);
+const PENDING_SENDS_TIMEOUT: Duration = Duration::from_secs(75);
 /// The timeout for consuming the backlog. Longer than two invisible durations plus one long poll.
-const DRAIN_LIMIT: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for workload tasks to stop. Longer than any of their requests.
-const END_LIMIT: Duration = Duration::from_secs(40);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The options for one run of a drill.
 #[derive(Clone, Debug)]
@@ -50,11 +50,11 @@ pub struct Options {
 pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     std::fs::create_dir_all(&options.directory)?;
     let recorder = Recorder::create(&options.directory.join("history.jsonl"))?;
-    let began = Instant::now();
-    let mut field = Field::start(drill, options, recorder.clone()).await?;
+    let start = Instant::now();
+    let mut testbed = Testbed::start(drill, options, recorder.clone()).await?;
     let failures = Failures::default();
-    let stages = Stages { drill, recorder: &recorder, options, failures: &failures };
-    let outcome = stages.run(&mut field).await;
+    let runner = Runner { drill, recorder: &recorder, options, failures: &failures };
+    let outcome = runner.run(&mut testbed).await;
     if let Err(error) = &outcome {
         // The history shows what went wrong in the cluster. This marks where the run was aborted.
         recorder.mark("given_up");
@@ -62,13 +62,13 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
         eprintln!("{}: {error:#}\n  the servers' logs are in {logs}", drill.name);
     }
     recorder.mark("end");
-    drop(field);
+    drop(testbed);
 
     let events = recorder.events()?;
     let expect = drill.expectations();
     let mut findings = check::all(&events, &expect);
     if let Err(error) = outcome {
-        findings.push(given_up(&error));
+        findings.push(abort_finding(&error));
     }
     if !failures.all().is_empty() {
         let note = "an official client failed";
@@ -78,10 +78,10 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     let run = Run {
         drill: drill.name.to_owned(),
         seed: options.seed,
-        subject: subject()?,
-        duration_ms: began.elapsed().as_millis() as u64,
+        subject: binary_version()?,
+        duration_ms: start.elapsed().as_millis() as u64,
         verdict,
-        faults: FaultWindow::all(&events),
+        faults: FaultSummary::from_history(&events),
         findings,
         command: command_line(drill, options),
     };
@@ -97,28 +97,28 @@ fn command_line(drill: &Drill, options: &Options) -> String {
     format!("{variables}chaos drill {} --seed {}{benchmark}", drill.name, options.seed)
 }
 
-struct Stages<'a> {
+struct Runner<'a> {
     drill: &'a Drill,
     recorder: &'a Recorder,
     options: &'a Options,
     failures: &'a Failures,
 }
 
-impl Stages<'_> {
-    async fn run(&self, field: &mut Field) -> anyhow::Result<()> {
+impl Runner<'_> {
+    async fn run(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
         let workloads = self.drill.all_workloads();
-        let topics: Vec<String> = workloads.iter().flat_map(|it| it.topics()).collect();
-        let groups: Vec<String> = workloads.iter().flat_map(|it| it.groups()).collect();
-        self.make(field, &workloads).await?;
+        let topics: Vec<String> = workloads.iter().flat_map(|workload| workload.topics()).collect();
+        let groups: Vec<String> = workloads.iter().flat_map(|workload| workload.groups()).collect();
+        self.create_resources(testbed, &workloads).await?;
 
         self.recorder.mark("warm_up");
         let context = Context {
             recorder: self.recorder.clone(),
-            endpoints: field.cluster.endpoints(),
-            admin: field.cluster.admin_addresses(),
-            brokers: field.cluster.client_addresses(),
+            endpoints: testbed.cluster.endpoints(),
+            admin: testbed.cluster.admin_addresses(),
+            brokers: testbed.cluster.client_addresses(),
             seed: self.options.seed,
-            surge: field.surge.clone(),
+            surge: testbed.surge.clone(),
             stop: CancellationToken::new(),
             end: CancellationToken::new(),
             starting: TaskTracker::new(),
@@ -127,40 +127,40 @@ impl Stages<'_> {
             failures: self.failures.clone(),
             directory: self.options.directory.clone(),
         };
-        let names = field.cluster.names();
-        let nodes = names.iter().cloned().zip(field.cluster.peer_addresses()).collect();
+        let names = testbed.cluster.names();
+        let nodes = names.iter().cloned().zip(testbed.cluster.peer_addresses()).collect();
         let mut tasks: Vec<JoinSet<()>> =
             workloads.iter().map(|workload| workload.start(&context)).collect();
         tasks.push(load::observe(&context, nodes));
-        let all_ready = none_left(&context.starting, START_LIMIT).await;
+        let all_ready = wait_for_tasks(&context.starting, CLIENT_START_TIMEOUT).await;
         tokio::time::sleep(WARM_UP).await;
 
-        let broken = match all_ready {
-            true => self.break_it(field).await,
+        let injected = match all_ready {
+            true => self.inject_faults(testbed).await,
             false => Err(anyhow::anyhow!("timed out waiting for a client to start")),
         };
-        let healed = match broken {
-            Ok(()) => self.heal(field).await,
+        let healed = match injected {
+            Ok(()) => self.heal(testbed).await,
             Err(error) => Err(error),
         };
-        tokio::time::sleep(self.drill.load_after).await;
+        tokio::time::sleep(self.drill.load_after_heal).await;
         self.recorder.mark("stop");
         context.stop.cancel();
-        none_left(&context.sending, SENDING_LIMIT).await;
+        wait_for_tasks(&context.sending, PENDING_SENDS_TIMEOUT).await;
         let drained = match healed {
-            Ok(()) => self.drain(field, &groups).await,
+            Ok(()) => self.drain(testbed, &groups).await,
             Err(error) => Err(error),
         };
         context.end.cancel();
         for mut tasks in tasks {
-            let ended = async { while tasks.join_next().await.is_some() {} };
-            if tokio::time::timeout(END_LIMIT, ended).await.is_err() {
+            let joined = async { while tasks.join_next().await.is_some() {} };
+            if tokio::time::timeout(SHUTDOWN_TIMEOUT, joined).await.is_err() {
                 tasks.shutdown().await;
             }
         }
         drained?;
-        field.cluster.agree().await?;
-        let (peers, admins) = (field.cluster.peer_addresses(), field.cluster.admin_addresses());
+        testbed.cluster.wait_for_convergence().await?;
+        let (peers, admins) = (testbed.cluster.peer_addresses(), testbed.cluster.admin_addresses());
         // Sample twice, because the leader may append an internal entry between two responses.
         for _ in 0..2 {
             for (name, peer) in names.iter().zip(&peers) {
@@ -168,51 +168,57 @@ impl Stages<'_> {
             }
         }
         for (name, admin) in names.iter().zip(&admins) {
-            load::read_everything(self.recorder, name, admin, &topics, &groups).await?;
+            load::record_stored_messages(self.recorder, name, admin, &topics, &groups).await?;
         }
-        for topic in workloads.iter().flat_map(|it| it.make_topics()) {
+        for topic in workloads.iter().flat_map(|workload| workload.topic_requests()) {
             if topic.message_types().any(|kind| kind == MessageType::Transaction) {
-                load::undecided(self.recorder, &admins[0], &topic.name).await?;
+                load::record_undecided(self.recorder, &admins[0], &topic.name).await?;
             }
         }
         Ok(())
     }
 
     /// Creates the topics and consumer groups, and records the groups' settings in the history.
-    async fn make(&self, field: &Field, workloads: &[Box<dyn Workload>]) -> anyhow::Result<()> {
-        let topics: Vec<_> = workloads.iter().flat_map(|it| it.make_topics()).collect();
-        let groups: Vec<_> = workloads.iter().flat_map(|it| it.make_groups()).collect();
-        for group in field.cluster.create_as(&topics, &groups).await? {
+    async fn create_resources(
+        &self,
+        testbed: &Testbed,
+        workloads: &[Box<dyn Workload>],
+    ) -> anyhow::Result<()> {
+        let topics: Vec<_> =
+            workloads.iter().flat_map(|workload| workload.topic_requests()).collect();
+        let groups: Vec<_> =
+            workloads.iter().flat_map(|workload| workload.group_requests()).collect();
+        for group in testbed.cluster.create_with(&topics, &groups).await? {
             let (max_attempts, fifo) = (group.max_attempts, group.fifo);
             self.recorder.observe(Action::Group { group: group.name, max_attempts, fifo }, None);
         }
         Ok(())
     }
 
-    async fn break_it(&self, field: &mut Field) -> anyhow::Result<()> {
+    async fn inject_faults(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
         self.recorder.mark("faults");
         let mut random = ChaCha8Rng::seed_from_u64(self.options.seed);
         for step in (self.drill.plan)(&mut random) {
-            field.make(&step).await?;
-            tokio::time::sleep(step.rest).await;
+            testbed.inject(&step).await?;
+            tokio::time::sleep(step.cooldown).await;
         }
         Ok(())
     }
 
     /// Clears all faults, restarts stopped servers, and waits until every broker has caught up.
-    async fn heal(&self, field: &mut Field) -> anyhow::Result<()> {
+    async fn heal(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
         self.recorder.mark("healed");
-        field.heal().await?;
-        field.cluster.all_caught_up().await?;
-        field.cluster.ensure_alive()
+        testbed.heal().await?;
+        testbed.cluster.wait_for_all_caught_up().await?;
+        testbed.cluster.ensure_alive()
     }
 
-    async fn drain(&self, field: &Field, groups: &[String]) -> anyhow::Result<()> {
+    async fn drain(&self, testbed: &Testbed, groups: &[String]) -> anyhow::Result<()> {
         self.recorder.mark("drain");
-        until("consumers to drain the backlog", DRAIN_LIMIT, async || {
+        wait_for("consumers to drain the backlog", DRAIN_TIMEOUT, async || {
             for group in groups {
-                let left = field.cluster.unconsumed(group).await?;
-                ensure!(left == 0, "group {group} has {left} unacknowledged messages");
+                let backlog = testbed.cluster.unconsumed(group).await?;
+                ensure!(backlog == 0, "group {group} has {backlog} unacknowledged messages");
             }
             Ok(())
         })
@@ -223,17 +229,21 @@ impl Stages<'_> {
 }
 
 /// Waits until all tracked tasks and tokens are gone. Returns `false` on timeout.
-async fn none_left(tracker: &TaskTracker, limit: Duration) -> bool {
+async fn wait_for_tasks(tracker: &TaskTracker, timeout: Duration) -> bool {
     tracker.close();
-    tokio::time::timeout(limit, tracker.wait()).await.is_ok()
+    tokio::time::timeout(timeout, tracker.wait()).await.is_ok()
 }
 
 /// Converts the error that aborted a run into a finding. A safety or liveness violation fails the
 /// run. A harness error proves nothing about the cluster, so its verdict is unknown.
-fn given_up(error: &anyhow::Error) -> Finding {
-    let (checker, verdict, note) = match Unmet::find(error) {
-        Some(Unmet::Wrong(_)) => ("assertion", Verdict::Fail, "the cluster violated an assertion"),
-        Some(Unmet::Late(_)) => ("liveness", Verdict::Fail, "the cluster failed to make progress"),
+fn abort_finding(error: &anyhow::Error) -> Finding {
+    let (checker, verdict, note) = match ClusterFailure::find(error) {
+        Some(ClusterFailure::Assertion(_)) => {
+            ("assertion", Verdict::Fail, "the cluster violated an assertion")
+        }
+        Some(ClusterFailure::Timeout(_)) => {
+            ("liveness", Verdict::Fail, "the cluster failed to make progress")
+        }
         None => ("harness", Verdict::Unknown, "the harness failed to run the drill"),
     };
     finding(checker, verdict, vec![format!("{error:#}")], note)
@@ -261,7 +271,7 @@ pub fn prepare(drill: &Drill) -> anyhow::Result<()> {
 }
 
 /// Returns the output of `raftmq --version`.
-pub(crate) fn subject() -> anyhow::Result<String> {
+pub(crate) fn binary_version() -> anyhow::Result<String> {
     let version = Command::new(paths::binary()?).arg("--version").output()?;
     Ok(String::from_utf8_lossy(&version.stdout).trim().to_owned())
 }

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::disk::shim::{Clocks, Settings};
 
 const HOUR_NS: i64 = 3_600_000_000_000;
 
 /// A fault of the leader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Clock {
+pub enum ClockFault {
     /// The wall clock jumps one hour ahead.
     JumpAhead,
     /// The wall clock jumps one hour back.
@@ -23,7 +23,7 @@ pub enum Clock {
     SlowTimers,
 }
 
-impl Clock {
+impl ClockFault {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::JumpAhead => "clock-ahead",
@@ -35,29 +35,29 @@ impl Clock {
     }
 
     fn clocks(self) -> Clocks {
-        let right = Clocks::default();
+        let accurate = Clocks::default();
         match self {
-            Self::JumpAhead => Clocks { realtime_offset_ns: HOUR_NS, ..right },
-            Self::JumpBack => Clocks { realtime_offset_ns: -HOUR_NS, ..right },
-            Self::Fast => Clocks { drift_ppm: 1_000_000, ..right },
-            Self::Slow => Clocks { drift_ppm: -500_000, ..right },
-            Self::SlowTimers => Clocks { drift_ppm: -500_000, drift_monotonic: true, ..right },
+            Self::JumpAhead => Clocks { realtime_offset_ns: HOUR_NS, ..accurate },
+            Self::JumpBack => Clocks { realtime_offset_ns: -HOUR_NS, ..accurate },
+            Self::Fast => Clocks { drift_ppm: 1_000_000, ..accurate },
+            Self::Slow => Clocks { drift_ppm: -500_000, ..accurate },
+            Self::SlowTimers => Clocks { drift_ppm: -500_000, drift_monotonic: true, ..accurate },
         }
     }
 }
 
-pub(super) async fn wrong(
-    field: &mut Field,
-    clock: Clock,
-    hold: Duration,
+pub(super) async fn skew(
+    testbed: &mut Testbed,
+    clock: ClockFault,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let leader = field.cluster.leader().await?;
-    field.begins([leader]);
-    let shim = &mut field.shims[leader];
+    let leader = testbed.cluster.wait_for_leader().await?;
+    testbed.record_start([leader]);
+    let shim = &mut testbed.shims[leader];
     let before = shim.counters()?.clock_reads;
     shim.set(&Settings { clocks: clock.clocks(), ..Settings::default() })?;
-    tokio::time::sleep(hold).await;
+    tokio::time::sleep(duration).await;
     let reads = shim.counters()?.clock_reads - before;
     shim.reset()?;
-    Ok(Effect { is_seen: reads > 0, evidence: format!("the skewed clock was read {reads} times") })
+    Ok(Effect { observed: reads > 0, evidence: format!("the skewed clock was read {reads} times") })
 }

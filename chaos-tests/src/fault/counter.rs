@@ -8,7 +8,11 @@ use crate::cluster::http_get;
 /// `address` does not export it.
 pub(super) async fn read_counter(address: &str, name: &str) -> anyhow::Result<f64> {
     let page = http_get(address, "/metrics").await?;
-    ensure!(page.starts_with("HTTP/1.0 200"), "metrics request to {address} returned {:?}", page.lines().next());
+    ensure!(
+        page.starts_with("HTTP/1.0 200"),
+        "metrics request to {address} returned {:?}",
+        page.lines().next()
+    );
     Ok(sum(&page, name))
 }
 

@@ -20,7 +20,7 @@ pub(super) fn status_bytes(pid: u32, key: &str) -> anyhow::Result<u64> {
 }
 
 /// Returns the CPU time that all threads of a process have used.
-pub(super) fn processor_time(pid: u32) -> anyhow::Result<Duration> {
+pub(super) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, fields) = stat.rsplit_once(')').context("malformed process stat file")?;
     // Fields 14 and 15 in proc(5), `utime` and `stime`, count ticks of 10 ms.
@@ -39,42 +39,44 @@ pub(super) fn descriptors(pid: u32) -> anyhow::Result<usize> {
 pub(super) struct SoftLimit {
     pid: u32,
     resource: &'static str,
-    before: String,
+    previous: String,
 }
 
 impl SoftLimit {
-    /// Sets the soft limit to `value`. [`Self::lift`] restores the previous value.
+    /// Sets the soft limit to `value`. [`Self::restore`] restores the previous value.
     pub fn set(pid: u32, resource: &'static str, value: u64) -> anyhow::Result<Self> {
         let pid_option = format!("--pid={pid}");
         let show = format!("--{resource}");
-        let before = prlimit(&[&pid_option, &show, "--raw", "--noheadings", "--output=SOFT"])?;
-        let limit = Self { pid, resource, before: before.trim().to_owned() };
-        limit.put(&value.to_string())?;
+        let previous = prlimit(&[&pid_option, &show, "--raw", "--noheadings", "--output=SOFT"])?;
+        let limit = Self { pid, resource, previous: previous.trim().to_owned() };
+        limit.apply(&value.to_string())?;
         Ok(limit)
     }
 
     /// Restores the previous limit. The process must still be running.
-    pub fn lift(&self) -> anyhow::Result<()> {
-        self.put(&self.before)
+    pub fn restore(&self) -> anyhow::Result<()> {
+        self.apply(&self.previous)
     }
 
-    fn put(&self, value: &str) -> anyhow::Result<()> {
+    fn apply(&self, value: &str) -> anyhow::Result<()> {
         let Self { pid, resource, .. } = self;
         prlimit(&[&format!("--pid={pid}"), &format!("--{resource}={value}:")]).map(drop)
     }
 }
 
 fn prlimit(arguments: &[&str]) -> anyhow::Result<String> {
-    let ran =
-        Command::new("prlimit").args(arguments).output().context("failed to run prlimit (util-linux)")?;
-    let error = String::from_utf8_lossy(&ran.stderr);
-    ensure!(ran.status.success(), "prlimit {}: {error}", arguments.join(" "));
-    Ok(String::from_utf8_lossy(&ran.stdout).into_owned())
+    let output = Command::new("prlimit")
+        .args(arguments)
+        .output()
+        .context("failed to run prlimit (util-linux)")?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "prlimit {}: {error}", arguments.join(" "));
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Tracks the peak resident memory of processes in a background task.
 pub(super) struct MemoryWatch {
-    begin: BTreeMap<u32, u64>,
+    initial: BTreeMap<u32, u64>,
     stop: CancellationToken,
     task: JoinHandle<BTreeMap<u32, u64>>,
 }
@@ -83,27 +85,27 @@ impl MemoryWatch {
     /// Records the current memory usage of `pids` and starts sampling.
     pub fn start(pids: impl IntoIterator<Item = u32>) -> Self {
         let sample = |pid: u32| status_bytes(pid, "VmRSS").ok().map(|bytes| (pid, bytes));
-        let begin: BTreeMap<u32, u64> = pids.into_iter().filter_map(sample).collect();
+        let initial: BTreeMap<u32, u64> = pids.into_iter().filter_map(sample).collect();
         let stop = CancellationToken::new();
-        let (stopped, mut most) = (stop.clone(), begin.clone());
+        let (stopped, mut peak) = (stop.clone(), initial.clone());
         let task = tokio::spawn(async move {
             while !stopped.is_cancelled() {
-                for (pid, most) in &mut most {
-                    *most = (*most).max(status_bytes(*pid, "VmRSS").unwrap_or(0));
+                for (pid, peak) in &mut peak {
+                    *peak = (*peak).max(status_bytes(*pid, "VmRSS").unwrap_or(0));
                 }
                 tokio::time::sleep(SAMPLE_INTERVAL).await;
             }
-            most
+            peak
         });
-        Self { begin, stop, task }
+        Self { initial, stop, task }
     }
 
     /// Stops sampling and returns the largest growth of any process from its initial to its peak
     /// usage.
     pub async fn growth_bytes(self) -> anyhow::Result<u64> {
         self.stop.cancel();
-        let most = self.task.await?;
-        let grew = self.begin.iter().map(|(pid, begin)| most[pid].saturating_sub(*begin));
-        Ok(grew.max().unwrap_or(0))
+        let peak = self.task.await?;
+        let growth = self.initial.iter().map(|(pid, initial)| peak[pid].saturating_sub(*initial));
+        Ok(growth.max().unwrap_or(0))
     }
 }

@@ -14,34 +14,34 @@ use rand::Rng;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use super::network::links_of;
+use super::network::network_links;
 use super::peer::{peer, status};
 use super::process::Target;
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::cluster::channel;
-use crate::disk::damage;
+use crate::disk::corruption;
 use crate::disk::shim::Settings;
 use crate::net::Link;
-use crate::{Unmet, load, must};
+use crate::{ClusterFailure, load, must};
 
 /// The successor's added flush latency while the topic is created. It leaves time to cut the link
 /// between the write of the entry and the response.
-const HEIR_FLUSH_MS: u64 = 600;
+const SUCCESSOR_FLUSH_DELAY_MS: u64 = 600;
 /// The third broker's added flush latency after its restart. The successor learns the commit index
 /// only after one of these flushes. Below the threshold for a hung disk.
-const OTHER_FLUSH_MS: u64 = 1200;
+const OTHER_FLUSH_DELAY_MS: u64 = 1200;
 /// The time for which the third broker's flushes stay slow after the successor is elected.
-const LEADS_SLOWLY: Duration = Duration::from_millis(300);
-const CALL_LIMIT: Duration = Duration::from_secs(5);
-const ELECTION_LIMIT: Duration = Duration::from_secs(20);
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const SLOW_FLUSH_AFTER_ELECTION: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of attempts. Electing the successor before it applies the entry is a race.
 const ATTEMPTS_MAX: usize = 4;
 
 /// The broker numbers of the leader, its successor and the third broker.
 struct Roles {
     leader: usize,
-    heir: usize,
+    successor: usize,
     other: usize,
 }
 
@@ -51,94 +51,99 @@ struct Roles {
 /// the entry but does not learn that it is committed. The leader is killed and the third broker
 /// restarts. The successor wins the election, because only it has the complete log, but does not
 /// know the commit index yet. A send to the topic must not fail with "topic not found".
-pub(super) async fn late_leader(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    let mut roles = Roles::assign(field).await?;
-    field.begins([roles.leader, roles.heir, roles.other]);
-    let mut knew = roles.strike(field).await?;
+pub(super) async fn late_leader(
+    testbed: &mut Testbed,
+    duration: Duration,
+) -> anyhow::Result<Effect> {
+    let mut roles = Roles::assign(testbed).await?;
+    testbed.record_start([roles.leader, roles.successor, roles.other]);
+    let mut had_topic = roles.attempt(testbed).await?;
     for _ in 1..ATTEMPTS_MAX {
-        if !knew {
+        if !had_topic {
             break;
         }
-        roles.mend(field)?;
-        field.cluster.caught_up(roles.leader).await?;
-        roles = Roles::assign(field).await?;
-        knew = roles.strike(field).await?;
+        roles.recover(testbed)?;
+        testbed.cluster.wait_for_catch_up(roles.leader).await?;
+        roles = Roles::assign(testbed).await?;
+        had_topic = roles.attempt(testbed).await?;
     }
-    tokio::time::sleep(hold).await;
-    roles.mend(field)?;
-    let (name, when) = (field.cluster.name(roles.heir), if knew { "after" } else { "before" });
+    tokio::time::sleep(duration).await;
+    roles.recover(testbed)?;
+    let (name, when) =
+        (testbed.cluster.name(roles.successor), if had_topic { "after" } else { "before" });
     let evidence = format!("{name} became leader {when} it applied the topic's creation");
-    Ok(Effect { is_seen: !knew, evidence })
+    Ok(Effect { observed: !had_topic, evidence })
 }
 
 impl Roles {
-    async fn assign(field: &mut Field) -> anyhow::Result<Self> {
-        ensure!(field.cluster.size() == 3, "the late-leader fault requires 3 brokers");
-        let leader = field.cluster.leader().await?;
-        let heir = Target::Follower.choose(field).await?[0];
-        Ok(Self { leader, heir, other: 3 - leader - heir })
+    async fn assign(testbed: &mut Testbed) -> anyhow::Result<Self> {
+        ensure!(testbed.cluster.size() == 3, "the late-leader fault requires 3 brokers");
+        let leader = testbed.cluster.wait_for_leader().await?;
+        let successor = Target::Follower.choose(testbed).await?[0];
+        Ok(Self { leader, successor, other: 3 - leader - successor })
     }
 
     /// Runs the scenario once. Returns whether the successor already had the topic when it became
     /// leader.
-    async fn strike(&self, field: &mut Field) -> anyhow::Result<bool> {
-        let to_heir = [Link::new(field.cluster.name(self.leader), field.cluster.name(self.heir))];
-        field.cluster.kill(self.other)?;
-        slow_down(field, self.heir, HEIR_FLUSH_MS)?;
-        let topic = format!("late-{}", field.random.random::<u32>());
-        let admins = field.cluster.admin_addresses();
+    async fn attempt(&self, testbed: &mut Testbed) -> anyhow::Result<bool> {
+        let to_successor =
+            [Link::new(testbed.cluster.name(self.leader), testbed.cluster.name(self.successor))];
+        testbed.cluster.kill(self.other)?;
+        slow_down(testbed, self.successor, SUCCESSOR_FLUSH_DELAY_MS)?;
+        let topic = format!("late-{}", testbed.random.random::<u32>());
+        let admins = testbed.cluster.admin_addresses();
         let cut_off = async {
-            until_written(field.cluster.data_directory(self.heir), &topic).await?;
-            links_of(field)?.cut(&to_heir)
+            wait_for_write(testbed.cluster.data_directory(self.successor), &topic).await?;
+            network_links(testbed)?.cut(&to_successor)
         };
         tokio::try_join!(create(&admins[self.leader], &topic), cut_off)?;
 
-        field.cluster.kill(self.leader)?;
-        field.shims[self.heir].reset()?;
-        slow_down(field, self.other, OTHER_FLUSH_MS)?;
-        field.cluster.restart(self.other)?;
-        let address = field.cluster.client_addresses()[self.heir].clone();
-        let mut heir = peer(field, self.heir)?;
-        let other = &mut field.shims[self.other];
+        testbed.cluster.kill(self.leader)?;
+        testbed.shims[self.successor].reset()?;
+        slow_down(testbed, self.other, OTHER_FLUSH_DELAY_MS)?;
+        testbed.cluster.restart(self.other)?;
+        let address = testbed.cluster.client_addresses()[self.successor].clone();
+        let mut successor = peer(testbed, self.successor)?;
+        let other = &mut testbed.shims[self.other];
         let leading = async {
-            until_leading(&mut heir).await?;
-            let knew = knows(&admins[self.heir], &topic).await?;
-            tokio::time::sleep(LEADS_SLOWLY).await;
-            other.reset().map(|()| knew)
+            wait_for_leadership(&mut successor).await?;
+            let had_topic = has_topic(&admins[self.successor], &topic).await?;
+            tokio::time::sleep(SLOW_FLUSH_AFTER_ELECTION).await;
+            other.reset().map(|()| had_topic)
         };
-        let (knew, told) = tokio::join!(leading, send(&address, &topic));
+        let (had_topic, error_code) = tokio::join!(leading, send(&address, &topic));
         // Restoring the link earlier would deliver the old leader's last request, which contains
         // the commit index.
-        links_of(field)?.mend(&to_heir)?;
-        let (knew, told) = (knew?, told?);
-        let name = field.cluster.name(self.heir);
+        network_links(testbed)?.restore(&to_successor)?;
+        let (had_topic, error_code) = (had_topic?, error_code?);
+        let name = testbed.cluster.name(self.successor);
         must!(
-            told != Some(Code::TopicNotFound),
+            error_code != Some(Code::TopicNotFound),
             "the creation of topic {topic} was acknowledged, but the next leader, {name}, reported \
              it as not found"
         );
-        Ok(knew)
+        Ok(had_topic)
     }
 
-    fn mend(&self, field: &mut Field) -> anyhow::Result<()> {
-        field.shims[self.other].reset()?;
-        field.cluster.restart(self.leader)
+    fn recover(&self, testbed: &mut Testbed) -> anyhow::Result<()> {
+        testbed.shims[self.other].reset()?;
+        testbed.cluster.restart(self.leader)
     }
 }
 
 /// Delays the flushes of a broker's log, but not the flushes of its vote.
-fn slow_down(field: &mut Field, broker: usize, sync_delay_ms: u64) -> anyhow::Result<()> {
-    let path = damage::newest_segment(field.cluster.data_directory(broker))?;
-    let shim = field.shims.get_mut(broker).context("the drill has no shims")?;
+fn slow_down(testbed: &mut Testbed, broker: usize, sync_delay_ms: u64) -> anyhow::Result<()> {
+    let path = corruption::newest_segment(testbed.cluster.data_directory(broker))?;
+    let shim = testbed.shims.get_mut(broker).context("the drill has no shims")?;
     shim.set(&Settings { path, sync_delay_ms, ..Settings::default() })
 }
 
 /// Waits until `text` is written to the log in `data`. The flush may still be in progress.
-async fn until_written(data: &Path, text: &str) -> anyhow::Result<()> {
-    let (first, begin) = (damage::newest_segment(data)?, Instant::now());
+async fn wait_for_write(data: &Path, text: &str) -> anyhow::Result<()> {
+    let (first, start) = (corruption::newest_segment(data)?, Instant::now());
     let length = std::fs::metadata(&first)?.len();
-    while begin.elapsed() < CALL_LIMIT {
-        let newest = damage::newest_segment(data)?;
+    while start.elapsed() < REQUEST_TIMEOUT {
+        let newest = corruption::newest_segment(data)?;
         let mut file = File::open(&newest)?;
         file.seek(SeekFrom::Start(if newest == first { length } else { 0 }))?;
         let mut written = Vec::new();
@@ -146,46 +151,52 @@ async fn until_written(data: &Path, text: &str) -> anyhow::Result<()> {
         if String::from_utf8_lossy(&written).contains(text) {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(Unmet::Late(format!("waited {CALL_LIMIT:?} for the log entry of topic {text}")).into())
+    Err(ClusterFailure::Timeout(format!(
+        "waited {REQUEST_TIMEOUT:?} for the log entry of topic {text}"
+    ))
+    .into())
 }
 
 async fn create(admin: &str, name: &str) -> anyhow::Result<()> {
     let request = wire::CreateTopicRequest { name: name.to_owned(), ..Default::default() };
-    AdminClient::new(channel(admin, CALL_LIMIT)?).create_topic(request).await?;
+    AdminClient::new(channel(admin, REQUEST_TIMEOUT)?).create_topic(request).await?;
     Ok(())
 }
 
 /// Returns whether the topic exists in the local state of the broker at `admin`.
-async fn knows(admin: &str, name: &str) -> anyhow::Result<bool> {
+async fn has_topic(admin: &str, name: &str) -> anyhow::Result<bool> {
     let request = wire::DescribeTopicRequest { name: name.to_owned(), this_node: true };
-    match AdminClient::new(channel(admin, CALL_LIMIT)?).describe_topic(request).await {
+    match AdminClient::new(channel(admin, REQUEST_TIMEOUT)?).describe_topic(request).await {
         Ok(_) => Ok(true),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(false),
         Err(status) => Err(status.into()),
     }
 }
 
-async fn until_leading(heir: &mut PeerClient<Channel>) -> anyhow::Result<()> {
-    let begin = Instant::now();
-    while begin.elapsed() < ELECTION_LIMIT {
-        match status(heir).await {
-            Ok(own) if own.role == "leader" => return Ok(()),
-            _ => tokio::time::sleep(LOOK_INTERVAL).await,
+async fn wait_for_leadership(successor: &mut PeerClient<Channel>) -> anyhow::Result<()> {
+    let start = Instant::now();
+    while start.elapsed() < ELECTION_TIMEOUT {
+        match status(successor).await {
+            Ok(node) if node.role == "leader" => return Ok(()),
+            _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
-    Err(Unmet::Late(format!("waited {ELECTION_LIMIT:?} for the successor to be elected")).into())
+    Err(ClusterFailure::Timeout(format!(
+        "waited {ELECTION_TIMEOUT:?} for the successor to be elected"
+    ))
+    .into())
 }
 
 /// Retries a send through one broker until it succeeds (`None`) or fails with `TopicNotFound`.
 async fn send(broker: &str, topic: &str) -> anyhow::Result<Option<Code>> {
-    let begin = Instant::now();
+    let start = Instant::now();
     loop {
         match load::send_one(broker, topic).await? {
             Ok(()) => return Ok(None),
             Err(Some(Code::TopicNotFound)) => return Ok(Some(Code::TopicNotFound)),
-            Err(_) if begin.elapsed() < ELECTION_LIMIT => tokio::time::sleep(LOOK_INTERVAL).await,
+            Err(_) if start.elapsed() < ELECTION_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Err(code) => bail!("failed to send to topic {topic}: {code:?}"),
         }
     }

@@ -1,16 +1,15 @@
 //! The faults that a drill injects into a cluster under load.
 //!
 //! Each [`Fault`] is implemented by one function. The function chooses nodes or links, records the
-//! start with `Field::begins`, injects the fault, waits, undoes the fault, and returns evidence of
+//! start with `Testbed::record_start`, injects the fault, waits, undoes the fault, and returns evidence of
 //! its effect. Faults run one at a time, and all their randomness derives from the run's seed.
 //!
-//! If a fault function fails midway, [`Field::heal`] undoes its remaining effects.
+//! If a fault function fails midway, [`Testbed::heal`] undoes its remaining effects.
 
 mod amnesia;
 mod clock;
 mod counter;
 mod disk;
-mod field;
 mod full_disks;
 mod kernel;
 mod late_leader;
@@ -22,23 +21,24 @@ mod poison;
 mod process;
 mod snapshot;
 mod starve;
+mod testbed;
 mod upgrade;
 mod votes;
 
 use std::time::Duration;
 
-pub use self::clock::Clock;
-pub use self::disk::{Loss, Sickness};
-pub use self::field::Field;
-pub use self::network::{Cut, Trouble};
-pub use self::poison::Door;
+pub use self::clock::ClockFault;
+pub use self::disk::{Corruption, DiskFault};
+pub use self::network::{LinkFault, PartitionKind};
+pub use self::poison::Port;
 pub use self::process::Target;
 pub use self::snapshot::Interruption;
+pub use self::testbed::Testbed;
 
 /// The observed effect of a fault.
 struct Effect {
     /// Whether the fault had an effect. If not, the run proves nothing about this fault.
-    is_seen: bool,
+    observed: bool,
     /// A description of the observation, for the report.
     evidence: String,
 }
@@ -71,17 +71,17 @@ pub enum Fault {
     /// Pauses all name servers during a leader change, so that they resume with a stale route.
     StaleNameServers,
     /// Cuts links without closing their connections, as a failed switch does.
-    Partition(Cut),
+    Partition(PartitionKind),
     /// Degrades all links between brokers.
-    BadLinks(Trouble),
+    BadLinks(LinkFault),
     /// Discards the unflushed data of brokers, kills them, and later restarts them.
     PowerCut(Target),
     /// Injects a disk fault into the leader.
-    SickDisk(Sickness),
+    Disk(DiskFault),
     /// Kills all brokers while their flushes are slow.
     KillWhileFlushing,
     /// Kills a follower, corrupts its files, and restarts it.
-    Damage(Loss),
+    CorruptFiles(Corruption),
     /// Fills the disks of all brokers until sends are rejected, and later frees the space.
     FullDisks,
     /// Nearly fills the disks of all brokers, which must free space automatically.
@@ -95,13 +95,13 @@ pub enum Fault {
     /// Repeatedly interrupts the transfer of a snapshot to a follower.
     InterruptedSnapshot(Interruption),
     /// Skews the leader's clock.
-    WrongClock(Clock),
+    ClockSkew(ClockFault),
     /// Sends malformed and invalid input to one kind of port on every server.
-    Poison(Door),
+    Poison(Port),
     /// Sends messages at many times the normal rate.
     Overload,
     /// Limits all brokers to a small share of a CPU.
-    StarvedProcessor,
+    StarvedCpu,
     /// Limits the leader's memory to slightly above its current usage, and sends large requests.
     StarvedMemory,
     /// Prevents the leader from opening any more files or connections.
@@ -121,61 +121,65 @@ impl Fault {
             Self::Lag => "lag",
             Self::KillNameServers => "kill-name-servers",
             Self::StaleNameServers => "stale-name-servers",
-            Self::Partition(cut) => cut.name(),
-            Self::BadLinks(trouble) => trouble.name(),
-            Self::SickDisk(sickness) => sickness.name(),
+            Self::Partition(kind) => kind.name(),
+            Self::BadLinks(fault) => fault.name(),
+            Self::Disk(fault) => fault.name(),
             Self::KillWhileFlushing => "kill-while-flushing",
-            Self::Damage(loss) => loss.name(),
+            Self::CorruptFiles(kind) => kind.name(),
             Self::FullDisks => "full-disks",
             Self::TightDisks => "tight-disks",
             Self::Amnesia => "amnesia",
             Self::FalseCandidates => "false-candidates",
             Self::LateLeader => "late-leader",
             Self::InterruptedSnapshot(interruption) => interruption.name(),
-            Self::WrongClock(clock) => clock.name(),
-            Self::Poison(door) => door.name(),
+            Self::ClockSkew(clock) => clock.name(),
+            Self::Poison(port) => port.name(),
             Self::Overload => "overload",
-            Self::StarvedProcessor => "starved-processor",
+            Self::StarvedCpu => "starved-processor",
             Self::StarvedMemory => "starved-memory",
             Self::StarvedDescriptors => "starved-descriptors",
         };
         name.to_owned()
     }
 
-    /// Injects the fault, and undoes it after `hold`.
-    async fn make(self, field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
+    /// Injects the fault, and undoes it after `duration`.
+    async fn inject(self, testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
         match self {
-            Self::Kill(target) => process::kill(field, target, hold).await,
-            Self::Pause(target) => process::pause(field, target, hold).await,
-            Self::RollingRestart => process::rolling_restart(field, Duration::ZERO, hold).await,
-            Self::SlowRollingRestart => process::rolling_restart(field, process::AWAY, hold).await,
-            Self::Downgrade => upgrade::down(field, hold).await,
-            Self::Upgrade => upgrade::up(field, hold).await,
-            Self::RaiseLevel => upgrade::raise_level(field, hold).await,
-            Self::RestartStorm => process::restart_storm(field).await,
-            Self::Lag => process::lag(field, hold).await,
-            Self::KillNameServers => name_server::kill(field, hold).await,
-            Self::StaleNameServers => name_server::stale(field, hold).await,
-            Self::Partition(cut) => network::partition(field, cut, hold).await,
-            Self::BadLinks(trouble) => network::bad_links(field, trouble, hold).await,
-            Self::PowerCut(target) => disk::power_cut(field, target, hold).await,
-            Self::SickDisk(sickness) => disk::sick(field, sickness, hold).await,
-            Self::KillWhileFlushing => disk::kill_while_flushing(field, hold).await,
-            Self::Damage(loss) => disk::damage(field, loss, hold).await,
-            Self::FullDisks => full_disks::refusing(field, hold).await,
-            Self::TightDisks => full_disks::making_room(field, hold).await,
-            Self::Amnesia => amnesia::amnesia(field, hold).await,
-            Self::FalseCandidates => votes::false_candidates(field, hold).await,
-            Self::LateLeader => late_leader::late_leader(field, hold).await,
-            Self::InterruptedSnapshot(interruption) => {
-                snapshot::interrupted(field, interruption, hold).await
+            Self::Kill(target) => process::kill(testbed, target, duration).await,
+            Self::Pause(target) => process::pause(testbed, target, duration).await,
+            Self::RollingRestart => {
+                process::rolling_restart(testbed, Duration::ZERO, duration).await
             }
-            Self::WrongClock(clock) => clock::wrong(field, clock, hold).await,
-            Self::Poison(door) => poison::poison(field, door, hold).await,
-            Self::Overload => overload::overload(field, hold).await,
-            Self::StarvedProcessor => starve::processor(field, hold).await,
-            Self::StarvedMemory => starve::memory(field, hold).await,
-            Self::StarvedDescriptors => starve::descriptors(field, hold).await,
+            Self::SlowRollingRestart => {
+                process::rolling_restart(testbed, process::REBOOT_DOWNTIME, duration).await
+            }
+            Self::Downgrade => upgrade::downgrade(testbed, duration).await,
+            Self::Upgrade => upgrade::upgrade(testbed, duration).await,
+            Self::RaiseLevel => upgrade::raise_level(testbed, duration).await,
+            Self::RestartStorm => process::restart_storm(testbed).await,
+            Self::Lag => process::lag(testbed, duration).await,
+            Self::KillNameServers => name_server::kill(testbed, duration).await,
+            Self::StaleNameServers => name_server::stale(testbed, duration).await,
+            Self::Partition(kind) => network::partition(testbed, kind, duration).await,
+            Self::BadLinks(fault) => network::bad_links(testbed, fault, duration).await,
+            Self::PowerCut(target) => disk::power_cut(testbed, target, duration).await,
+            Self::Disk(fault) => disk::inject(testbed, fault, duration).await,
+            Self::KillWhileFlushing => disk::kill_while_flushing(testbed, duration).await,
+            Self::CorruptFiles(kind) => disk::corrupt_files(testbed, kind, duration).await,
+            Self::FullDisks => full_disks::full(testbed, duration).await,
+            Self::TightDisks => full_disks::nearly_full(testbed, duration).await,
+            Self::Amnesia => amnesia::amnesia(testbed, duration).await,
+            Self::FalseCandidates => votes::false_candidates(testbed, duration).await,
+            Self::LateLeader => late_leader::late_leader(testbed, duration).await,
+            Self::InterruptedSnapshot(interruption) => {
+                snapshot::interrupted(testbed, interruption, duration).await
+            }
+            Self::ClockSkew(clock) => clock::skew(testbed, clock, duration).await,
+            Self::Poison(port) => poison::poison(testbed, port, duration).await,
+            Self::Overload => overload::overload(testbed, duration).await,
+            Self::StarvedCpu => starve::cpu(testbed, duration).await,
+            Self::StarvedMemory => starve::memory(testbed, duration).await,
+            Self::StarvedDescriptors => starve::descriptors(testbed, duration).await,
         }
     }
 }

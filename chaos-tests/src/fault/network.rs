@@ -7,12 +7,12 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use serde_json::json;
 
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::net::{CLIENTS, Counts, Link, Links, Quality, preset};
 
 /// The topology of a network partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum PartitionKind {
     /// The leader is isolated from all brokers, name servers and clients.
     Leader,
     /// The leader is isolated from the other brokers, but clients still reach it.
@@ -31,7 +31,7 @@ pub enum Cut {
     NameServers,
 }
 
-impl Cut {
+impl PartitionKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Leader => "isolate-leader",
@@ -45,14 +45,14 @@ impl Cut {
         }
     }
 
-    async fn links(self, field: &mut Field) -> anyhow::Result<Vec<Link>> {
-        let mut brokers = field.cluster.names();
-        let leader = brokers[field.cluster.leader().await?].clone();
-        brokers.shuffle(&mut field.random);
+    async fn links(self, testbed: &mut Testbed) -> anyhow::Result<Vec<Link>> {
+        let mut brokers = testbed.cluster.names();
+        let leader = brokers[testbed.cluster.wait_for_leader().await?].clone();
+        brokers.shuffle(&mut testbed.random);
         let brokers: Vec<&str> = brokers.iter().map(String::as_str).collect();
         let followers: Vec<&str> =
             brokers.iter().copied().filter(|broker| *broker != leader).collect();
-        let hosts: Vec<&str> = links_of(field)?.hosts().iter().map(String::as_str).collect();
+        let hosts: Vec<&str> = network_links(testbed)?.hosts().iter().map(String::as_str).collect();
         Ok(match self {
             Self::Leader => preset::isolate(&leader, &hosts),
             Self::LeaderFromPeers => preset::isolate(&leader, &followers),
@@ -76,30 +76,33 @@ impl Cut {
     }
 }
 
-pub(super) fn links_of(field: &Field) -> anyhow::Result<&Links> {
-    Ok(field.network.as_ref().context("the drill has no proxied network")?.links())
+pub(super) fn network_links(testbed: &Testbed) -> anyhow::Result<&Links> {
+    Ok(testbed.network.as_ref().context("the drill has no proxied network")?.links())
 }
 
 pub(super) async fn partition(
-    field: &mut Field,
-    cut: Cut,
-    hold: Duration,
+    testbed: &mut Testbed,
+    kind: PartitionKind,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let cut = cut.links(field).await?;
-    field.begins_at(cut.iter().map(ToString::to_string).collect(), json!({}));
-    let links = links_of(field)?;
-    let before = links.counts(&cut)?.held;
+    let cut = kind.links(testbed).await?;
+    testbed.record_start_with(cut.iter().map(ToString::to_string).collect(), json!({}));
+    let links = network_links(testbed)?;
+    let before = links.counts(&cut)?.blocked;
     links.cut(&cut)?;
-    tokio::time::sleep(hold).await;
-    links.mend(&cut)?;
+    tokio::time::sleep(duration).await;
+    links.restore(&cut)?;
     // Only the first chunk of each stream is counted, because later chunks queue behind it.
-    let held = links.counts(&cut)?.held - before;
-    Ok(Effect { is_seen: held > 0, evidence: format!("the partition blocked {held} streams") })
+    let blocked = links.counts(&cut)?.blocked - before;
+    Ok(Effect {
+        observed: blocked > 0,
+        evidence: format!("the partition blocked {blocked} streams"),
+    })
 }
 
 /// A fault of a link that still delivers data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum LinkFault {
     /// Data is lost and arrives late, after a retransmission.
     Lossy,
     /// Data arrives with a variable delay.
@@ -108,7 +111,7 @@ pub enum Trouble {
     Corrupt,
 }
 
-impl Trouble {
+impl LinkFault {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Lossy => "lossy-links",
@@ -139,20 +142,20 @@ impl Trouble {
 }
 
 pub(super) async fn bad_links(
-    field: &mut Field,
-    trouble: Trouble,
-    hold: Duration,
+    testbed: &mut Testbed,
+    fault: LinkFault,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let quality = trouble.quality(&mut field.random);
-    let brokers = field.cluster.names();
+    let quality = fault.quality(&mut testbed.random);
+    let brokers = testbed.cluster.names();
     let brokers: Vec<&str> = brokers.iter().map(String::as_str).collect();
     let bad = preset::one_way(&brokers, &brokers);
-    field.begins_at(bad.iter().map(ToString::to_string).collect(), json!(quality));
-    let links = links_of(field)?;
-    let before = trouble.count(&links.counts(&bad)?);
-    links.change(&bad, |own| *own = quality)?;
-    tokio::time::sleep(hold).await;
+    testbed.record_start_with(bad.iter().map(ToString::to_string).collect(), json!(quality));
+    let links = network_links(testbed)?;
+    let before = fault.count(&links.counts(&bad)?);
+    links.change(&bad, |current| *current = quality)?;
+    tokio::time::sleep(duration).await;
     links.reset(&bad)?;
-    let count = trouble.count(&links.counts(&bad)?) - before;
-    Ok(Effect { is_seen: count > 0, evidence: format!("{count} chunks were affected") })
+    let count = fault.count(&links.counts(&bad)?) - before;
+    Ok(Effect { observed: count > 0, evidence: format!("{count} chunks were affected") })
 }

@@ -6,15 +6,15 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use tonic::transport::Channel;
 
-use super::Field;
+use super::Testbed;
 use crate::cluster::channel;
 
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a lazily connected client for a broker's peer service.
-pub(super) fn peer(field: &Field, broker: usize) -> anyhow::Result<PeerClient<Channel>> {
-    let address = &field.cluster.peer_addresses()[broker];
-    Ok(PeerClient::new(channel(address, CALL_LIMIT)?))
+pub(super) fn peer(testbed: &Testbed, broker: usize) -> anyhow::Result<PeerClient<Channel>> {
+    let address = &testbed.cluster.peer_addresses()[broker];
+    Ok(PeerClient::new(channel(address, REQUEST_TIMEOUT)?))
 }
 
 /// Returns the status that a broker reports for itself.

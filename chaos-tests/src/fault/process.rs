@@ -6,11 +6,11 @@ use anyhow::Context;
 use rand::Rng;
 use rand::seq::SliceRandom;
 
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::process::is_stopped;
 
 /// The downtime of a simulated reboot, long enough for the broker to drop out of the routes.
-pub(super) const AWAY: Duration = Duration::from_secs(8);
+pub(super) const REBOOT_DOWNTIME: Duration = Duration::from_secs(8);
 const STORM_KILLS: usize = 12;
 
 /// The brokers that a fault affects. They are selected when the fault starts.
@@ -37,14 +37,14 @@ impl Target {
     }
 
     /// Returns the numbers of the selected brokers.
-    pub(super) async fn choose(self, field: &mut Field) -> anyhow::Result<Vec<usize>> {
-        let size = field.cluster.size();
+    pub(super) async fn choose(self, testbed: &mut Testbed) -> anyhow::Result<Vec<usize>> {
+        let size = testbed.cluster.size();
         if self == Self::All {
             return Ok((0..size).collect());
         }
-        let leader = field.cluster.leader().await?;
+        let leader = testbed.cluster.wait_for_leader().await?;
         let mut others: Vec<usize> = (0..size).filter(|broker| *broker != leader).collect();
-        others.shuffle(&mut field.random);
+        others.shuffle(&mut testbed.random);
         Ok(match self {
             Self::Leader => vec![leader],
             Self::Follower => others[..1].to_vec(),
@@ -59,131 +59,135 @@ impl Target {
 }
 
 pub(super) async fn kill(
-    field: &mut Field,
+    testbed: &mut Testbed,
     target: Target,
-    hold: Duration,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let mut killed = target.choose(field).await?;
-    field.begins(killed.clone());
-    let running = killed.iter().filter(|broker| field.cluster.is_up(**broker)).count();
-    field.cluster.kill_several(&killed)?;
-    tokio::time::sleep(hold).await;
-    killed.shuffle(&mut field.random);
+    let mut killed = target.choose(testbed).await?;
+    testbed.record_start(killed.clone());
+    let running = killed.iter().filter(|broker| testbed.cluster.is_up(**broker)).count();
+    testbed.cluster.kill_several(&killed)?;
+    tokio::time::sleep(duration).await;
+    killed.shuffle(&mut testbed.random);
     for broker in &killed {
-        field.cluster.restart(*broker)?;
+        testbed.cluster.restart(*broker)?;
     }
-    let all = killed.len();
-    let evidence = format!("{running} of {all} processes were killed");
-    Ok(Effect { is_seen: running == all, evidence })
+    let total = killed.len();
+    let evidence = format!("{running} of {total} processes were killed");
+    Ok(Effect { observed: running == total, evidence })
 }
 
 pub(super) async fn pause(
-    field: &mut Field,
+    testbed: &mut Testbed,
     target: Target,
-    hold: Duration,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let paused = target.choose(field).await?;
-    field.begins(paused.clone());
+    let paused = target.choose(testbed).await?;
+    testbed.record_start(paused.clone());
     for broker in &paused {
-        field.cluster.signal(*broker, "STOP")?;
+        testbed.cluster.signal(*broker, "STOP")?;
     }
-    tokio::time::sleep(hold).await;
-    let pids = paused.iter().filter_map(|broker| field.cluster.pid(*broker));
+    tokio::time::sleep(duration).await;
+    let pids = paused.iter().filter_map(|broker| testbed.cluster.pid(*broker));
     let stopped = pids.filter(|pid| is_stopped(*pid)).count();
     for broker in &paused {
-        field.cluster.signal(*broker, "CONT")?;
+        testbed.cluster.signal(*broker, "CONT")?;
     }
-    let all = paused.len();
-    let evidence = format!("the kernel reported {stopped} of {all} processes as stopped");
-    Ok(Effect { is_seen: stopped == all, evidence })
+    let total = paused.len();
+    let evidence = format!("the kernel reported {stopped} of {total} processes as stopped");
+    Ok(Effect { observed: stopped == total, evidence })
 }
 
 pub(super) async fn rolling_restart(
-    field: &mut Field,
-    away: Duration,
-    hold: Duration,
+    testbed: &mut Testbed,
+    downtime: Duration,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let all = field.cluster.size();
-    field.begins(0..all);
+    let total = testbed.cluster.size();
+    testbed.record_start(0..total);
     // gRPC's reconnect backoff grows to at most the broker's downtime, so pause for that long. In
     // production, operators wait 35 s.
-    let restarted = restart_brokers(field, away, away).await?;
-    tokio::time::sleep(hold).await;
-    let evidence = format!("{restarted} of {all} brokers were restarted");
-    Ok(Effect { is_seen: restarted == all, evidence })
+    let restarted = restart_brokers(testbed, downtime, downtime).await?;
+    tokio::time::sleep(duration).await;
+    let evidence = format!("{restarted} of {total} brokers were restarted");
+    Ok(Effect { observed: restarted == total, evidence })
 }
 
 /// Restarts one broker at a time, and returns the number of brokers with a new process id. Each
-/// broker stays down for `away`, and the next one stops `pause` after it has caught up.
+/// broker stays down for `downtime`, and the next one stops `pause` after it has caught up.
 pub(super) async fn restart_brokers(
-    field: &mut Field,
-    away: Duration,
+    testbed: &mut Testbed,
+    downtime: Duration,
     pause: Duration,
 ) -> anyhow::Result<usize> {
     let mut restarted = 0;
-    for broker in 0..field.cluster.size() {
+    for broker in 0..testbed.cluster.size() {
         if broker > 0 {
             tokio::time::sleep(pause).await;
         }
-        let before = field.cluster.pid(broker).context("the broker is down")?;
-        field.cluster.stop(broker).await?;
-        tokio::time::sleep(away).await;
-        field.cluster.restart(broker)?;
-        field.cluster.caught_up(broker).await?;
-        restarted += usize::from(field.cluster.pid(broker) != Some(before));
+        let before = testbed.cluster.pid(broker).context("the broker is down")?;
+        testbed.cluster.stop(broker).await?;
+        tokio::time::sleep(downtime).await;
+        testbed.cluster.restart(broker)?;
+        testbed.cluster.wait_for_catch_up(broker).await?;
+        restarted += usize::from(testbed.cluster.pid(broker) != Some(before));
     }
     Ok(restarted)
 }
 
-pub(super) async fn restart_storm(field: &mut Field) -> anyhow::Result<Effect> {
-    field.begins(0..field.cluster.size());
+pub(super) async fn restart_storm(testbed: &mut Testbed) -> anyhow::Result<Effect> {
+    testbed.record_start(0..testbed.cluster.size());
     for _ in 0..STORM_KILLS {
-        let broker = field.random.random_range(0..field.cluster.size());
-        field.cluster.kill(broker)?;
-        field.cluster.restart(broker)?;
-        let pause = field.random.random_range(500..3000);
+        let broker = testbed.random.random_range(0..testbed.cluster.size());
+        testbed.cluster.kill(broker)?;
+        testbed.cluster.restart(broker)?;
+        let pause = testbed.random.random_range(500..3000);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
-    Ok(Effect { is_seen: true, evidence: format!("{STORM_KILLS} processes were killed") })
+    Ok(Effect { observed: true, evidence: format!("{STORM_KILLS} processes were killed") })
 }
 
 /// Kills a broker and returns its last applied index.
-pub(super) async fn take_away(field: &mut Field, broker: usize) -> anyhow::Result<u64> {
-    let applied_index = field.cluster.status_of(broker).await?.applied_index;
-    field.cluster.kill(broker)?;
+pub(super) async fn kill_at_applied_index(
+    testbed: &mut Testbed,
+    broker: usize,
+) -> anyhow::Result<u64> {
+    let applied_index = testbed.cluster.broker_status(broker).await?.applied_index;
+    testbed.cluster.kill(broker)?;
     Ok(applied_index)
 }
 
 /// Long enough for the log to be purged in the slowest drill.
-const OUTRUN_LIMIT: Duration = Duration::from_secs(120);
+const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until the leader has purged the entry after `applied_index`, or until a timeout. Returns
 /// the first index of the leader's Raft log.
-pub(super) async fn outrun(field: &Field, applied_index: u64) -> anyhow::Result<u64> {
-    let begin = Instant::now();
+pub(super) async fn wait_for_purge(testbed: &Testbed, applied_index: u64) -> anyhow::Result<u64> {
+    let start = Instant::now();
     loop {
-        let statuses = field.cluster.status().await?;
+        let statuses = testbed.cluster.status().await?;
         let leader = statuses.iter().find(|status| status.role == "leader");
         let first_index = leader.map_or(0, |status| status.raft_first_index);
-        if first_index > applied_index + 1 || begin.elapsed() > OUTRUN_LIMIT {
+        if first_index > applied_index + 1 || start.elapsed() > PURGE_TIMEOUT {
             return Ok(first_index);
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
 }
 
-pub(super) async fn lag(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
-    let broker = Target::Follower.choose(field).await?[0];
-    field.begins([broker]);
-    let applied = take_away(field, broker).await?;
-    tokio::time::sleep(hold).await;
-    let first_index = outrun(field, applied).await?;
-    field.cluster.restart(broker)?;
-    field.cluster.caught_up(broker).await?;
-    field.cluster.lead(broker).await?;
-    let name = field.cluster.name(broker);
-    let evidence =
-        format!("{name} had applied index {applied} when the log started at {first_index}; it then \
-             became leader");
-    Ok(Effect { is_seen: first_index > applied + 1, evidence })
+pub(super) async fn lag(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
+    let broker = Target::Follower.choose(testbed).await?[0];
+    testbed.record_start([broker]);
+    let applied = kill_at_applied_index(testbed, broker).await?;
+    tokio::time::sleep(duration).await;
+    let first_index = wait_for_purge(testbed, applied).await?;
+    testbed.cluster.restart(broker)?;
+    testbed.cluster.wait_for_catch_up(broker).await?;
+    testbed.cluster.transfer_leadership(broker).await?;
+    let name = testbed.cluster.name(broker);
+    let evidence = format!(
+        "{name} had applied index {applied} when the log started at {first_index}; it then \
+             became leader"
+    );
+    Ok(Effect { observed: first_index > applied + 1, evidence })
 }

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use rand::Rng;
 
-use super::network::links_of;
-use super::process::{Target, outrun, take_away};
-use super::{Effect, Field};
+use super::network::network_links;
+use super::process::{Target, kill_at_applied_index, wait_for_purge};
+use super::{Effect, Testbed};
 use crate::net::Link;
 
 /// The way in which a snapshot transfer is interrupted.
@@ -34,70 +34,71 @@ impl Interruption {
 }
 
 /// The maximum number of interruptions per fault.
-const TIMES: usize = 3;
+const INTERRUPTIONS_MAX: usize = 3;
 /// The link bandwidth. It stretches the transfer to seconds, so that interruptions hit different
 /// stages.
 const BYTES_PER_S: u64 = 768 << 10;
 /// The maximum delay from the start of a transfer to its interruption.
 const DELAY_MS_MAX: u64 = 1200;
 /// The probability that an interruption waits for the whole snapshot and hits its installation.
-const INSTALLED_SHARE: f64 = 0.4;
+const DURING_INSTALL_PROBABILITY: f64 = 0.4;
 /// The timeout for a transfer to start after the previous interruption ends.
-const BEGIN_LIMIT: Duration = Duration::from_secs(15);
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps a follower down until it needs a snapshot, then interrupts the transfer several times at
 /// random points. The follower must still catch up.
 pub(super) async fn interrupted(
-    field: &mut Field,
+    testbed: &mut Testbed,
     interruption: Interruption,
-    hold: Duration,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let broker = Target::Follower.choose(field).await?[0];
-    let brokers = 0..field.cluster.size();
+    let broker = Target::Follower.choose(testbed).await?[0];
+    let brokers = 0..testbed.cluster.size();
     match interruption {
         // The leader changes after each kill, so any broker may be affected.
-        Interruption::Sender => field.begins(brokers.clone()),
-        Interruption::Receiver | Interruption::Link => field.begins([broker]),
+        Interruption::Sender => testbed.record_start(brokers.clone()),
+        Interruption::Receiver | Interruption::Link => testbed.record_start([broker]),
     }
-    let applied_index = take_away(field, broker).await?;
-    tokio::time::sleep(hold).await;
-    outrun(field, applied_index).await?;
+    let applied_index = kill_at_applied_index(testbed, broker).await?;
+    tokio::time::sleep(duration).await;
+    wait_for_purge(testbed, applied_index).await?;
 
     // Throttle the links to all other brokers, because any of them may send the snapshot.
-    let own = field.cluster.name(broker);
-    let others = brokers.filter(|other| *other != broker).map(|other| field.cluster.name(other));
+    let receiver = testbed.cluster.name(broker);
+    let others = brokers.filter(|other| *other != broker).map(|other| testbed.cluster.name(other));
     let links: Vec<Link> =
-        others.flat_map(|other| [Link::new(own, other), Link::new(other, own)]).collect();
-    links_of(field)?.change(&links, |quality| quality.rate_bytes_per_s = Some(BYTES_PER_S))?;
-    field.cluster.restart(broker)?;
-    let data = field.cluster.data_directory(broker);
+        others.flat_map(|other| [Link::new(receiver, other), Link::new(other, receiver)]).collect();
+    network_links(testbed)?
+        .change(&links, |quality| quality.rate_bytes_per_s = Some(BYTES_PER_S))?;
+    testbed.cluster.restart(broker)?;
+    let data = testbed.cluster.data_directory(broker);
     let transfer =
         Transfer { broker, incoming: data.join("incoming"), repair: data.join("repair") };
     let mut hits: Vec<String> = Vec::new();
-    for _ in 0..TIMES {
-        if !transfer.begun(field).await {
+    for _ in 0..INTERRUPTIONS_MAX {
+        if !transfer.wait_for_start(testbed).await {
             break;
         }
-        let delay = Duration::from_millis(field.random.random_range(0..DELAY_MS_MAX));
-        let is_late = field.random.random_bool(INSTALLED_SHARE);
+        let delay = Duration::from_millis(testbed.random.random_range(0..DELAY_MS_MAX));
+        let during_install = testbed.random.random_bool(DURING_INSTALL_PROBABILITY);
         // The first transfer is interrupted at once, because a small snapshot arrives within a
         // second.
         let waits = !hits.is_empty();
-        if waits && is_late {
-            transfer.arrived().await;
+        if waits && during_install {
+            transfer.wait_for_arrival().await;
         } else if waits {
             tokio::time::sleep(delay).await;
         }
-        hits.extend(transfer.interrupt(field, interruption, &links).await?);
+        hits.extend(transfer.interrupt(testbed, interruption, &links).await?);
     }
-    links_of(field)?.reset(&links)?;
-    field.cluster.caught_up(broker).await?;
-    let (name, count, hits_at) = (field.cluster.name(broker), hits.len(), hits.join(", "));
+    network_links(testbed)?.reset(&links)?;
+    testbed.cluster.wait_for_catch_up(broker).await?;
+    let (name, count, hits_at) = (testbed.cluster.name(broker), hits.len(), hits.join(", "));
     let evidence = format!(
         "{name} had applied index {applied_index}; its snapshot was interrupted {count} times: \
          {hits_at}"
     );
-    Ok(Effect { is_seen: count > 0, evidence })
+    Ok(Effect { observed: count > 0, evidence })
 }
 
 /// The transfer of a snapshot to a node, including the segments that the node fetches afterwards.
@@ -110,7 +111,7 @@ struct Transfer {
 }
 
 impl Transfer {
-    fn is_under_way(&self) -> bool {
+    fn is_in_progress(&self) -> bool {
         self.incoming.join("ID").exists() || self.repair.exists()
     }
 
@@ -121,13 +122,13 @@ impl Transfer {
     /// Waits for a transfer to start. Returns `false` if the node catches up or the wait times out.
     /// Both mean that it needs no further snapshot; the throttled link may prevent it from catching
     /// up.
-    async fn begun(&self, field: &Field) -> bool {
-        let begin = Instant::now();
-        while begin.elapsed() < BEGIN_LIMIT {
-            if self.is_under_way() {
+    async fn wait_for_start(&self, testbed: &Testbed) -> bool {
+        let start = Instant::now();
+        while start.elapsed() < START_TIMEOUT {
+            if self.is_in_progress() {
                 return true;
             }
-            if field.cluster.caught_up_now(self.broker).await.is_ok() {
+            if testbed.cluster.ensure_caught_up(self.broker).await.is_ok() {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -136,11 +137,11 @@ impl Transfer {
     }
 
     /// Waits until the snapshot has fully arrived or the transfer is aborted.
-    async fn arrived(&self) {
-        let begin = Instant::now();
+    async fn wait_for_arrival(&self) {
+        let start = Instant::now();
         while self.incoming.join("ID").exists()
             && !self.is_complete()
-            && begin.elapsed() < BEGIN_LIMIT
+            && start.elapsed() < START_TIMEOUT
         {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -151,7 +152,7 @@ impl Transfer {
         if self.is_complete() {
             return Some("during installation".to_owned());
         }
-        if !self.is_under_way() {
+        if !self.is_in_progress() {
             return None;
         }
         let parts = [self.incoming.join("tables"), self.repair.clone()];
@@ -164,34 +165,34 @@ impl Transfer {
     /// Interrupts the transfer and returns its progress at that moment.
     async fn interrupt(
         &self,
-        field: &mut Field,
+        testbed: &mut Testbed,
         interruption: Interruption,
         links: &[Link],
     ) -> anyhow::Result<Option<String>> {
-        let down = Duration::from_millis(field.random.random_range(300..1500));
+        let downtime = Duration::from_millis(testbed.random.random_range(300..1500));
         match interruption {
             Interruption::Receiver => {
-                field.cluster.kill(self.broker)?;
+                testbed.cluster.kill(self.broker)?;
                 // Read the progress after the kill, when it can no longer change.
                 let progress = self.progress();
-                field.cluster.restart(self.broker)?;
+                testbed.cluster.restart(self.broker)?;
                 Ok(progress)
             }
             Interruption::Sender => {
-                let leader = field.cluster.leader().await?;
+                let leader = testbed.cluster.wait_for_leader().await?;
                 ensure!(leader != self.broker, "the snapshot receiver is the leader");
                 let progress = self.progress();
-                field.cluster.kill(leader)?;
-                tokio::time::sleep(down).await;
-                field.cluster.restart(leader)?;
-                field.cluster.leader().await?;
+                testbed.cluster.kill(leader)?;
+                tokio::time::sleep(downtime).await;
+                testbed.cluster.restart(leader)?;
+                testbed.cluster.wait_for_leader().await?;
                 Ok(progress)
             }
             Interruption::Link => {
                 let progress = self.progress();
-                links_of(field)?.cut(links)?;
-                tokio::time::sleep(down).await;
-                links_of(field)?.mend(links)?;
+                network_links(testbed)?.cut(links)?;
+                tokio::time::sleep(downtime).await;
+                network_links(testbed)?.restore(links)?;
                 Ok(progress)
             }
         }

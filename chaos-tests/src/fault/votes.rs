@@ -15,94 +15,98 @@ use tonic::transport::Channel;
 
 use super::peer::{peer, status};
 use super::process::Target;
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::disk::volume;
-use crate::{must, until};
+use crate::{must, wait_for};
 
 /// The timeout for a voter to become willing to vote after its leader dies.
-const VOTE_LIMIT: Duration = Duration::from_secs(10);
-const START_LIMIT: Duration = Duration::from_secs(20);
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Kills all brokers but one, and requests the survivor's vote. The voter must reject a candidate
 /// with a shorter log. It then votes for an up-to-date candidate and immediately loses power. After
 /// the restart, it must remember the vote.
-pub(super) async fn false_candidates(field: &mut Field, hold: Duration) -> anyhow::Result<Effect> {
+pub(super) async fn false_candidates(
+    testbed: &mut Testbed,
+    duration: Duration,
+) -> anyhow::Result<Effect> {
     // More brokers could elect a leader without the voter.
-    ensure!(field.cluster.size() == 3, "the false-candidates fault requires 3 brokers");
-    let voter = Target::Follower.choose(field).await?[0];
+    ensure!(testbed.cluster.size() == 3, "the false-candidates fault requires 3 brokers");
+    let voter = Target::Follower.choose(testbed).await?[0];
     let candidates = [(voter + 1) % 3, (voter + 2) % 3];
-    field.begins([voter, candidates[0], candidates[1]]);
-    field.cluster.kill_several(&candidates)?;
-    let term = Voter::new(field, voter).await?.give(candidates[0] as u64 + 1).await?;
+    testbed.record_start([voter, candidates[0], candidates[1]]);
+    testbed.cluster.kill_several(&candidates)?;
+    let term = Voter::new(testbed, voter).await?.obtain_vote(candidates[0] as u64 + 1).await?;
     // Cut the power immediately, because any later flush could persist the vote as a side effect.
-    let pid = field.cluster.pid(voter).context("the voter is down")?;
-    volume::power_cut(&[&field.volumes[voter]], &[pid])?;
-    field.cluster.kill(voter)?;
-    tokio::time::sleep(hold).await;
+    let pid = testbed.cluster.pid(voter).context("the voter is down")?;
+    volume::power_cut(&[&testbed.volumes[voter]], &[pid])?;
+    testbed.cluster.kill(voter)?;
+    tokio::time::sleep(duration).await;
 
-    field.volumes[voter].remount()?;
-    field.cluster.restart(voter)?;
+    testbed.volumes[voter].remount()?;
+    testbed.cluster.restart(voter)?;
     // Without peers the voter cannot vote again, so its term is exactly what it persisted.
-    let Voter { name, term: known, .. } = Voter::new(field, voter).await?;
+    let Voter { name, term: persisted_term, .. } = Voter::new(testbed, voter).await?;
     must!(
-        known >= term,
-        "{name} voted in term {term}, but restarted in term {known} after a power cut"
+        persisted_term >= term,
+        "{name} voted in term {term}, but restarted in term {persisted_term} after a power cut"
     );
     for broker in candidates {
-        field.cluster.restart(broker)?;
+        testbed.cluster.restart(broker)?;
     }
     let evidence = format!("{name} kept its vote in term {term} across a power cut");
-    Ok(Effect { is_seen: true, evidence })
+    Ok(Effect { observed: true, evidence })
 }
 
 /// A peer client for the broker whose vote is requested.
 struct Voter {
     name: String,
     client: PeerClient<Channel>,
-    addressee: MetadataValue<Ascii>,
+    target_identity: MetadataValue<Ascii>,
     /// The broker's term when this client was created.
     term: u64,
 }
 
 impl Voter {
-    async fn new(field: &Field, broker: usize) -> anyhow::Result<Self> {
-        let (name, mut client) = (field.cluster.name(broker).to_owned(), peer(field, broker)?);
-        let answering = format!("{name} to respond");
-        let status = until(&answering, START_LIMIT, async || status(&mut client).await).await?;
+    async fn new(testbed: &Testbed, broker: usize) -> anyhow::Result<Self> {
+        let (name, mut client) = (testbed.cluster.name(broker).to_owned(), peer(testbed, broker)?);
+        let description = format!("{name} to respond");
+        let status =
+            wait_for(&description, START_TIMEOUT, async || status(&mut client).await).await?;
         let (group_id, node_id) = (status.group_id, status.node_id);
-        let addressee = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
-        Ok(Self { name, client, addressee, term: status.term })
+        let target_identity = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
+        Ok(Self { name, client, target_identity, term: status.term })
     }
 
     /// Waits until the voter is willing to vote, checks that it rejects a shorter log, and obtains
     /// its vote for `candidate`. Returns the term of the vote.
-    async fn give(&mut self, candidate: u64) -> anyhow::Result<u64> {
+    async fn obtain_vote(&mut self, candidate: u64) -> anyhow::Result<u64> {
         let name = self.name.clone();
         let ready = format!("{name} to be ready to vote");
-        let given = until(&ready, VOTE_LIMIT, async || {
-            let known = self.ask(candidate, 0, None, true).await?;
-            let log = known.last_log_id.context("the voter's log is empty")?;
-            let term = known.vote.context("the voter has no stored vote")?.term + 1;
-            let would = self.ask(candidate, term, Some(log), true).await?;
-            ensure!(would.granted, "the voter still follows a leader");
+        let willing = wait_for(&ready, VOTE_TIMEOUT, async || {
+            let state = self.request_vote(candidate, 0, None, true).await?;
+            let log = state.last_log_id.context("the voter's log is empty")?;
+            let term = state.vote.context("the voter has no stored vote")?.term + 1;
+            let pre_vote = self.request_vote(candidate, term, Some(log), true).await?;
+            ensure!(pre_vote.granted, "the voter still follows a leader");
             Ok((term, log))
         });
-        let (term, log) = given.await?;
+        let (term, log) = willing.await?;
         let shorter = wire::LogId { index: log.index.saturating_sub(1), ..log };
-        let answer = self.ask(candidate, term, Some(shorter), false).await?;
+        let response = self.request_vote(candidate, term, Some(shorter), false).await?;
         must!(
-            !answer.granted,
+            !response.granted,
             "{name} voted in term {term} for a candidate whose last log index {} is below the \
              voter's {}",
             shorter.index,
             log.index
         );
-        let answer = self.ask(candidate, term, Some(log), false).await?;
-        ensure!(answer.granted, "{name} rejected an up-to-date candidate in term {term}");
+        let response = self.request_vote(candidate, term, Some(log), false).await?;
+        ensure!(response.granted, "{name} rejected an up-to-date candidate in term {term}");
         Ok(term)
     }
 
-    async fn ask(
+    async fn request_vote(
         &mut self,
         candidate: u64,
         term: u64,
@@ -116,8 +120,8 @@ impl Voter {
             pre_vote,
             ..Default::default()
         };
-        let mut request = tonic::Request::new(message.sealed());
-        request.metadata_mut().insert("raftmq-to", self.addressee.clone());
+        let mut request = tonic::Request::new(message.with_checksum());
+        request.metadata_mut().insert("raftmq-to", self.target_identity.clone());
         Ok(self.client.vote(request).await?.into_inner())
     }
 }

@@ -12,7 +12,7 @@
 //!
 //! [`Recorder`] writes a history from any number of tasks, and [`read`] loads one from a file.
 
-mod foreign;
+mod external;
 mod recorder;
 
 use std::path::Path;
@@ -20,8 +20,8 @@ use std::path::Path;
 use anyhow::Context;
 use serde::{Deserialize, Serialize};
 
-pub use self::foreign::Foreign;
-pub use self::recorder::{Operation, Recorder, monotonic_ns};
+pub use self::external::ExternalOperation;
+pub use self::recorder::{PendingOperation, Recorder, monotonic_ns};
 
 /// One event of a history, stored as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -79,8 +79,8 @@ pub enum Action {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         offset: Option<u64>,
         /// The message type.
-        #[serde(default, skip_serializing_if = "Kind::is_normal")]
-        kind: Kind,
+        #[serde(default, skip_serializing_if = "MessageKind::is_normal")]
+        kind: MessageKind,
     },
     /// A consumer receives messages. The completion lists the deliveries.
     Receive {
@@ -219,7 +219,7 @@ pub enum Action {
         name: String,
         /// The affected nodes or links.
         targets: Vec<String>,
-        stage: Stage,
+        stage: FaultStage,
         /// Whether the fault had an effect. Only the end event has a value.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         bit: Option<bool>,
@@ -241,7 +241,7 @@ impl Action {
         value: &str,
         message_id: Option<String>,
         offset: Option<u64>,
-        kind: Kind,
+        kind: MessageKind,
     ) -> Self {
         Self::Send { topic: topic.to_owned(), value: value.to_owned(), message_id, offset, kind }
     }
@@ -250,7 +250,7 @@ impl Action {
 /// The boundary of a fault that an event records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum FaultStage {
     /// The fault was injected.
     Begin,
     /// The fault was healed.
@@ -277,7 +277,7 @@ pub struct Delivery {
 /// The type of a message, which determines when it is delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum MessageKind {
     /// A message that is deliverable immediately.
     #[default]
     Normal,
@@ -304,7 +304,7 @@ pub enum Kind {
     },
 }
 
-impl Kind {
+impl MessageKind {
     fn is_normal(&self) -> bool {
         *self == Self::Normal
     }
@@ -316,10 +316,10 @@ impl Kind {
 /// Returns an error if the file cannot be read or a complete line is not a valid event.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Event>> {
     let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    let whole = text.rfind('\n').map_or("", |end| &text[..end]);
+    let complete_lines = text.rfind('\n').map_or("", |end| &text[..end]);
     let parse = |(number, line)| {
         serde_json::from_str(line)
             .with_context(|| format!("{} line {}: {line}", path.display(), number + 1))
     };
-    whole.lines().enumerate().map(parse).collect()
+    complete_lines.lines().enumerate().map(parse).collect()
 }

@@ -10,7 +10,7 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::foreign::{self, Foreign};
+use super::external::{self, ExternalOperation};
 use super::{Action, Event, Phase};
 use crate::cluster::now_ms;
 
@@ -28,12 +28,12 @@ struct Inner {
     file: BufWriter<File>,
     events: Vec<Event>,
     next_process: u32,
-    failed: Option<std::io::Error>,
+    write_error: Option<std::io::Error>,
 }
 
 /// An invoked operation. If it is dropped without a completion, its outcome is unknown.
 #[must_use]
-pub struct Operation {
+pub struct PendingOperation {
     recorder: Recorder,
     process: u32,
 }
@@ -42,7 +42,7 @@ impl Recorder {
     /// Creates a recorder that writes to `path`, which must not exist.
     pub fn create(path: &Path) -> anyhow::Result<Self> {
         let file = File::create_new(path).with_context(|| path.display().to_string())?;
-        let (begin, begin_monotonic_ns) = one_moment();
+        let (begin, begin_monotonic_ns) = read_both_clocks();
         Ok(Self(Arc::new(Mutex::new(Inner {
             begin,
             begin_monotonic_ns,
@@ -51,21 +51,21 @@ impl Recorder {
             file: BufWriter::new(file),
             events: Vec::new(),
             next_process: 1,
-            failed: None,
+            write_error: None,
         }))))
     }
 
     /// Allocates the ID of a logical process, which must run one operation at a time.
-    pub fn process(&self) -> u32 {
+    pub fn new_process(&self) -> u32 {
         let mut inner = self.0.lock();
         inner.next_process += 1;
         inner.next_process - 1
     }
 
     /// Records the invocation of an operation by `process`.
-    pub fn invoke(&self, process: u32, action: Action, node: Option<String>) -> Operation {
+    pub fn invoke(&self, process: u32, action: Action, node: Option<String>) -> PendingOperation {
         self.write(process, Phase::Invoke, action, node, None);
-        Operation { recorder: self.clone(), process }
+        PendingOperation { recorder: self.clone(), process }
     }
 
     /// Records an observation, optionally of a specific `node`.
@@ -74,8 +74,8 @@ impl Recorder {
     }
 
     /// Records the start of a phase of the run.
-    pub fn mark(&self, what: &str) {
-        self.observe(Action::Mark { what: what.to_owned() }, None);
+    pub fn mark(&self, name: &str) {
+        self.observe(Action::Mark { what: name.to_owned() }, None);
     }
 
     /// Merges operations that were timed outside the recorder into the history, in time order, and
@@ -83,15 +83,15 @@ impl Recorder {
     ///
     /// # Errors
     /// Returns an error if the new file cannot be written. The existing file is left intact.
-    pub fn merge(&self, operations: Vec<Foreign>) -> anyhow::Result<()> {
+    pub fn merge(&self, operations: Vec<ExternalOperation>) -> anyhow::Result<()> {
         let mut inner = self.0.lock();
-        let mut lines = foreign::lines(operations, &mut inner.next_process);
-        for line in &mut lines {
-            line.time_ns = line.time_ns.saturating_sub(inner.begin_monotonic_ns);
-            line.wall_ms = inner.begin_wall_ms + line.time_ns / 1_000_000;
+        let mut new_events = external::to_events(operations, &mut inner.next_process);
+        for event in &mut new_events {
+            event.time_ns = event.time_ns.saturating_sub(inner.begin_monotonic_ns);
+            event.wall_ms = inner.begin_wall_ms + event.time_ns / 1_000_000;
         }
         let mut events = inner.events.clone();
-        events.extend(lines);
+        events.extend(new_events);
         events.sort_by_key(|event| event.time_ns);
         for (index, event) in (0..).zip(&mut events) {
             event.index = index;
@@ -114,7 +114,7 @@ impl Recorder {
     /// Returns an error if a write has failed, in which case the file is incomplete.
     pub fn events(&self) -> anyhow::Result<Vec<Event>> {
         let mut inner = self.0.lock();
-        if let Some(error) = inner.failed.take() {
+        if let Some(error) = inner.write_error.take() {
             return Err(error).context("failed to write the history");
         }
         inner.file.flush()?;
@@ -150,7 +150,7 @@ impl Recorder {
             _ => written,
         };
         if let Err(error) = written {
-            inner.failed.get_or_insert(error);
+            inner.write_error.get_or_insert(error);
         }
         inner.events.push(event);
     }
@@ -165,16 +165,16 @@ pub fn monotonic_ns() -> u64 {
 
 /// Reads the clock both as an `Instant` and in nanoseconds, and retries if the thread was preempted
 /// between the two readings.
-fn one_moment() -> (Instant, u64) {
+fn read_both_clocks() -> (Instant, u64) {
     loop {
-        let moment = (Instant::now(), monotonic_ns());
-        if moment.0.elapsed() < Duration::from_micros(20) {
-            return moment;
+        let readings = (Instant::now(), monotonic_ns());
+        if readings.0.elapsed() < Duration::from_micros(20) {
+            return readings;
         }
     }
 }
 
-impl Operation {
+impl PendingOperation {
     /// Records that the operation took effect. `action` includes the fields from the response.
     pub fn ok(self, action: Action, node: Option<String>) {
         self.recorder.write(self.process, Phase::Ok, action, node, None);
@@ -193,7 +193,7 @@ impl Operation {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Kind, read};
+    use super::super::{MessageKind, read};
     use super::*;
 
     fn send(value: &str) -> Action {
@@ -202,12 +202,12 @@ mod tests {
             value: value.to_owned(),
             message_id: None,
             offset: None,
-            kind: Kind::Normal,
+            kind: MessageKind::Normal,
         }
     }
 
     #[test]
-    fn what_others_did_stands_where_it_belongs_in_time() {
+    fn merge_inserts_external_operations_in_time_order() {
         let directory = std::env::temp_dir().join(format!("recorder-{}", std::process::id()));
         std::fs::create_dir_all(&directory).unwrap();
         let path = directory.join("history.jsonl");
@@ -217,21 +217,30 @@ mod tests {
         pause();
         let begin_ns = monotonic_ns();
         pause();
-        let own = recorder.process();
-        let operation = recorder.invoke(own, send("own"), None);
+        let process = recorder.new_process();
+        let operation = recorder.invoke(process, send("own"), None);
         pause();
         let end_ns = monotonic_ns();
         pause();
         operation.ok(send("own"), None);
-        let (begun, ended) = (send("other"), send("other"));
+        let (invocation, completion) = (send("other"), send("other"));
         let phase = Phase::Ok;
         recorder
-            .merge(vec![Foreign { begin_ns, end_ns, begun, ended, phase, error: None }])
+            .merge(vec![ExternalOperation {
+                begin_ns,
+                end_ns,
+                invocation,
+                completion,
+                phase,
+                error: None,
+            }])
             .unwrap();
         recorder.mark("end");
         let events = recorder.events().unwrap();
-        let order: Vec<(u64, bool, Phase)> =
-            events.iter().map(|event| (event.index, event.process > own, event.phase)).collect();
+        let order: Vec<(u64, bool, Phase)> = events
+            .iter()
+            .map(|event| (event.index, event.process > process, event.phase))
+            .collect();
         let expected = [
             (0, false, Phase::Info),
             (1, true, Phase::Invoke),

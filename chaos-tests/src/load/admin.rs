@@ -21,7 +21,7 @@ const NAMES: usize = 4;
 const PAUSE: Duration = Duration::from_millis(40);
 
 /// The number of concurrent admin clients.
-const OPERATORS: u64 = 4;
+const ADMIN_CLIENTS: u64 = 4;
 
 /// A workload that creates, deletes and reads topics and consumer groups.
 #[derive(Clone, Copy, Debug)]
@@ -38,16 +38,16 @@ impl Workload for Admin {
 
     fn start(&self, context: &Context) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        for number in 0..OPERATORS {
+        for number in 0..ADMIN_CLIENTS {
             let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 3);
-            tasks.spawn(operate(context.clone(), random));
+            tasks.spawn(run_client(context.clone(), random));
         }
         tasks
     }
 }
 
-async fn operate(context: Context, mut random: ChaCha8Rng) {
-    let mut process = context.recorder.process();
+async fn run_client(context: Context, mut random: ChaCha8Rng) {
+    let mut process = context.recorder.new_process();
     while !context.stop.is_cancelled() {
         let kind = if random.random_bool(0.5) { "topic" } else { "group" };
         let verb = ["create", "delete", "read", "read"][random.random_range(0..4)];
@@ -60,8 +60,8 @@ async fn operate(context: Context, mut random: ChaCha8Rng) {
             existed,
         };
         let operation = context.recorder.invoke(process, action(None), Some(address.clone()));
-        let called = tokio::time::timeout(TIMEOUT, call(&address, kind, verb, &name)).await;
-        match called.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))) {
+        let result = tokio::time::timeout(TIMEOUT, execute(&address, kind, verb, &name)).await;
+        match result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))) {
             Ok(()) => operation.ok(action(Some(verb != "create")), Some(address)),
             Err(status) => match (status.code(), verb) {
                 (Code::AlreadyExists, "create") => {
@@ -75,7 +75,7 @@ async fn operate(context: Context, mut random: ChaCha8Rng) {
                     operation.unknown(action(None), status.to_string());
                     // The operation may still be pending, and a history process runs only one at a
                     // time.
-                    process = context.recorder.process();
+                    process = context.recorder.new_process();
                 }
             },
         }
@@ -83,7 +83,7 @@ async fn operate(context: Context, mut random: ChaCha8Rng) {
     }
 }
 
-async fn call(address: &str, kind: &str, verb: &str, name: &str) -> Result<(), Status> {
+async fn execute(address: &str, kind: &str, verb: &str, name: &str) -> Result<(), Status> {
     let channel = channel(address, TIMEOUT).map_err(|error| Status::internal(error.to_string()))?;
     let mut node = AdminClient::new(channel);
     let name = name.to_owned();

@@ -33,21 +33,21 @@ impl Workload for Churn {
         let mut tasks = JoinSet::new();
         for number in 0..MEMBERS {
             let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 2);
-            tasks.spawn(come_and_go(self.topic.clone(), context.clone(), random));
+            tasks.spawn(run_consumers(self.topic.clone(), context.clone(), random));
         }
         tasks
     }
 }
 
-async fn come_and_go(topic: String, context: Context, mut random: ChaCha8Rng) {
+async fn run_consumers(topic: String, context: Context, mut random: ChaCha8Rng) {
     while !context.stop.is_cancelled() {
         let Some(member) = Member::join(&context, &topic, &topic) else { return };
-        let leaving = member.another();
-        let life = Duration::from_millis(random.random_range(500..4000));
+        let leaving = member.fork();
+        let lifetime = Duration::from_millis(random.random_range(500..4000));
         let receiving = receive(member, 0.1, ChaCha8Rng::seed_from_u64(random.random()));
         // The timeout cancels the consumer in the middle of any operation.
-        let is_cut_off = tokio::time::timeout(life, receiving).await.is_err();
-        if is_cut_off && random.random_bool(0.5) {
+        let timed_out = tokio::time::timeout(lifetime, receiving).await.is_err();
+        if timed_out && random.random_bool(0.5) {
             leaving.leave().await;
         }
     }

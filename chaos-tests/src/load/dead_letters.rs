@@ -19,7 +19,7 @@ use super::queue::send_all;
 use super::{Context, Queue, Workload};
 
 /// The delay before a returned message is redelivered.
-const GIVEN_BACK: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The number of consumers in the group.
 const MEMBERS: u64 = 6;
@@ -46,7 +46,7 @@ impl DeadLetters {
         &self.queue.topic
     }
 
-    fn reader(&self) -> String {
+    fn reader_group(&self) -> String {
         format!("{}-reader", self.queue.topic)
     }
 }
@@ -61,13 +61,16 @@ impl Workload for DeadLetters {
     }
 
     fn groups(&self) -> Vec<String> {
-        vec![self.group().to_owned(), self.reader()]
+        vec![self.group().to_owned(), self.reader_group()]
     }
 
-    fn make_groups(&self) -> Vec<wire::CreateGroupRequest> {
+    fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let (name, max_attempts) = (self.group().to_owned(), self.max_attempts);
-        let own = wire::CreateGroupRequest { name, max_attempts, ..Default::default() };
-        vec![own, wire::CreateGroupRequest { name: self.reader(), ..Default::default() }]
+        let main_group = wire::CreateGroupRequest { name, max_attempts, ..Default::default() };
+        vec![
+            main_group,
+            wire::CreateGroupRequest { name: self.reader_group(), ..Default::default() },
+        ]
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
@@ -80,10 +83,10 @@ impl Workload for DeadLetters {
                 tasks.spawn(consume(member, self.max_attempts, random));
             }
         }
-        let reader = Member::join(context, &self.reader(), &dead_letter_topic(self.group()));
+        let reader = Member::join(context, &self.reader_group(), &dead_letter_topic(self.group()));
         tasks.spawn(async move {
             if let Some(reader) = reader {
-                read(reader).await;
+                consume_dead_letters(reader).await;
             }
         });
         tasks
@@ -92,49 +95,50 @@ impl Workload for DeadLetters {
 
 /// The consumer's treatment of a message, derived from its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Treatment {
     /// The consumer acknowledges the message.
-    Taken,
+    Acknowledge,
     /// The consumer lets every delivery expire.
-    Forgotten,
+    Abandon,
     /// The consumer returns every delivery for a retry.
-    GivenBack,
+    Retry,
 }
 
-fn fate(value: &str) -> Fate {
+fn treatment(value: &str) -> Treatment {
     let number = value.rsplit_once('-').and_then(|(_, number)| number.parse::<u64>().ok());
     match number.map(|number| number % 16) {
-        Some(3) => Fate::Forgotten,
-        Some(7 | 11) => Fate::GivenBack,
-        _ => Fate::Taken,
+        Some(3) => Treatment::Abandon,
+        Some(7 | 11) => Treatment::Retry,
+        _ => Treatment::Acknowledge,
     }
 }
 
 async fn consume(mut member: Member, max_attempts: u32, mut random: ChaCha8Rng) {
     while !member.context.end.is_cancelled() {
         for mut delivery in member.receive(16).await {
-            match fate(&delivery.seen.value) {
-                Fate::Forgotten => (),
-                Fate::GivenBack => _ = member.postpone(&mut delivery, GIVEN_BACK).await,
+            match treatment(&delivery.recorded.value) {
+                Treatment::Abandon => (),
+                Treatment::Retry => _ = member.change_invisible(&mut delivery, RETRY_DELAY).await,
                 // Keep one attempt in reserve, so that a lost response cannot dead-letter the
                 // message.
-                Fate::Taken
-                    if delivery.seen.attempt + 1 < max_attempts && random.random_bool(0.03) => {}
-                Fate::Taken => _ = member.ack(&delivery).await,
+                Treatment::Acknowledge
+                    if delivery.recorded.attempt + 1 < max_attempts && random.random_bool(0.03) => {
+                }
+                Treatment::Acknowledge => _ = member.ack(&delivery).await,
             }
         }
     }
 }
 
 /// Consumes a dead-letter topic, which does not exist until the first dead letter.
-pub(super) async fn read(mut reader: Member) {
+pub(super) async fn consume_dead_letters(mut reader: Member) {
     while !reader.context.end.is_cancelled() {
-        let letters = reader.receive(16).await;
-        if letters.is_empty() {
-            tokio::time::sleep(GIVEN_BACK).await;
+        let deliveries = reader.receive(16).await;
+        if deliveries.is_empty() {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        for letter in letters {
-            reader.ack(&letter).await;
+        for delivery in deliveries {
+            reader.ack(&delivery).await;
         }
     }
 }

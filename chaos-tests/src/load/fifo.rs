@@ -19,16 +19,16 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use super::dead_letters::read;
+use super::dead_letters::consume_dead_letters;
+use super::grpc_client::Delivery;
 use super::member::Member;
-use super::native::Delivery;
 use super::sender::Sender;
 use super::{Context, Workload};
-use crate::history::Kind;
+use crate::history::MessageKind;
 
 /// The delay before a returned message is redelivered.
-const GIVEN_BACK: Duration = Duration::from_secs(1);
-pub(super) const COUNT_MAX: i32 = 8;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const BATCH_SIZE: i32 = 8;
 /// The interval between poison messages, in messages, in the affected message groups.
 const POISON_EVERY: u64 = 40;
 /// The position of the first poison message, early in the run.
@@ -40,7 +40,7 @@ const POISON_ATTEMPTS: u32 = 3;
 /// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-fifo";
 /// The consumer group that reads the dead letters.
-const READER: &str = "chaos-fifo-reader";
+const READER_GROUP: &str = "chaos-fifo-reader";
 const QUEUES: u32 = 4;
 /// The number of message groups. Each has one producer.
 const MESSAGE_GROUPS: usize = 12;
@@ -66,10 +66,10 @@ impl Workload for Fifo {
     }
 
     fn groups(&self) -> Vec<String> {
-        vec![TOPIC.to_owned(), READER.to_owned()]
+        vec![TOPIC.to_owned(), READER_GROUP.to_owned()]
     }
 
-    fn make_topics(&self) -> Vec<wire::CreateTopicRequest> {
+    fn topic_requests(&self) -> Vec<wire::CreateTopicRequest> {
         vec![wire::CreateTopicRequest {
             name: TOPIC.to_owned(),
             queue_count: QUEUES,
@@ -78,17 +78,20 @@ impl Workload for Fifo {
         }]
     }
 
-    fn make_groups(&self) -> Vec<wire::CreateGroupRequest> {
+    fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let name = TOPIC.to_owned();
-        let own = wire::CreateGroupRequest { name, fifo: true, ..Default::default() };
-        vec![own, wire::CreateGroupRequest { name: READER.to_owned(), ..Default::default() }]
+        let main_group = wire::CreateGroupRequest { name, fifo: true, ..Default::default() };
+        vec![
+            main_group,
+            wire::CreateGroupRequest { name: READER_GROUP.to_owned(), ..Default::default() },
+        ]
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         for number in 0..MESSAGE_GROUPS {
             let message_group = format!("g{number}");
-            let kind = Kind::Fifo { message_group: message_group.clone() };
+            let kind = MessageKind::Fifo { message_group: message_group.clone() };
             let names = (TOPIC.to_owned(), message_group);
             let producing = produce(names, kind, self.rate_per_s, context.clone());
             tasks.spawn(context.sending.track_future(producing));
@@ -99,8 +102,8 @@ impl Workload for Fifo {
                 tasks.spawn(consume(member, random));
             }
         }
-        if let Some(reader) = Member::join(context, READER, &dead_letter_topic(TOPIC)) {
-            tasks.spawn(read(reader));
+        if let Some(reader) = Member::join(context, READER_GROUP, &dead_letter_topic(TOPIC)) {
+            tasks.spawn(consume_dead_letters(reader));
         }
         tasks
     }
@@ -108,8 +111,8 @@ impl Workload for Fifo {
 
 /// Sends the messages of one message group or lite topic, one at a time.
 pub(super) async fn produce(
-    (topic, line): (String, String),
-    kind: Kind,
+    (topic, ordering_key): (String, String),
+    kind: MessageKind,
     rate_per_s: f64,
     context: Context,
 ) {
@@ -122,7 +125,7 @@ pub(super) async fn produce(
             _ = ticks.tick() => (),
         }
         // No message may follow a send whose outcome is unknown.
-        if sender.send(&format!("{topic}-{line}-{position}"), &kind).await.is_none() {
+        if sender.send(&format!("{topic}-{ordering_key}-{position}"), &kind).await.is_none() {
             return;
         }
     }
@@ -130,57 +133,57 @@ pub(super) async fn produce(
 
 async fn consume(mut member: Member, mut random: ChaCha8Rng) {
     while !member.context.end.is_cancelled() {
-        let mut deliveries = member.receive(COUNT_MAX).await;
+        let mut deliveries = member.receive(BATCH_SIZE).await;
         if deliveries.is_empty() {
             continue;
         }
         // After sending stops, acknowledge everything to drain the backlog.
-        let is_plain = member.context.stop.is_cancelled();
-        if !is_plain && random.random_bool(0.02) {
-            let Some(another) = member.die() else { return };
-            member = another;
+        let is_draining = member.context.stop.is_cancelled();
+        if !is_draining && random.random_bool(0.02) {
+            let Some(replacement) = member.crash_and_replace() else { return };
+            member = replacement;
             continue;
         }
-        if !is_plain && random.random_bool(0.05) {
-            deliveries = member.repeat(COUNT_MAX).await;
+        if !is_draining && random.random_bool(0.05) {
+            deliveries = member.repeat_receive(BATCH_SIZE).await;
         }
-        take(&member, deliveries, is_plain, &mut random).await;
+        process_batch(&member, deliveries, is_draining, &mut random).await;
     }
 }
 
 /// Processes a batch in order. After a message is left unconsumed, skips the remaining messages of
 /// its message group.
-pub(super) async fn take(
+pub(super) async fn process_batch(
     member: &Member,
     deliveries: Vec<Delivery>,
-    is_plain: bool,
+    is_draining: bool,
     random: &mut ChaCha8Rng,
 ) {
-    let mut held_up: HashSet<String> = HashSet::new();
+    let mut blocked_groups: HashSet<String> = HashSet::new();
     for mut delivery in deliveries {
-        let message_group = message_group(&delivery.seen.value).to_owned();
-        if held_up.contains(&message_group) {
+        let message_group = message_group(&delivery.recorded.value).to_owned();
+        if blocked_groups.contains(&message_group) {
             continue;
         }
-        let (value, attempt) = (&delivery.seen.value, delivery.seen.attempt);
-        let consumed = if is_plain {
+        let (value, attempt) = (&delivery.recorded.value, delivery.recorded.attempt);
+        let consumed = if is_draining {
             member.ack(&delivery).await
         } else if is_poison(value) {
             match (attempt < POISON_ATTEMPTS, random.random_bool(0.5)) {
                 (true, _) => false,
-                (false, true) => member.give_up(&delivery).await,
+                (false, true) => member.dead_letter(&delivery).await,
                 (false, false) => member.ack(&delivery).await,
             }
         } else if attempt == 1 && random.random_bool(0.02) {
             false
         } else if attempt == 1 && random.random_bool(0.03) {
-            member.postpone(&mut delivery, GIVEN_BACK).await;
+            member.change_invisible(&mut delivery, RETRY_DELAY).await;
             false
         } else {
             member.ack(&delivery).await
         };
         if !consumed {
-            held_up.insert(message_group);
+            blocked_groups.insert(message_group);
         }
     }
 }

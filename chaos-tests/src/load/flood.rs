@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::sender::Caller;
-use super::{Context, Pace, Workload};
+use super::sender::LibrarySender;
+use super::{Context, Pacer, Workload};
 
 /// The number of connections to each broker. One connection allows a few thousand requests in
 /// flight.
@@ -22,20 +22,20 @@ const PRODUCERS: usize = 8;
 #[derive(Debug, Default)]
 pub struct Surge {
     on: watch::Sender<bool>,
-    begun: AtomicU64,
+    started: AtomicU64,
     acknowledged: AtomicU64,
-    refused: AtomicU64,
+    rejected: AtomicU64,
 }
 
 /// The numbers of flood sends by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SurgeCounts {
     /// The number of sends that were started.
-    pub begun: u64,
+    pub started: u64,
     /// The number of acknowledged sends.
     pub acknowledged: u64,
     /// The number of sends that definitely had no effect.
-    pub refused: u64,
+    pub rejected: u64,
 }
 
 impl Surge {
@@ -48,9 +48,9 @@ impl Surge {
     pub fn counts(&self) -> SurgeCounts {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SurgeCounts {
-            begun: count(&self.begun),
+            started: count(&self.started),
             acknowledged: count(&self.acknowledged),
-            refused: count(&self.refused),
+            rejected: count(&self.rejected),
         }
     }
 }
@@ -76,54 +76,56 @@ impl Workload for Flood {
 
     fn start(&self, context: &Context) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(surges(context.clone()));
+        tasks.spawn(run_surges(context.clone()));
         tasks
     }
 }
 
-async fn surges(context: Context) {
+async fn run_surges(context: Context) {
     let mut producers = Vec::new();
     for _ in 0..PRODUCERS {
-        let Some(producer) = Caller::start(&context, TOPIC).await else { return };
+        let Some(producer) = LibrarySender::start(&context, TOPIC).await else { return };
         producers.push(producer);
     }
-    let first = Arc::new(AtomicU64::new(0));
+    let next_number = Arc::new(AtomicU64::new(0));
     let mut on = context.surge.on.subscribe();
     loop {
         tokio::select! {
             () = context.stop.cancelled() => return,
-            begins = becomes(&mut on, true) => if !begins { return },
+            started = wait_for_state(&mut on, true) => if !started { return },
         }
-        let over = context.stop.child_token();
-        let pace = Arc::new(Pace::new(RATE_PER_S));
+        let surge_end = context.stop.child_token();
+        let pace = Arc::new(Pacer::new(RATE_PER_S));
         let mut senders = JoinSet::new();
         for number in 0..SENDERS {
-            let sender =
-                Sender { producer: producers[number % PRODUCERS].another(), next: first.clone() };
-            senders.spawn(sender.run(pace.clone(), over.clone()));
+            let sender = Sender {
+                producer: producers[number % PRODUCERS].fork(),
+                next: next_number.clone(),
+            };
+            senders.spawn(sender.run(pace.clone(), surge_end.clone()));
         }
         tokio::select! {
             () = context.stop.cancelled() => (),
-            _ = becomes(&mut on, false) => (),
+            _ = wait_for_state(&mut on, false) => (),
         }
-        over.cancel();
+        surge_end.cancel();
         while senders.join_next().await.is_some() {}
     }
 }
 
 /// Waits until the switch equals `wanted`. Returns `false` if its sender was dropped.
-async fn becomes(on: &mut watch::Receiver<bool>, wanted: bool) -> bool {
+async fn wait_for_state(on: &mut watch::Receiver<bool>, wanted: bool) -> bool {
     on.wait_for(|on| *on == wanted).await.is_ok()
 }
 
 struct Sender {
-    producer: Caller,
+    producer: LibrarySender,
     next: Arc<AtomicU64>,
 }
 
 impl Sender {
-    async fn run(self, pace: Arc<Pace>, over: CancellationToken) {
-        while pace.turn(&over).await.is_some() {
+    async fn run(self, pace: Arc<Pacer>, surge_end: CancellationToken) {
+        while pace.tick(&surge_end).await.is_some() {
             self.send().await;
         }
     }
@@ -132,10 +134,10 @@ impl Sender {
         let surge = &self.producer.context.surge;
         let value = format!("{TOPIC}-{}", self.next.fetch_add(1, Ordering::Relaxed));
         let message = OutgoingMessage::new(format!("{value:<width$}", width = BODY_BYTES));
-        surge.begun.fetch_add(1, Ordering::Relaxed);
+        surge.started.fetch_add(1, Ordering::Relaxed);
         match self.producer.send(&message).await {
             Ok(()) => _ = surge.acknowledged.fetch_add(1, Ordering::Relaxed),
-            Err(Outcome::NotDone) => _ = surge.refused.fetch_add(1, Ordering::Relaxed),
+            Err(Outcome::NotApplied) => _ = surge.rejected.fetch_add(1, Ordering::Relaxed),
             Err(Outcome::Unknown) => (),
         }
     }

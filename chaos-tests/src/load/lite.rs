@@ -22,20 +22,20 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use super::fifo::{COUNT_MAX, produce, take};
+use super::fifo::{BATCH_SIZE, process_batch, produce};
 use super::member::Member;
 use super::{Context, Workload};
-use crate::history::Kind;
+use crate::history::MessageKind;
 
 /// The interval at which new lite topics appear.
-const BIRTH_INTERVAL: Duration = Duration::from_secs(4);
+const CREATION_INTERVAL: Duration = Duration::from_secs(4);
 /// Every consumer subscribes to the lite topics whose number is a multiple of this value.
 const SHARED_EVERY: usize = 4;
 
 /// The name of both the parent topic and the consumer group.
 const TOPIC: &str = "chaos-lite";
-const FIRST: usize = 20;
-const MOST: usize = 40;
+const INITIAL_LITE_TOPICS: usize = 20;
+const LITE_TOPICS_MAX: usize = 40;
 /// The number of messages sent per second to each lite topic.
 const RATE_PER_S: f64 = 1.5;
 /// The number of consumers in the group.
@@ -54,15 +54,15 @@ impl Workload for Lite {
         MessageType::Lite
     }
 
-    fn make_groups(&self) -> Vec<wire::CreateGroupRequest> {
+    fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
         let name = TOPIC.to_owned();
         vec![wire::CreateGroupRequest { name, fifo: true, ..Default::default() }]
     }
 
     fn start(&self, context: &Context) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        let born = Arc::new(AtomicUsize::new(FIRST));
-        let producing = produce_all(born.clone(), context.clone());
+        let topic_count = Arc::new(AtomicUsize::new(INITIAL_LITE_TOPICS));
+        let producing = produce_all(topic_count.clone(), context.clone());
         tasks.spawn(context.sending.track_future(producing));
         for number in 0..MEMBERS {
             let random = ChaCha8Rng::seed_from_u64(context.seed ^ ((number as u64) << 8) ^ 9);
@@ -73,9 +73,9 @@ impl Workload for Lite {
             if let Some(member) = Member::join_as(context, TOPIC, TOPIC, Some(client_type)) {
                 let subscriber = Subscriber {
                     member,
-                    interest: Interest { number, left: None },
-                    born: born.clone(),
-                    has: BTreeSet::new(),
+                    interest: Interest { number, dropped: None },
+                    topic_count: topic_count.clone(),
+                    subscribed: BTreeSet::new(),
                     random,
                 };
                 tasks.spawn(subscriber.run());
@@ -89,21 +89,21 @@ fn name(number: usize) -> String {
     format!("g{number}")
 }
 
-async fn produce_all(born: Arc<AtomicUsize>, context: Context) {
+async fn produce_all(topic_count: Arc<AtomicUsize>, context: Context) {
     let mut producers = JoinSet::new();
     let mut spawn = |number| {
         let (topic, lite_topic) = (TOPIC.to_owned(), name(number));
-        let kind = Kind::Lite { lite_topic: lite_topic.clone() };
+        let kind = MessageKind::Lite { lite_topic: lite_topic.clone() };
         producers.spawn(produce((topic, lite_topic), kind, RATE_PER_S, context.clone()));
     };
-    (0..FIRST).for_each(&mut spawn);
-    for number in FIRST..MOST {
+    (0..INITIAL_LITE_TOPICS).for_each(&mut spawn);
+    for number in INITIAL_LITE_TOPICS..LITE_TOPICS_MAX {
         tokio::select! {
             () = context.stop.cancelled() => break,
-            () = tokio::time::sleep(BIRTH_INTERVAL) => (),
+            () = tokio::time::sleep(CREATION_INTERVAL) => (),
         }
         // The first message deliberately races with the consumers' subscriptions.
-        born.store(number + 1, Ordering::Relaxed);
+        topic_count.store(number + 1, Ordering::Relaxed);
         spawn(number);
     }
     while producers.join_next().await.is_some() {}
@@ -115,7 +115,7 @@ struct Interest {
     number: usize,
     /// A shared lite topic that this consumer has temporarily unsubscribed from. Another consumer
     /// still subscribes to it.
-    left: Option<usize>,
+    dropped: Option<usize>,
 }
 
 impl Interest {
@@ -128,17 +128,19 @@ impl Interest {
         lite_topic.is_multiple_of(SHARED_EVERY)
     }
 
-    fn of(&self, born: usize) -> BTreeSet<String> {
-        let wanted = (0..born).filter(|it| self.is_own(*it) || Self::is_shared(*it));
-        wanted.filter(|it| self.left != Some(*it)).map(name).collect()
+    fn lite_topics(&self, topic_count: usize) -> BTreeSet<String> {
+        let wanted =
+            (0..topic_count).filter(|number| self.is_own(*number) || Self::is_shared(*number));
+        wanted.filter(|number| self.dropped != Some(*number)).map(name).collect()
     }
 
     /// Resubscribes to the dropped lite topic, or drops a random shared one.
-    fn turn(&mut self, born: usize, random: &mut ChaCha8Rng) {
-        self.left = match self.left {
+    fn toggle_shared(&mut self, topic_count: usize, random: &mut ChaCha8Rng) {
+        self.dropped = match self.dropped {
             Some(_) => None,
             None => {
-                let others = (0..born).filter(|it| Self::is_shared(*it) && !self.is_own(*it));
+                let others = (0..topic_count)
+                    .filter(|number| Self::is_shared(*number) && !self.is_own(*number));
                 others.choose(random)
             }
         };
@@ -149,9 +151,9 @@ struct Subscriber {
     member: Member,
     interest: Interest,
     /// The current number of lite topics.
-    born: Arc<AtomicUsize>,
+    topic_count: Arc<AtomicUsize>,
     /// The last subscription that a broker acknowledged.
-    has: BTreeSet<String>,
+    subscribed: BTreeSet<String>,
     random: ChaCha8Rng,
 }
 
@@ -159,39 +161,39 @@ impl Subscriber {
     async fn run(mut self) {
         while !self.member.context.end.is_cancelled() {
             // After sending stops, acknowledge everything to drain the backlog.
-            let is_plain = self.member.context.stop.is_cancelled();
-            let born = self.born.load(Ordering::Relaxed);
-            if !is_plain && self.random.random_bool(0.01) {
-                self.interest.turn(born, &mut self.random);
+            let is_draining = self.member.context.stop.is_cancelled();
+            let topic_count = self.topic_count.load(Ordering::Relaxed);
+            if !is_draining && self.random.random_bool(0.01) {
+                self.interest.toggle_shared(topic_count, &mut self.random);
             }
-            if !self.subscribe(born).await {
+            if !self.subscribe(topic_count).await {
                 continue;
             }
-            let mut deliveries = self.member.receive(COUNT_MAX).await;
+            let mut deliveries = self.member.receive(BATCH_SIZE).await;
             if deliveries.is_empty() {
                 continue;
             }
-            if !is_plain && self.random.random_bool(0.01) {
-                let Some(another) = self.member.die() else { return };
-                self.member = another;
-                self.has.clear();
+            if !is_draining && self.random.random_bool(0.01) {
+                let Some(replacement) = self.member.crash_and_replace() else { return };
+                self.member = replacement;
+                self.subscribed.clear();
                 continue;
             }
-            if !is_plain && self.random.random_bool(0.05) {
-                deliveries = self.member.repeat(COUNT_MAX).await;
+            if !is_draining && self.random.random_bool(0.05) {
+                deliveries = self.member.repeat_receive(BATCH_SIZE).await;
             }
-            take(&self.member, deliveries, is_plain, &mut self.random).await;
+            process_batch(&self.member, deliveries, is_draining, &mut self.random).await;
         }
     }
 
     /// Sends any change of the subscription. Returns whether the subscription is up to date.
-    async fn subscribe(&mut self, born: usize) -> bool {
-        let wanted = self.interest.of(born);
-        if wanted == self.has {
+    async fn subscribe(&mut self, topic_count: usize) -> bool {
+        let wanted = self.interest.lite_topics(topic_count);
+        if wanted == self.subscribed {
             return true;
         }
-        let added: Vec<String> = wanted.difference(&self.has).cloned().collect();
-        let removed: Vec<String> = self.has.difference(&wanted).cloned().collect();
+        let added: Vec<String> = wanted.difference(&self.subscribed).cloned().collect();
+        let removed: Vec<String> = self.subscribed.difference(&wanted).cloned().collect();
         let (action, names) = match (added.is_empty(), removed.is_empty()) {
             (false, true) if self.random.random_bool(0.5) => {
                 (LiteSubscriptionAction::PartialAdd, added)
@@ -203,7 +205,7 @@ impl Subscriber {
         };
         let done = self.member.subscribe(action, names, &wanted).await;
         if done {
-            self.has = wanted;
+            self.subscribed = wanted;
         }
         done
     }

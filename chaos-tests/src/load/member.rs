@@ -7,14 +7,14 @@ use std::time::Duration;
 use raftmq_proto::v2::{ClientType, LiteSubscriptionAction};
 
 use super::Context;
-use super::native::{Client, Delivery, Failed, Receive, Role};
-use super::sender::PAUSE;
+use super::grpc_client::{Client, Delivery, ReceiveParams, RequestError, Role};
+use super::sender::RETRY_BACKOFF;
 use crate::history::Action;
 
 /// The invisible duration of received messages. It is the minimum that brokers accept, so that
 /// abandoned messages are redelivered soon.
-const INVISIBLE: Duration = Duration::from_secs(10);
-pub(super) const WAIT: Duration = Duration::from_secs(5);
+const INVISIBLE_DURATION: Duration = Duration::from_secs(10);
+pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member of a consumer group. It is one history process, so it runs one operation at a time.
 #[derive(Clone)]
@@ -54,26 +54,26 @@ impl Member {
             topic: topic.to_owned(),
             client,
             lite,
-            process: context.recorder.process(),
+            process: context.recorder.new_process(),
             attempt: 0,
             context: context.clone(),
         })
     }
 
     /// Returns a new history process that shares this member's client.
-    pub(super) fn another(&self) -> Self {
-        Self { process: self.context.recorder.process(), attempt: 0, ..self.clone() }
+    pub(super) fn fork(&self) -> Self {
+        Self { process: self.context.recorder.new_process(), attempt: 0, ..self.clone() }
     }
 
     /// Notifies the broker that the client, which other members may share, is terminating. Errors
     /// are ignored.
     pub(super) async fn leave(self) {
-        let _answer = self.client.terminate(&self.group).await;
+        let _result = self.client.terminate(&self.group).await;
     }
 
     /// Drops this member without notifying the broker or acknowledging its in-flight messages, and
     /// returns a replacement.
-    pub(super) fn die(self) -> Option<Self> {
+    pub(super) fn crash_and_replace(self) -> Option<Self> {
         Self::join_as(&self.context, &self.group, &self.topic, self.lite)
     }
 
@@ -90,10 +90,11 @@ impl Member {
             topic: self.topic.clone(),
             lite_topics: all.iter().cloned().collect(),
         };
-        let call = self.client.subscribe((&self.group, &self.topic), action, names);
-        let is_done = self.context.record(self.process, call, |_| subscribe.clone()).await.is_ok();
+        let request = self.client.subscribe((&self.group, &self.topic), action, names);
+        let is_done =
+            self.context.record(self.process, request, |_| subscribe.clone()).await.is_ok();
         if !is_done {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
         is_done
     }
@@ -101,7 +102,7 @@ impl Member {
     /// Receives one batch, which is empty on failure. Reuses the attempt id until a receive returns
     /// messages.
     pub(super) async fn receive(&mut self, count_max: i32) -> Vec<Delivery> {
-        let deliveries = self.receive_again(count_max).await;
+        let deliveries = self.receive_once(count_max).await;
         if !deliveries.is_empty() {
             self.attempt += 1;
         }
@@ -110,33 +111,41 @@ impl Member {
 
     /// Repeats the last successful receive with the same attempt id, as if its response had been
     /// lost.
-    pub(super) async fn repeat(&mut self, count_max: i32) -> Vec<Delivery> {
+    pub(super) async fn repeat_receive(&mut self, count_max: i32) -> Vec<Delivery> {
         self.attempt -= 1;
-        let deliveries = self.receive_again(count_max).await;
+        let deliveries = self.receive_once(count_max).await;
         self.attempt += 1;
         deliveries
     }
 
-    async fn receive_again(&mut self, count_max: i32) -> Vec<Delivery> {
+    async fn receive_once(&mut self, count_max: i32) -> Vec<Delivery> {
         let attempt_id = format!("{}-{}-{}", self.group, self.process, self.attempt);
-        let receive =
-            Receive { count_max, wait: WAIT, invisible: INVISIBLE, attempt_id: &attempt_id };
-        let call = async {
-            let messages = self.client.receive((&self.group, &self.topic), &receive).await?;
-            Ok::<Vec<Delivery>, Failed>(messages.into_iter().map(Delivery::of).collect())
+        let receive = ReceiveParams {
+            count_max,
+            long_poll_timeout: LONG_POLL_TIMEOUT,
+            invisible: INVISIBLE_DURATION,
+            attempt_id: &attempt_id,
         };
-        let recorded = self.context.record(self.process, call, |answer| Action::Receive {
+        let request = async {
+            let messages = self.client.receive((&self.group, &self.topic), &receive).await?;
+            Ok::<Vec<Delivery>, RequestError>(
+                messages.into_iter().map(Delivery::from_message).collect(),
+            )
+        };
+        let recorded = self.context.record(self.process, request, |result| Action::Receive {
             group: self.group.clone(),
             topic: self.topic.clone(),
-            deliveries: match answer {
-                Some(Ok(deliveries)) => deliveries.iter().map(|one| one.seen.clone()).collect(),
+            deliveries: match result {
+                Some(Ok(deliveries)) => {
+                    deliveries.iter().map(|delivery| delivery.recorded.clone()).collect()
+                }
                 _ => Vec::new(),
             },
-            invisible_ms: INVISIBLE.as_millis() as u64,
+            invisible_ms: INVISIBLE_DURATION.as_millis() as u64,
             attempt_id: Some(attempt_id.clone()),
         });
         let Ok(deliveries) = recorded.await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
             return Vec::new();
         };
         deliveries
@@ -147,36 +156,40 @@ impl Member {
         let action = Action::Ack {
             group: self.group.clone(),
             topic: self.topic.clone(),
-            value: delivery.seen.value.clone(),
-            attempt: delivery.seen.attempt,
+            value: delivery.recorded.value.clone(),
+            attempt: delivery.recorded.attempt,
         };
-        let call = self.client.ack((&self.group, &self.topic), delivery);
-        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
+        let request = self.client.ack((&self.group, &self.topic), delivery);
+        self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 
     /// Makes the message invisible for `invisible` from now, and returns whether that definitely
     /// succeeded. On success, `delivery` holds the new receipt handle.
-    pub(super) async fn postpone(&self, delivery: &mut Delivery, invisible: Duration) -> bool {
+    pub(super) async fn change_invisible(
+        &self,
+        delivery: &mut Delivery,
+        invisible: Duration,
+    ) -> bool {
         let action = Action::ChangeInvisible {
             group: self.group.clone(),
             topic: self.topic.clone(),
-            value: delivery.seen.value.clone(),
-            attempt: delivery.seen.attempt,
+            value: delivery.recorded.value.clone(),
+            attempt: delivery.recorded.attempt,
             invisible_ms: invisible.as_millis() as u64,
         };
-        let call = self.client.change_invisible((&self.group, &self.topic), delivery, invisible);
-        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
+        let request = self.client.change_invisible((&self.group, &self.topic), delivery, invisible);
+        self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 
     /// Dead-letters the message, and returns whether that definitely succeeded.
-    pub(super) async fn give_up(&self, delivery: &Delivery) -> bool {
+    pub(super) async fn dead_letter(&self, delivery: &Delivery) -> bool {
         let action = Action::DeadLetter {
             group: self.group.clone(),
             topic: self.topic.clone(),
-            value: delivery.seen.value.clone(),
-            attempt: delivery.seen.attempt,
+            value: delivery.recorded.value.clone(),
+            attempt: delivery.recorded.attempt,
         };
-        let call = self.client.give_up((&self.group, &self.topic), delivery);
-        self.context.record(self.process, call, |_| action.clone()).await.is_ok()
+        let request = self.client.dead_letter((&self.group, &self.topic), delivery);
+        self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 }

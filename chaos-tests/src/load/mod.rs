@@ -3,7 +3,7 @@
 //! Workloads use three kinds of client:
 //!
 //! - RaftMQ's client library, which distinguishes definite failures from unknown outcomes.
-//! - The raw gRPC client in the `native` module, for features that the library lacks: message
+//! - The raw gRPC client in the `grpc_client` module, for features that the library lacks: message
 //!   groups, delays, transactions and pulls.
 //! - Official RocketMQ clients in separate processes ([`Official`]).
 //!
@@ -19,9 +19,9 @@ mod dead_letters;
 mod delay;
 mod fifo;
 mod flood;
+mod grpc_client;
 mod lite;
 mod member;
-mod native;
 mod observe;
 mod official;
 mod pull;
@@ -49,10 +49,10 @@ pub use self::dead_letters::DeadLetters;
 pub use self::delay::Delay;
 pub use self::fifo::Fifo;
 pub use self::flood::{Flood, Surge, SurgeCounts};
+pub(crate) use self::grpc_client::send_one;
 pub use self::lite::Lite;
-pub(crate) use self::native::send_one;
 pub use self::observe::observe;
-pub(crate) use self::observe::{is_not_found, read_everything, status, undecided};
+pub(crate) use self::observe::{is_not_found, record_stored_messages, record_undecided, status};
 pub use self::official::Official;
 pub use self::pull::Pull;
 pub use self::queue::Queue;
@@ -99,7 +99,7 @@ pub struct Failures(Arc<Mutex<Vec<String>>>);
 
 impl Failures {
     /// Records a failure.
-    pub fn note(&self, text: String) {
+    pub fn record(&self, text: String) {
         self.0.lock().push(text);
     }
 
@@ -131,19 +131,19 @@ pub trait Workload: Send + Sync {
     }
 
     /// Returns the requests that create the workload's topics.
-    fn make_topics(&self) -> Vec<wire::CreateTopicRequest> {
-        let make = |name| wire::CreateTopicRequest {
+    fn topic_requests(&self) -> Vec<wire::CreateTopicRequest> {
+        let request = |name| wire::CreateTopicRequest {
             name,
             message_types: vec![self.message_type().into()],
             ..Default::default()
         };
-        self.topics().into_iter().map(make).collect()
+        self.topics().into_iter().map(request).collect()
     }
 
     /// Returns the requests that create the consumer groups. Defaults to the broker's settings.
-    fn make_groups(&self) -> Vec<wire::CreateGroupRequest> {
-        let make = |name| wire::CreateGroupRequest { name, ..Default::default() };
-        self.groups().into_iter().map(make).collect()
+    fn group_requests(&self) -> Vec<wire::CreateGroupRequest> {
+        let request = |name| wire::CreateGroupRequest { name, ..Default::default() };
+        self.groups().into_iter().map(request).collect()
     }
 
     /// Builds any client driver that the workload needs, before the run's clock starts.
@@ -159,22 +159,22 @@ pub trait Workload: Send + Sync {
 }
 
 /// Schedules operations at a fixed rate. It is open-loop, so it does not slow down with the server.
-struct Pace {
-    begin: Instant,
+struct Pacer {
+    start: Instant,
     rate_per_s: f64,
     next: std::sync::atomic::AtomicU64,
 }
 
-impl Pace {
+impl Pacer {
     fn new(rate_per_s: f64) -> Self {
-        Self { begin: Instant::now(), rate_per_s, next: 0.into() }
+        Self { start: Instant::now(), rate_per_s, next: 0.into() }
     }
 
     /// Waits until the next operation is due and returns its number, or `None` if `stop` is
     /// cancelled.
-    async fn turn(&self, stop: &CancellationToken) -> Option<u64> {
+    async fn tick(&self, stop: &CancellationToken) -> Option<u64> {
         let number = self.next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-        let due = self.begin + Duration::from_secs_f64(number as f64 / self.rate_per_s);
+        let due = self.start + Duration::from_secs_f64(number as f64 / self.rate_per_s);
         tokio::select! {
             // A caller that is behind schedule finds both branches ready, and must still stop.
             biased;

@@ -17,7 +17,7 @@ use crate::history::{Action, Recorder};
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(2);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-const LITE_COUNT: u32 = 1000;
+const LITE_TOPIC_PAGE_SIZE: u32 = 1000;
 /// The node name that the history uses for responses from the leader, whichever node that is.
 const LEADER: &str = "leader";
 
@@ -41,8 +41,8 @@ pub fn observe(context: &Context, nodes: Vec<(String, String)>) -> JoinSet<()> {
 /// Queries a node's status and returns it as a history action.
 pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
     let channel = channel(peer_address, TIMEOUT)?;
-    let asked = PeerClient::new(channel).node_status(wire::NodeStatusRequest {}).await?;
-    let status = asked.into_inner();
+    let response = PeerClient::new(channel).node_status(wire::NodeStatusRequest {}).await?;
+    let status = response.into_inner();
     Ok(Action::Status {
         term: status.term,
         role: status.role,
@@ -55,7 +55,7 @@ pub(crate) async fn status(peer_address: &str) -> anyhow::Result<Action> {
 
 /// Records and returns the number of unresolved half messages of a topic. Any node returns the
 /// leader's count.
-pub(crate) async fn undecided(
+pub(crate) async fn record_undecided(
     recorder: &Recorder,
     admin_address: &str,
     topic: &str,
@@ -69,7 +69,7 @@ pub(crate) async fn undecided(
 
 /// Records all messages that the node `name` stores locally for `topics` and for the dead-letter
 /// topics of `groups`.
-pub(crate) async fn read_everything(
+pub(crate) async fn record_stored_messages(
     recorder: &Recorder,
     name: &str,
     admin_address: &str,
@@ -81,11 +81,11 @@ pub(crate) async fn read_everything(
             .await
             .with_context(|| format!("failed to read topic {topic} from {name}"))?;
     }
-    for letters in groups.iter().map(|group| dead_letter_topic(group)) {
-        match read_topic(recorder, name, admin_address, &letters).await {
+    for topic in groups.iter().map(|group| dead_letter_topic(group)) {
+        match read_topic(recorder, name, admin_address, &topic).await {
             // A dead-letter topic does not exist until the first dead letter.
             Err(error) if is_not_found(&error) => (),
-            read => read.with_context(|| format!("failed to read topic {letters} from {name}"))?,
+            read => read.with_context(|| format!("failed to read topic {topic} from {name}"))?,
         }
     }
     Ok(())
@@ -109,12 +109,14 @@ async fn read_topic(
     let ordinary = described
         .queues
         .iter()
-        .map(|it| (String::new(), it.queue_id, it.min_offset, it.max_offset));
+        .map(|queue| (String::new(), queue.queue_id, queue.min_offset, queue.max_offset));
     let mut queues: Vec<_> = ordinary.collect();
     if described.topic.is_some_and(|topic| topic.message_types.contains(&MessageType::Lite.into()))
     {
         let lite_topics = lite_topics(admin_address, topic).await?.into_iter();
-        queues.extend(lite_topics.map(|it| (it.name, it.queue_id, it.min_offset, it.max_offset)));
+        queues.extend(
+            lite_topics.map(|lite| (lite.name, lite.queue_id, lite.min_offset, lite.max_offset)),
+        );
     }
     for (lite_topic, queue_id, min_offset, max_offset) in queues {
         if min_offset > 0 {
@@ -146,7 +148,7 @@ async fn read_topic(
 /// Lists all lite topics of `topic` from the node's local state.
 async fn lite_topics(admin_address: &str, topic: &str) -> anyhow::Result<Vec<wire::LiteTopic>> {
     let mut node = AdminClient::new(channel(admin_address, TIMEOUT)?);
-    let (topic, count) = (topic.to_owned(), LITE_COUNT);
+    let (topic, count) = (topic.to_owned(), LITE_TOPIC_PAGE_SIZE);
     let mut request =
         wire::ListLiteTopicsRequest { topic, count, this_node: true, ..Default::default() };
     let mut all = Vec::new();

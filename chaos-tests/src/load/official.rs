@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 
 use super::{Context, Workload};
 use crate::driver::Client;
-use crate::driver_load::{Consumer, Producer, Readers};
-use crate::history::{Foreign, Phase};
+use crate::driver_workload::{Consumer, Producer, RemotingConsumers};
+use crate::history::{ExternalOperation, Phase};
 
 /// The interval at which the client processes are checked for an unexpected exit.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,13 +50,13 @@ impl Workload for Official {
     }
 
     fn groups(&self) -> Vec<String> {
-        self.client.consumers().iter().map(|kind| self.group(kind)).collect()
+        self.client.consumer_kinds().iter().map(|kind| self.group(kind)).collect()
     }
 
-    fn make_groups(&self) -> Vec<CreateGroupRequest> {
+    fn group_requests(&self) -> Vec<CreateGroupRequest> {
         let mut names = self.groups();
-        if self.client.is_classic() {
-            names.extend(Readers::groups(&self.topic()));
+        if self.client.is_remoting() {
+            names.extend(RemotingConsumers::groups(&self.topic()));
         }
         names.into_iter().map(|name| CreateGroupRequest { name, ..Default::default() }).collect()
     }
@@ -72,18 +72,18 @@ impl Workload for Official {
         // finished too early.
         let (starting, sending) = (context.starting.token(), context.sending.token());
         tasks.spawn(async move {
-            let mut programs = Programs::new(official);
-            let mut failed = programs.start(&context).await;
+            let mut drivers = Drivers::new(official);
+            let mut result = drivers.start(&context).await;
             drop(starting);
-            if failed.is_ok() {
-                failed = programs.watch(&context).await;
+            if result.is_ok() {
+                result = drivers.watch(&context).await;
             }
-            let sent = programs.stop_sending(&context).await;
+            let sent = drivers.stop_sending(&context).await;
             drop(sending);
             context.end.cancelled().await;
-            let received = programs.end(&context);
-            for error in [failed, sent, received].into_iter().filter_map(Result::err) {
-                context.failures.note(format!("{}: {error:#}", official.name()));
+            let received = drivers.end(&context);
+            for error in [result, sent, received].into_iter().filter_map(Result::err) {
+                context.failures.record(format!("{}: {error:#}", official.name()));
             }
         });
         tasks
@@ -91,14 +91,14 @@ impl Workload for Official {
 }
 
 /// The driver processes of one client.
-struct Programs {
+struct Drivers {
     official: Official,
     producer: Option<Producer>,
     consumers: Vec<Consumer>,
-    readers: Option<Readers>,
+    readers: Option<RemotingConsumers>,
 }
 
-impl Programs {
+impl Drivers {
     fn new(official: Official) -> Self {
         Self { official, producer: None, consumers: Vec::new(), readers: None }
     }
@@ -107,20 +107,20 @@ impl Programs {
         let Official { client, rate_per_s } = self.official;
         let (topic, directory) = (self.official.topic(), &context.directory);
         let endpoint = match client {
-            Client::Java | Client::ClassicJava | Client::ClassicJava4 => {
+            Client::Java | Client::RemotingJava | Client::RemotingJava4 => {
                 context.endpoints.join(";")
             }
             // The other clients accept a list too, but the Python client uses all of it as the
             // HTTP/2 authority (`a:1,b:2`), which the servers reject as invalid.
             _ => context.endpoints.first().context("no endpoint")?.clone(),
         };
-        for kind in client.consumers() {
+        for kind in client.consumer_kinds() {
             let group = self.official.group(kind);
             let consumer = Consumer::start(client, kind, directory, &endpoint, &topic, &group);
             self.consumers.push(consumer.await?);
         }
-        if client.is_classic() {
-            self.readers = Some(Readers::start(&self.consumers[0]).await?);
+        if client.is_remoting() {
+            self.readers = Some(RemotingConsumers::start(&self.consumers[0]).await?);
         }
         let producer = Producer::start(client, directory, &endpoint, &topic, rate_per_s);
         self.producer = Some(producer.await?);
@@ -147,17 +147,17 @@ impl Programs {
         let Some(producer) = self.producer.take() else { return Ok(()) };
         let sends = producer.finish().await;
         let read = match self.readers.take() {
-            Some(readers) => readers.judge(&sends).await,
+            Some(readers) => readers.verify(&sends).await,
             None => Ok(()),
         };
-        let is_failed = |send: &&Foreign| send.phase != Phase::Ok;
+        let is_failed = |send: &&ExternalOperation| send.phase != Phase::Ok;
         // Ignore failures before the first success, while the client is still starting.
         let mut failed = sends.iter().skip_while(is_failed).filter(is_failed);
         if let Some(first) = failed.next().filter(|_| !context.sends_may_fail) {
             let (name, count, error) = (self.official.name(), 1 + failed.count(), &first.error);
             context
                 .failures
-                .note(format!("{name}: {count} sends failed, the first with {error:?}"));
+                .record(format!("{name}: {count} sends failed, the first with {error:?}"));
         }
         context.recorder.merge(sends)?;
         read

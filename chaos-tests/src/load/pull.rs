@@ -17,21 +17,21 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::member::WAIT;
-use super::native::{Client, Delivery, Failed, Role};
+use super::grpc_client::{Client, Delivery, RequestError, Role};
+use super::member::LONG_POLL_TIMEOUT;
 use super::queue::send_all;
-use super::sender::PAUSE;
+use super::sender::RETRY_BACKOFF;
 use super::{Context, Queue, Workload};
 use crate::history::Action;
 
 /// The time after which a timed-out request can no longer take effect. Longer than any broker
 /// pause.
-const SETTLED: Duration = Duration::from_secs(12);
+const PENDING_COMMIT_TIMEOUT: Duration = Duration::from_secs(12);
 /// The probability of committing the offset after a pull. It is lower than the probability of
 /// fetching it, or new commits would hide that a new leader has lost the earlier ones.
-const KEEPS: f64 = 0.1;
+const COMMIT_PROBABILITY: f64 = 0.1;
 /// The probability of discarding the offset after a pull and fetching the committed one.
-const FORGETS: f64 = 0.2;
+const REFETCH_PROBABILITY: f64 = 0.2;
 
 /// The number of queues in the topic.
 const QUEUES: u32 = 4;
@@ -59,7 +59,7 @@ impl Workload for Pull {
         self.queue.topics()
     }
 
-    fn make_topics(&self) -> Vec<wire::CreateTopicRequest> {
+    fn topic_requests(&self) -> Vec<wire::CreateTopicRequest> {
         let (name, queue_count) = (self.queue.topic.clone(), QUEUES);
         vec![wire::CreateTopicRequest { name, queue_count, ..Default::default() }]
     }
@@ -82,9 +82,9 @@ impl Workload for Pull {
                 group: group.clone(),
                 topic: self.queue.topic.clone(),
                 queue_id,
-                process: context.recorder.process(),
+                process: context.recorder.new_process(),
                 random: ChaCha8Rng::seed_from_u64(context.seed ^ (u64::from(queue_id) << 8) ^ 10),
-                unsettled_until: Instant::now(),
+                commit_pending_until: Instant::now(),
                 context: context.clone(),
             };
             tasks.spawn(context.sending.track_future(puller.run(all_sent.clone())));
@@ -101,43 +101,43 @@ struct Puller {
     process: u32,
     random: ChaCha8Rng,
     /// The time until which an `update_offset` with an unknown outcome may still take effect.
-    unsettled_until: Instant,
+    commit_pending_until: Instant,
     context: Context,
 }
 
 impl Puller {
     /// Pulls until all sent messages are consumed and the final offset is committed.
     async fn run(mut self, all_sent: CancellationToken) {
-        let mut place = None;
+        let mut position = None;
         while !self.context.end.is_cancelled() {
-            let Some(from) = place else {
-                place = self.find_place().await;
+            let Some(from) = position else {
+                position = self.fetch_offset().await;
                 continue;
             };
-            let was_over = all_sent.is_cancelled();
+            let was_all_sent = all_sent.is_cancelled();
             let Some((count, next)) = self.pull(from).await else {
                 // Retention may have deleted the offset, so fetch it again.
-                place = None;
+                position = None;
                 continue;
             };
-            place = Some(next);
-            let is_over = was_over && count == 0;
-            if is_over || self.random.random_bool(KEEPS) {
-                let kept = self.keep(next).await;
-                if is_over && kept {
+            position = Some(next);
+            let is_drained = was_all_sent && count == 0;
+            if is_drained || self.random.random_bool(COMMIT_PROBABILITY) {
+                let committed = self.commit_offset(next).await;
+                if is_drained && committed {
                     return;
                 }
             }
-            if self.random.random_bool(FORGETS) {
-                place = None;
+            if self.random.random_bool(REFETCH_PROBABILITY) {
+                position = None;
             }
         }
     }
 
     /// Returns the committed offset, or the queue's minimum offset if there is none. Returns `None`
     /// on failure.
-    async fn find_place(&self) -> Option<u64> {
-        let call = async {
+    async fn fetch_offset(&self) -> Option<u64> {
+        let request = async {
             let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
             let min_offset = self.client.first_offset(&self.topic, self.queue_id).await?;
             // Retention advances a committed offset that falls below the minimum offset.
@@ -146,16 +146,16 @@ impl Puller {
                 let trimmed = Action::Trimmed { topic, queue_id, min_offset };
                 self.context.recorder.observe(trimmed, None);
             }
-            Ok::<_, Failed>((offset, min_offset))
+            Ok::<_, RequestError>((offset, min_offset))
         };
-        let recorded = self.context.record(self.process, call, |answer| Action::GetOffset {
+        let recorded = self.context.record(self.process, request, |result| Action::GetOffset {
             group: self.group.clone(),
             topic: self.topic.clone(),
             queue_id: self.queue_id,
-            offset: if let Some(Ok((offset, _))) = answer { *offset } else { None },
+            offset: if let Some(Ok((offset, _))) = result { *offset } else { None },
         });
         let Ok((offset, min_offset)) = recorded.await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
             return None;
         };
         Some(offset.unwrap_or(min_offset))
@@ -163,9 +163,14 @@ impl Puller {
 
     /// Pulls once, and returns the number of messages and the next offset.
     async fn pull(&self, from_offset: u64) -> Option<(usize, u64)> {
-        let call = self.client.pull((&self.group, &self.topic), self.queue_id, from_offset, WAIT);
-        let recorded = self.context.record(self.process, call, |answer| {
-            let (messages, next_offset) = match answer {
+        let request = self.client.pull(
+            (&self.group, &self.topic),
+            self.queue_id,
+            from_offset,
+            LONG_POLL_TIMEOUT,
+        );
+        let recorded = self.context.record(self.process, request, |result| {
+            let (messages, next_offset) = match result {
                 Some(Ok((messages, next))) => (messages.clone(), *next),
                 _ => (Vec::new(), None),
             };
@@ -174,12 +179,15 @@ impl Puller {
                 topic: self.topic.clone(),
                 queue_id: self.queue_id,
                 from_offset,
-                deliveries: messages.into_iter().map(|one| Delivery::of(one).seen).collect(),
+                deliveries: messages
+                    .into_iter()
+                    .map(|message| Delivery::from_message(message).recorded)
+                    .collect(),
                 next_offset,
             }
         });
         let Ok((messages, next)) = recorded.await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
             return None;
         };
         // A response without a next offset is invalid, and the checker reports it.
@@ -188,8 +196,8 @@ impl Puller {
 
     /// Commits `offset`, unless an earlier commit may still take effect. Returns whether it
     /// succeeded.
-    async fn keep(&mut self, offset: u64) -> bool {
-        if Instant::now() < self.unsettled_until {
+    async fn commit_offset(&mut self, offset: u64) -> bool {
+        if Instant::now() < self.commit_pending_until {
             return false;
         }
         let action = Action::UpdateOffset {
@@ -198,11 +206,11 @@ impl Puller {
             queue_id: self.queue_id,
             offset,
         };
-        let call = self.client.update_offset((&self.group, &self.topic), self.queue_id, offset);
-        let answer = self.context.record(self.process, call, |_| action.clone()).await;
-        if answer.as_ref().is_err_and(|failed| !failed.is_not_done) {
-            self.unsettled_until = Instant::now() + SETTLED;
+        let request = self.client.update_offset((&self.group, &self.topic), self.queue_id, offset);
+        let result = self.context.record(self.process, request, |_| action.clone()).await;
+        if result.as_ref().is_err_and(|error| !error.had_no_effect) {
+            self.commit_pending_until = Instant::now() + PENDING_COMMIT_TIMEOUT;
         }
-        answer.is_ok()
+        result.is_ok()
     }
 }

@@ -11,13 +11,13 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::member::Member;
-use super::sender::Caller;
-use super::{Context, Pace, Workload};
+use super::sender::LibrarySender;
+use super::{Context, Pacer, Workload};
 
 /// The maximum number of receives in flight.
 pub(super) const RECEIVERS: u64 = 16;
 /// The probability that an acknowledged message is sent again.
-const RESEND: f64 = 0.02;
+const RESEND_PROBABILITY: f64 = 0.02;
 
 /// A workload that sends and consumes normal messages.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub struct Queue {
     /// The maximum number of sends in flight.
     pub senders: usize,
     /// The probability, from 0 to 1, that a first delivery is not acknowledged.
-    pub abandon: f64,
+    pub abandon_probability: f64,
     /// The size to which bodies are padded. A longer value is not truncated.
     pub body_bytes: usize,
 }
@@ -40,7 +40,7 @@ impl Default for Queue {
             topic: "chaos-queue".to_owned(),
             rate_per_s: 150.0,
             senders: 64,
-            abandon: 0.02,
+            abandon_probability: 0.02,
             body_bytes: 64,
         }
     }
@@ -65,21 +65,21 @@ impl Workload for Queue {
 }
 
 pub(super) async fn send_all(queue: Queue, context: Context) {
-    let Some(producer) = Caller::start(&context, &queue.topic).await else { return };
-    let pace = Arc::new(Pace::new(queue.rate_per_s));
+    let Some(producer) = LibrarySender::start(&context, &queue.topic).await else { return };
+    let pace = Arc::new(Pacer::new(queue.rate_per_s));
     let mut senders = JoinSet::new();
     for number in 0..queue.senders as u64 {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8));
-        senders.spawn(send(producer.another(), queue.clone(), pace.clone(), random));
+        senders.spawn(send(producer.fork(), queue.clone(), pace.clone(), random));
     }
     while senders.join_next().await.is_some() {}
 }
 
-async fn send(producer: Caller, queue: Queue, pace: Arc<Pace>, mut random: ChaCha8Rng) {
-    while let Some(number) = pace.turn(&producer.context.stop).await {
+async fn send(producer: LibrarySender, queue: Queue, pace: Arc<Pacer>, mut random: ChaCha8Rng) {
+    while let Some(number) = pace.tick(&producer.context.stop).await {
         let value = format!("{}-{number}", queue.topic);
         let message = OutgoingMessage::new(format!("{value:<width$}", width = queue.body_bytes));
-        if producer.send(&message).await.is_ok() && random.random_bool(RESEND) {
+        if producer.send(&message).await.is_ok() && random.random_bool(RESEND_PROBABILITY) {
             _ = producer.send(&message).await;
         }
     }
@@ -90,16 +90,17 @@ pub(super) async fn receive_all(queue: Queue, context: Context) {
     let mut members = JoinSet::new();
     for number in 0..RECEIVERS {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 1);
-        members.spawn(receive(first.another(), queue.abandon, random));
+        members.spawn(receive(first.fork(), queue.abandon_probability, random));
     }
     while members.join_next().await.is_some() {}
 }
 
-/// Receives and acknowledges messages, but abandons first deliveries with probability `abandon`.
-pub(super) async fn receive(mut member: Member, abandon: f64, mut random: ChaCha8Rng) {
+/// Receives and acknowledges messages, but abandons first deliveries with probability `abandon_probability`.
+pub(super) async fn receive(mut member: Member, abandon_probability: f64, mut random: ChaCha8Rng) {
     while !member.context.end.is_cancelled() {
         for delivery in member.receive(16).await {
-            let is_abandoned = delivery.seen.attempt <= 1 && random.random_bool(abandon);
+            let is_abandoned =
+                delivery.recorded.attempt <= 1 && random.random_bool(abandon_probability);
             if !is_abandoned {
                 member.ack(&delivery).await;
             }

@@ -13,22 +13,22 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
+use super::grpc_client::Delivery;
 use super::member::Member;
-use super::native::Delivery;
 use super::queue::{RECEIVERS, send_all};
 use super::{Context, Queue, Workload};
 
 /// Below the number of attempts after which a message is dead-lettered.
 const ATTEMPTS_MAX: u32 = 4;
 /// The delay before a returned message is redelivered.
-const GIVEN_BACK: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Longer than the normal invisible duration, so that a lost extension is detected.
-const EXTENDED: Duration = Duration::from_secs(20);
+const EXTENDED_INVISIBLE_DURATION: Duration = Duration::from_secs(20);
 /// The delay before an extended delivery is acknowledged.
-const KEPT: Duration = Duration::from_secs(12);
+const EXTENDED_ACK_DELAY: Duration = Duration::from_secs(12);
 /// The delay before acknowledging with an expired receipt handle. By then the message was
 /// redelivered to another consumer, where it may still be in flight.
-const TOO_LATE: Duration = Duration::from_secs(13);
+const EXPIRED_ACK_DELAY: Duration = Duration::from_secs(13);
 
 /// A workload whose consumers abandon, return and extend deliveries.
 #[derive(Clone, Copy, Debug)]
@@ -52,45 +52,45 @@ impl Workload for Redelivery {
 
 async fn consume(queue: Queue, context: Context) {
     let Some(first) = Member::join(&context, &queue.topic, &queue.topic) else { return };
-    let mut keepers = JoinSet::new();
+    let mut consumers = JoinSet::new();
     for number in 0..RECEIVERS {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 5);
-        let keeper = Keeper { member: first.another(), random, kept: JoinSet::new() };
-        keepers.spawn(keeper.run());
+        let consumer = Consumer { member: first.fork(), random, delayed_acks: JoinSet::new() };
+        consumers.spawn(consumer.run());
     }
-    while keepers.join_next().await.is_some() {}
+    while consumers.join_next().await.is_some() {}
 }
 
-struct Keeper {
+struct Consumer {
     member: Member,
     random: ChaCha8Rng,
     /// The tasks that acknowledge deliveries after a delay.
-    kept: JoinSet<()>,
+    delayed_acks: JoinSet<()>,
 }
 
-impl Keeper {
+impl Consumer {
     async fn run(mut self) {
         while !self.member.context.end.is_cancelled() {
             let deliveries = self.member.receive(16).await;
             for delivery in deliveries {
                 self.handle(delivery).await;
             }
-            while self.kept.try_join_next().is_some() {}
+            while self.delayed_acks.try_join_next().is_some() {}
         }
     }
 
     async fn handle(&mut self, mut delivery: Delivery) {
         // On the last attempt, and after sending stops, always acknowledge.
-        let is_last = delivery.seen.attempt >= ATTEMPTS_MAX;
-        let is_plain = is_last || self.member.context.stop.is_cancelled();
-        let choice = if is_plain { 9 } else { self.random.random_range(0..10) };
+        let is_last = delivery.recorded.attempt >= ATTEMPTS_MAX;
+        let must_ack = is_last || self.member.context.stop.is_cancelled();
+        let choice = if must_ack { 9 } else { self.random.random_range(0..10) };
         match choice {
             0 => (),
-            1 => self.keep(delivery, TOO_LATE),
-            2 | 3 => _ = self.member.postpone(&mut delivery, GIVEN_BACK).await,
+            1 => self.ack_later(delivery, EXPIRED_ACK_DELAY),
+            2 | 3 => _ = self.member.change_invisible(&mut delivery, RETRY_DELAY).await,
             4 => {
-                if self.member.postpone(&mut delivery, EXTENDED).await {
-                    self.keep(delivery, KEPT);
+                if self.member.change_invisible(&mut delivery, EXTENDED_INVISIBLE_DURATION).await {
+                    self.ack_later(delivery, EXTENDED_ACK_DELAY);
                 }
             }
             _ => _ = self.member.ack(&delivery).await,
@@ -99,12 +99,12 @@ impl Keeper {
 
     /// Acknowledges after `time` from a separate history process, so that the next receive does not
     /// wait.
-    fn keep(&mut self, delivery: Delivery, time: Duration) {
-        let member = self.member.another();
-        self.kept.spawn(async move {
+    fn ack_later(&mut self, delivery: Delivery, delay: Duration) {
+        let member = self.member.fork();
+        self.delayed_acks.spawn(async move {
             tokio::select! {
                 () = member.context.end.cancelled() => (),
-                () = tokio::time::sleep(time) => {
+                () = tokio::time::sleep(delay) => {
                     member.ack(&delivery).await;
                 }
             }

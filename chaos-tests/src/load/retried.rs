@@ -17,15 +17,15 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::queue::receive_all;
-use super::sender::Caller;
-use super::{Context, Pace, Queue, Workload};
+use super::sender::LibrarySender;
+use super::{Context, Pacer, Queue, Workload};
 
 /// The number of clients that send the same message concurrently.
-const TOGETHER: usize = 3;
+const CONCURRENT_DUPLICATES: usize = 3;
 /// The number of acknowledged messages that a sender keeps for resending: several seconds' worth.
-const REMEMBERED: usize = 40;
+const RESEND_WINDOW: usize = 40;
 /// The maximum delay before a send is cancelled, roughly the latency of a send.
-const HASTE_MS_MAX: u64 = 20;
+const CANCEL_AFTER_MS_MAX: u64 = 20;
 
 /// The name of both the topic and the consumer group.
 const TOPIC: &str = "chaos-retried";
@@ -56,15 +56,15 @@ impl Workload for Retried {
 async fn send_all(context: Context) {
     let mut producers = Vec::new();
     // Each duplicate uses a separate client, with separate connections and queue selection.
-    for _ in 0..TOGETHER {
-        let Some(producer) = Caller::start(&context, TOPIC).await else { return };
+    for _ in 0..CONCURRENT_DUPLICATES {
+        let Some(producer) = LibrarySender::start(&context, TOPIC).await else { return };
         producers.push(producer);
     }
-    let pace = Arc::new(Pace::new(RATE_PER_S));
+    let pace = Arc::new(Pacer::new(RATE_PER_S));
     let mut senders = JoinSet::new();
     for number in 0..SENDERS {
         let sender = Sender {
-            copies: producers.iter().map(Caller::another).collect(),
+            producers: producers.iter().map(LibrarySender::fork).collect(),
             acknowledged: VecDeque::new(),
             random: ChaCha8Rng::seed_from_u64(context.seed ^ (number << 8) ^ 4),
         };
@@ -74,56 +74,56 @@ async fn send_all(context: Context) {
 }
 
 struct Sender {
-    copies: Vec<Caller>,
+    producers: Vec<LibrarySender>,
     acknowledged: VecDeque<OutgoingMessage>,
     random: ChaCha8Rng,
 }
 
 impl Sender {
-    async fn run(mut self, pace: Arc<Pace>) {
-        while let Some(number) = pace.turn(&self.copies[0].context.stop).await {
-            let letter = OutgoingMessage::new(format!("{TOPIC}-{number}"));
+    async fn run(mut self, pace: Arc<Pacer>) {
+        while let Some(number) = pace.tick(&self.producers[0].context.stop).await {
+            let message = OutgoingMessage::new(format!("{TOPIC}-{number}"));
             let acknowledged = match self.random.random_range(0..4) {
-                0 => self.send(0, &letter).await && self.send(1, &letter).await,
-                1 => self.send_together(&letter).await,
-                2 => self.send_hastily(&letter).await,
-                _ => self.send(0, &letter).await,
+                0 => self.send(0, &message).await && self.send(1, &message).await,
+                1 => self.send_concurrently(&message).await,
+                2 => self.cancel_and_resend(&message).await,
+                _ => self.send(0, &message).await,
             };
             if acknowledged {
-                self.acknowledged.push_back(letter);
+                self.acknowledged.push_back(message);
             }
-            self.repeat_an_old_one().await;
+            self.resend_old_message().await;
         }
     }
 
-    async fn send_together(&self, letter: &OutgoingMessage) -> bool {
+    async fn send_concurrently(&self, message: &OutgoingMessage) -> bool {
         let (one, two, three) =
-            tokio::join!(self.send(0, letter), self.send(1, letter), self.send(2, letter));
+            tokio::join!(self.send(0, message), self.send(1, message), self.send(2, message));
         one || two || three
     }
 
     /// Cancels a send while its outcome is unknown, and immediately resends the message.
-    async fn send_hastily(&mut self, letter: &OutgoingMessage) -> bool {
-        let patience = Duration::from_millis(self.random.random_range(0..HASTE_MS_MAX));
-        let begun = tokio::time::timeout(patience, self.send(0, letter)).await;
-        if begun.is_err() {
+    async fn cancel_and_resend(&mut self, message: &OutgoingMessage) -> bool {
+        let timeout = Duration::from_millis(self.random.random_range(0..CANCEL_AFTER_MS_MAX));
+        let first_attempt = tokio::time::timeout(timeout, self.send(0, message)).await;
+        if first_attempt.is_err() {
             // The cancelled operation stays open in the history, so continue as a new process.
-            self.copies[0].process = self.copies[0].context.recorder.process();
+            self.producers[0].process = self.producers[0].context.recorder.new_process();
         }
-        self.send(1, letter).await
+        self.send(1, message).await
     }
 
-    async fn repeat_an_old_one(&mut self) {
-        let chosen = self.random.random_range(0..REMEMBERED);
-        if self.acknowledged.len() > REMEMBERED {
+    async fn resend_old_message(&mut self) {
+        let chosen = self.random.random_range(0..RESEND_WINDOW);
+        if self.acknowledged.len() > RESEND_WINDOW {
             self.acknowledged.pop_front();
         }
-        if let Some(letter) = self.acknowledged.get(chosen).cloned() {
-            self.send(2, &letter).await;
+        if let Some(message) = self.acknowledged.get(chosen).cloned() {
+            self.send(2, &message).await;
         }
     }
 
-    async fn send(&self, copy: usize, letter: &OutgoingMessage) -> bool {
-        self.copies[copy].send(letter).await.is_ok()
+    async fn send(&self, producer_index: usize, message: &OutgoingMessage) -> bool {
+        self.producers[producer_index].send(message).await.is_ok()
     }
 }

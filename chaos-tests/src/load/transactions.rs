@@ -16,24 +16,24 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::grpc_client::{Transaction, TransactionCheck, value};
 use super::member::Member;
-use super::native::{Check, Transaction, value};
-use super::observe::undecided;
+use super::observe::record_undecided;
 use super::queue::receive;
-use super::sender::{PAUSE, Sender};
-use super::{Context, Pace, Workload};
-use crate::history::{Action, Kind};
+use super::sender::{RETRY_BACKOFF, Sender};
+use super::{Context, Pacer, Workload};
+use crate::history::{Action, MessageKind};
 
 /// The maximum number of attempts to end a transaction.
-const ATTEMPTS: u32 = 4;
+const END_ATTEMPTS: u32 = 4;
 /// The timeout for all transactions to be resolved after sending stops. Longer than the broker's
 /// full series of checks.
-const DECIDED_LIMIT: Duration = Duration::from_secs(45);
-const DECIDED_PAUSE: Duration = Duration::from_millis(500);
+const RESOLUTION_TIMEOUT: Duration = Duration::from_secs(45);
+const RESOLUTION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before the first transaction check, which some messages request.
 const RECOVERY_MS: u64 = 3_000;
 /// The maximum delay before a decision is repeated or contradicted.
-const AGAIN_MS_MAX: u64 = 3_000;
+const REPEAT_DELAY_MS_MAX: u64 = 3_000;
 /// The number of producer clients, each with a telemetry stream to every broker.
 const PRODUCERS: usize = 3;
 
@@ -85,50 +85,50 @@ enum Plan {
     Commit,
     RollBack,
     /// Commits only in response to a transaction check.
-    CommitWhenAsked,
-    RollBackWhenAsked,
+    CommitOnCheck,
+    RollBackOnCheck,
     /// Never resolves the transaction.
-    Silence,
+    NeverResolve,
 }
 
 impl Plan {
     const ALL: [Self; 5] = [
         Self::Commit,
         Self::RollBack,
-        Self::CommitWhenAsked,
-        Self::RollBackWhenAsked,
-        Self::Silence,
+        Self::CommitOnCheck,
+        Self::RollBackOnCheck,
+        Self::NeverResolve,
     ];
 
-    fn of(number: u64) -> Self {
+    fn from_number(number: u64) -> Self {
         match number % 10 {
             0..4 => Self::Commit,
             4 | 5 => Self::RollBack,
-            6 => Self::CommitWhenAsked,
-            7 => Self::RollBackWhenAsked,
-            8 if number.is_multiple_of(4) => Self::Silence,
+            6 => Self::CommitOnCheck,
+            7 => Self::RollBackOnCheck,
+            8 if number.is_multiple_of(4) => Self::NeverResolve,
             _ => Self::Commit,
         }
     }
 
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Commit => "commit",
             Self::RollBack => "rollback",
-            Self::CommitWhenAsked => "asked_commit",
-            Self::RollBackWhenAsked => "asked_rollback",
-            Self::Silence => "silence",
+            Self::CommitOnCheck => "asked_commit",
+            Self::RollBackOnCheck => "asked_rollback",
+            Self::NeverResolve => "silence",
         }
     }
 
-    fn in_value(value: &str) -> Option<Self> {
-        let (_, word) = value.rsplit_once('-')?;
-        Self::ALL.into_iter().find(|plan| plan.word() == word)
+    fn from_value(value: &str) -> Option<Self> {
+        let (_, suffix) = value.rsplit_once('-')?;
+        Self::ALL.into_iter().find(|plan| plan.as_str() == suffix)
     }
 
     /// Returns whether the producer commits right after the send, or `None` if it waits for a
     /// check.
-    fn at_once(self) -> Option<bool> {
+    fn immediate_decision(self) -> Option<bool> {
         match self {
             Self::Commit => Some(true),
             Self::RollBack => Some(false),
@@ -138,100 +138,101 @@ impl Plan {
 
     /// Returns whether the producer commits on a transaction check, or `None` if it ignores the
     /// check.
-    fn when_asked(self) -> Option<bool> {
+    fn check_decision(self) -> Option<bool> {
         match self {
-            Self::Commit | Self::CommitWhenAsked => Some(true),
-            Self::RollBack | Self::RollBackWhenAsked => Some(false),
-            Self::Silence => None,
+            Self::Commit | Self::CommitOnCheck => Some(true),
+            Self::RollBack | Self::RollBackOnCheck => Some(false),
+            Self::NeverResolve => None,
         }
     }
 }
 
 async fn send_all(rate_per_s: f64, context: Context) {
-    let (mut producers, mut answering) = (Vec::new(), JoinSet::new());
+    let (mut producers, mut responders) = (Vec::new(), JoinSet::new());
     for _ in 0..PRODUCERS {
         let Some((producer, checks)) = Sender::start(&context, TOPIC) else { return };
-        answering.spawn(answer(producer.another(), checks));
+        responders.spawn(respond_to_checks(producer.fork(), checks));
         producers.push(producer);
     }
-    let pace = Arc::new(Pace::new(rate_per_s));
+    let pace = Arc::new(Pacer::new(rate_per_s));
     let mut senders = JoinSet::new();
     for number in 0..SENDERS {
         let random = ChaCha8Rng::seed_from_u64(context.seed ^ ((number as u64) << 8) ^ 9);
-        senders.spawn(send(producers[number % PRODUCERS].another(), random, pace.clone()));
+        senders.spawn(send(producers[number % PRODUCERS].fork(), random, pace.clone()));
     }
     while senders.join_next().await.is_some() {}
     // Wait for all transactions, so that none is pending when the drill checks the backlog.
-    let since = Instant::now();
+    let start = Instant::now();
     for admin in context.admin.iter().cycle() {
-        let left = undecided(&context.recorder, admin, TOPIC).await;
-        if matches!(left, Ok(0)) || since.elapsed() > DECIDED_LIMIT {
+        let unresolved = record_undecided(&context.recorder, admin, TOPIC).await;
+        if matches!(unresolved, Ok(0)) || start.elapsed() > RESOLUTION_TIMEOUT {
             break;
         }
-        tokio::time::sleep(DECIDED_PAUSE).await;
+        tokio::time::sleep(RESOLUTION_POLL_INTERVAL).await;
     }
-    answering.shutdown().await;
+    responders.shutdown().await;
 }
 
-async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pace>) {
-    let mut again = JoinSet::new();
-    while let Some(number) = pace.turn(&sender.context.stop).await {
-        let plan = Plan::of(number);
-        let value = format!("{}-{number}-{}", sender.topic, plan.word());
+async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pacer>) {
+    let mut repeats = JoinSet::new();
+    while let Some(number) = pace.tick(&sender.context.stop).await {
+        let plan = Plan::from_number(number);
+        let value = format!("{}-{number}-{}", sender.topic, plan.as_str());
         // A transaction that is resolved immediately should be checked only if that request fails.
-        let recovery_ms = if plan.at_once().is_none() && number % 2 == 0 { RECOVERY_MS } else { 0 };
-        let sent = sender.send(&value, &Kind::Half { recovery_ms }).await;
+        let recovery_ms =
+            if plan.immediate_decision().is_none() && number % 2 == 0 { RECOVERY_MS } else { 0 };
+        let sent = sender.send(&value, &MessageKind::Half { recovery_ms }).await;
         let Some((message_id, sent)) = sent else { continue };
         let transaction = Transaction { message_id, id: sent.transaction_id };
-        let Some(commit) = plan.at_once() else { continue };
+        let Some(commit) = plan.immediate_decision() else { continue };
         sender.end(&value, &transaction, commit, false).await;
         let contradicted = !commit && random.random_bool(0.5);
         if contradicted || random.random_bool(0.1) {
-            let after = Duration::from_millis(random.random_range(0..AGAIN_MS_MAX));
-            let another = sender.another();
-            again.spawn(async move {
+            let after = Duration::from_millis(random.random_range(0..REPEAT_DELAY_MS_MAX));
+            let repeater = sender.fork();
+            repeats.spawn(async move {
                 tokio::time::sleep(after).await;
-                another.end(&value, &transaction, commit || contradicted, false).await;
+                repeater.end(&value, &transaction, commit || contradicted, false).await;
             });
         }
-        while again.try_join_next().is_some() {}
+        while repeats.try_join_next().is_some() {}
     }
-    while again.join_next().await.is_some() {}
+    while repeats.join_next().await.is_some() {}
 }
 
 /// Responds to transaction checks with the planned outcomes.
-async fn answer(sender: Sender, mut checks: mpsc::Receiver<Check>) {
+async fn respond_to_checks(sender: Sender, mut checks: mpsc::Receiver<TransactionCheck>) {
     while let Some(check) = checks.recv().await {
         let value = value(&check.message);
         let action = Action::Check { topic: sender.topic.clone(), value: value.clone() };
         sender.context.recorder.observe(action, None);
         let system = check.message.system_properties.unwrap_or_default();
         let transaction = Transaction { message_id: system.message_id, id: check.transaction_id };
-        if let Some(commit) = Plan::in_value(&value).and_then(Plan::when_asked) {
+        if let Some(commit) = Plan::from_value(&value).and_then(Plan::check_decision) {
             sender.end(&value, &transaction, commit, true).await;
         }
     }
 }
 
 impl Sender {
-    /// Ends a transaction, retrying up to `ATTEMPTS` times until a broker accepts or rejects the
+    /// Ends a transaction, retrying up to `END_ATTEMPTS` times until a broker accepts or rejects the
     /// request.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
-        for _ in 0..ATTEMPTS {
-            let call = self.client.end_transaction(&self.topic, transaction, commit, checked);
+        for _ in 0..END_ATTEMPTS {
+            let request = self.client.end_transaction(&self.topic, transaction, commit, checked);
             let recorded =
-                self.context.record(self.process, call, |answer| Action::EndTransaction {
+                self.context.record(self.process, request, |result| Action::EndTransaction {
                     topic: self.topic.clone(),
                     value: value.to_owned(),
                     commit,
                     checked,
-                    refused: matches!(answer, Some(Err(failed)) if failed.is_refusal()),
+                    refused: matches!(result, Some(Err(error)) if error.is_rejection()),
                 });
-            let answer = recorded.await;
-            if answer.is_ok() || answer.is_err_and(|failed| failed.is_refusal()) {
+            let result = recorded.await;
+            if result.is_ok() || result.is_err_and(|error| error.is_rejection()) {
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 }

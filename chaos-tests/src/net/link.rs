@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 /// The initial delay of lost data, which is Linux's minimum TCP retransmission timeout.
-const RETRANSMIT: Duration = Duration::from_millis(200);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// The maximum number of retransmissions of one chunk. Each one doubles the timeout.
 const RETRANSMITS_MAX: u32 = 6;
 
@@ -50,7 +50,7 @@ impl Quality {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// The number of streams and new connections that blocked on a link that was down.
-    pub held: u64,
+    pub blocked: u64,
     /// The number of chunks that were delayed by a simulated retransmission.
     pub lost: u64,
     /// The number of flipped bits.
@@ -84,16 +84,16 @@ impl fmt::Display for Link {
 /// All directed links between a fixed set of hosts. Methods fail if given an unknown link.
 pub struct Links {
     hosts: Vec<String>,
-    lines: BTreeMap<Link, Arc<Line>>,
+    channels: BTreeMap<Link, Arc<LinkChannel>>,
 }
 
 impl Links {
     /// Creates fault-free links between all hosts. `seed` determines all random decisions.
     pub(super) fn new(hosts: &[&str], seed: u64) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
-        let line = |link| (link, Arc::new(Line::new(random.random())));
-        let lines = super::preset::one_way(hosts, hosts).into_iter().map(line).collect();
-        Self { hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), lines }
+        let channel = |link| (link, Arc::new(LinkChannel::new(random.random())));
+        let channels = super::preset::one_way(hosts, hosts).into_iter().map(channel).collect();
+        Self { hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), channels }
     }
 
     /// Returns the names of all hosts.
@@ -101,14 +101,14 @@ impl Links {
         &self.hosts
     }
 
-    pub(super) fn line(&self, link: &Link) -> anyhow::Result<Arc<Line>> {
-        self.lines.get(link).cloned().with_context(|| format!("unknown link {link}"))
+    pub(super) fn channel(&self, link: &Link) -> anyhow::Result<Arc<LinkChannel>> {
+        self.channels.get(link).cloned().with_context(|| format!("unknown link {link}"))
     }
 
     /// Applies `change` to the quality of each of `links`.
     pub fn change(&self, links: &[Link], change: impl Fn(&mut Quality)) -> anyhow::Result<()> {
         links.iter().try_for_each(|link| {
-            self.line(link)?.quality.send_modify(&change);
+            self.channel(link)?.quality.send_modify(&change);
             Ok(())
         })
     }
@@ -119,7 +119,7 @@ impl Links {
     }
 
     /// Brings `links` up without changing their other properties.
-    pub fn mend(&self, links: &[Link]) -> anyhow::Result<()> {
+    pub fn restore(&self, links: &[Link]) -> anyhow::Result<()> {
         self.change(links, |quality| quality.up = true)
     }
 
@@ -130,15 +130,18 @@ impl Links {
 
     /// Clears all faults of every link.
     pub fn heal(&self) {
-        self.lines.values().for_each(|line| _ = line.quality.send_replace(Quality::PERFECT));
+        self.channels
+            .values()
+            .for_each(|channel| _ = channel.quality.send_replace(Quality::PERFECT));
     }
 
     /// Returns the sum of the fault counters of `links`.
     pub fn counts(&self, links: &[Link]) -> anyhow::Result<Counts> {
         let mut sum = Counts::default();
         for link in links {
-            let Counts { held, lost, corrupted, delayed } = self.line(link)?.state.lock().counts;
-            sum.held += held;
+            let Counts { blocked, lost, corrupted, delayed } =
+                self.channel(link)?.state.lock().counts;
+            sum.blocked += blocked;
             sum.lost += lost;
             sum.corrupted += corrupted;
             sum.delayed += delayed;
@@ -148,7 +151,7 @@ impl Links {
 }
 
 /// The state of one directed link, shared by all connections that use it.
-pub(super) struct Line {
+pub(super) struct LinkChannel {
     quality: watch::Sender<Quality>,
     state: Mutex<State>,
 }
@@ -160,7 +163,7 @@ struct State {
     free_at: Instant,
 }
 
-impl Line {
+impl LinkChannel {
     fn new(seed: u64) -> Self {
         let (random, counts) = (ChaCha8Rng::seed_from_u64(seed), Counts::default());
         let state = Mutex::new(State { random, counts, free_at: Instant::now() });
@@ -168,38 +171,38 @@ impl Line {
     }
 
     /// Applies the link's faults to a chunk that arrives now, and returns the time to forward it.
-    pub fn judge(&self, bytes: &mut [u8]) -> Instant {
+    pub fn apply_faults(&self, bytes: &mut [u8]) -> Instant {
         let (now, quality) = (Instant::now(), *self.quality.borrow());
         let State { random, counts, free_at } = &mut *self.state.lock();
-        let mut leaves = now;
+        let mut send_at = now;
         if let Some(rate) = quality.rate_bytes_per_s {
-            let takes = Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
-            *free_at = now.max(*free_at) + takes;
-            leaves = *free_at;
+            let transmit_time = Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
+            *free_at = now.max(*free_at) + transmit_time;
+            send_at = *free_at;
         }
         let jitter_ms = random.random_range(0..=quality.jitter_ms);
-        leaves += Duration::from_millis(quality.delay_ms + jitter_ms);
+        send_at += Duration::from_millis(quality.delay_ms + jitter_ms);
         let mut losses = 0;
         while losses < RETRANSMITS_MAX && random.random_bool(quality.loss) {
-            leaves += RETRANSMIT * 2_u32.pow(losses);
+            send_at += RETRANSMIT_TIMEOUT * 2_u32.pow(losses);
             losses += 1;
         }
         if random.random_bool(quality.corrupt) {
-            let place = random.random_range(0..bytes.len());
-            bytes[place] ^= 1 << random.random_range(0..8);
+            let index = random.random_range(0..bytes.len());
+            bytes[index] ^= 1 << random.random_range(0..8);
             counts.corrupted += 1;
         }
         counts.lost += u64::from(losses > 0);
-        counts.delayed += u64::from(leaves > now);
-        leaves
+        counts.delayed += u64::from(send_at > now);
+        send_at
     }
 
     /// Waits until the link is up.
-    pub async fn pass(&self) {
+    pub async fn wait_until_up(&self) {
         let mut quality = self.quality.subscribe();
         let is_up = quality.borrow().up;
         if !is_up {
-            self.state.lock().counts.held += 1;
+            self.state.lock().counts.blocked += 1;
             // This cannot fail, because `self` owns the sender.
             drop(quality.wait_for(|quality| quality.up).await);
         }

@@ -35,9 +35,9 @@ pub fn one_way(from: &[&str], to: &[&str]) -> Vec<Link> {
 pub fn ring(hosts: &[&str]) -> Vec<Link> {
     let size = hosts.len();
     let mut cut = Vec::new();
-    for (place, from) in hosts.iter().enumerate() {
-        for (other_place, to) in hosts.iter().enumerate() {
-            let distance = place.abs_diff(other_place);
+    for (index, from) in hosts.iter().enumerate() {
+        for (other_index, to) in hosts.iter().enumerate() {
+            let distance = index.abs_diff(other_index);
             if distance.min(size - distance) > 1 {
                 cut.push(Link::new(from, to));
             }
@@ -55,22 +55,25 @@ mod tests {
     const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
     /// Returns, for each host in `HOSTS`, the hosts that can still reach it.
-    fn heard(cut: &[Link]) -> Vec<String> {
+    fn reachable_from(cut: &[Link]) -> Vec<String> {
         let cut: BTreeSet<&Link> = cut.iter().collect();
-        let hears = |to: &str| -> String {
-            let heard = HOSTS.iter().filter(|from| **from != to);
-            heard.filter(|from| !cut.contains(&Link::new(from, to))).copied().collect()
+        let senders_to = |to: &str| -> String {
+            let senders = HOSTS.iter().filter(|from| **from != to);
+            senders.filter(|from| !cut.contains(&Link::new(from, to))).copied().collect()
         };
-        HOSTS.iter().map(|to| hears(to)).collect()
+        HOSTS.iter().map(|to| senders_to(to)).collect()
     }
 
     #[test]
-    fn each_leaves_the_links_it_should() {
-        assert_eq!(heard(&isolate("b", &HOSTS)), ["cde", "", "ade", "ace", "acd"]);
+    fn presets_cut_exactly_the_expected_links() {
+        assert_eq!(reachable_from(&isolate("b", &HOSTS)), ["cde", "", "ade", "ace", "acd"]);
         let halves = partition(&[&["a", "b"], &["c", "d", "e"]]);
-        assert_eq!(heard(&halves), ["b", "a", "de", "ce", "cd"]);
-        assert_eq!(heard(&one_way(&["a"], &["b", "c"])), ["bcde", "cde", "bde", "abce", "abcd"]);
-        assert_eq!(heard(&ring(&HOSTS)), ["be", "ac", "bd", "ce", "ad"]);
+        assert_eq!(reachable_from(&halves), ["b", "a", "de", "ce", "cd"]);
+        assert_eq!(
+            reachable_from(&one_way(&["a"], &["b", "c"])),
+            ["bcde", "cde", "bde", "abce", "abcd"]
+        );
+        assert_eq!(reachable_from(&ring(&HOSTS)), ["be", "ac", "bd", "ce", "ad"]);
         assert!(ring(&HOSTS[..3]).is_empty());
     }
 }

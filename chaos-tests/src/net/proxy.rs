@@ -15,8 +15,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::mpsc;
 use tokio::time::{sleep_until, timeout};
 
-use super::link::{Line, Link, Links};
-use super::resident::Residents;
+use super::link::{Link, LinkChannel, Links};
+use super::socket_owner::HostProcesses;
 
 /// The host name of all processes other than servers: the harness and its clients. It has links
 /// like any other host.
@@ -26,12 +26,12 @@ pub const CLIENTS: &str = "clients";
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
 /// The maximum number of buffered chunks per direction before the sender sees backpressure.
 const CHUNKS_MAX: usize = 128;
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The simulated network of one run. Dropping it stops all forwarding.
 pub struct Proxy {
     links: Arc<Links>,
-    residents: Residents,
+    processes: HostProcesses,
     handle: Handle,
     /// `None` only during `drop`.
     runtime: Option<Runtime>,
@@ -50,7 +50,7 @@ impl Proxy {
             .build()?;
         Ok(Self {
             links: Arc::new(Links::new(&hosts, seed)),
-            residents: Residents::default(),
+            processes: HostProcesses::default(),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
@@ -62,10 +62,10 @@ impl Proxy {
     }
 
     /// Returns the proxy for inbound connections to `host`.
-    pub fn front(&self, host: &str) -> Front {
-        Front {
+    pub fn host_proxy(&self, host: &str) -> HostProxy {
+        HostProxy {
             links: self.links.clone(),
-            residents: self.residents.clone(),
+            processes: self.processes.clone(),
             runtime: self.handle.clone(),
             host: host.to_owned(),
         }
@@ -83,23 +83,23 @@ impl Drop for Proxy {
 
 /// Forwards inbound connections to the ports of one host.
 #[derive(Clone)]
-pub struct Front {
+pub struct HostProxy {
     links: Arc<Links>,
-    residents: Residents,
+    processes: HostProcesses,
     runtime: Handle,
     host: String,
 }
 
-impl fmt::Debug for Front {
+impl fmt::Debug for HostProxy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HostProxy").field("host", &self.host).finish_non_exhaustive()
     }
 }
 
-impl Front {
+impl HostProxy {
     /// Registers `pid` as the host's process, replacing any previous one.
-    pub fn moved_in(&self, pid: u32) {
-        self.residents.note(&self.host, pid);
+    pub fn register_process(&self, pid: u32) {
+        self.processes.register(&self.host, pid);
     }
 
     /// Starts forwarding a new port on `address` to `port` on the same address, and returns the new
@@ -108,15 +108,15 @@ impl Front {
         let listener = StdTcpListener::bind((address, 0))?;
         listener.set_nonblocking(true)?;
         let public = listener.local_addr()?.port();
-        let _inside = self.runtime.enter();
+        let _guard = self.runtime.enter();
         let listener = TcpListener::from_std(listener)?;
-        let (front, target) = (self.clone(), SocketAddr::from((address, port)));
+        let (proxy, target) = (self.clone(), SocketAddr::from((address, port)));
         self.runtime.spawn(async move {
             loop {
                 // An accept error affects only one connection, or means that too many files are
                 // open.
                 match listener.accept().await {
-                    Ok((stream, _)) => drop(tokio::spawn(front.clone().serve(stream, target))),
+                    Ok((stream, _)) => drop(tokio::spawn(proxy.clone().serve(stream, target))),
                     Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 }
             }
@@ -126,44 +126,52 @@ impl Front {
 
     async fn serve(self, stream: TcpStream, target: SocketAddr) {
         // An error closes both connections, so there is nothing else to report.
-        drop(self.carry(stream, target).await);
+        drop(self.forward(stream, target).await);
     }
 
-    async fn carry(&self, mut stream: TcpStream, target: SocketAddr) -> anyhow::Result<()> {
-        let (near, far) = (stream.peer_addr()?, stream.local_addr()?);
-        let residents = self.residents.clone();
-        let who = tokio::task::spawn_blocking(move || residents.who(near, far)).await?;
-        let from = who.as_deref().unwrap_or(CLIENTS);
+    async fn forward(&self, mut stream: TcpStream, target: SocketAddr) -> anyhow::Result<()> {
+        let (peer, local) = (stream.peer_addr()?, stream.local_addr()?);
+        let processes = self.processes.clone();
+        let source_host =
+            tokio::task::spawn_blocking(move || processes.source_host(peer, local)).await?;
+        let from = source_host.as_deref().unwrap_or(CLIENTS);
         if from == self.host {
             // A connection from a host to itself bypasses the links.
-            let mut onward = TcpStream::connect(target).await?;
-            tokio::io::copy_bidirectional(&mut stream, &mut onward).await?;
+            let mut upstream = TcpStream::connect(target).await?;
+            tokio::io::copy_bidirectional(&mut stream, &mut upstream).await?;
             return Ok(());
         }
-        let there = self.links.line(&Link::new(from, &self.host))?;
-        let back = self.links.line(&Link::new(&self.host, from))?;
+        let inbound = self.links.channel(&Link::new(from, &self.host))?;
+        let outbound = self.links.channel(&Link::new(&self.host, from))?;
         // A TCP handshake needs both directions.
-        there.pass().await;
-        back.pass().await;
+        inbound.wait_until_up().await;
+        outbound.wait_until_up().await;
         let state = stream.ready(Interest::READABLE | Interest::WRITABLE).await?;
         if state.is_read_closed() {
             // The client closed the connection while the handshake was blocked.
             return Ok(());
         }
-        let onward = timeout(CONNECT_LIMIT, TcpStream::connect(target)).await??;
+        let upstream = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await??;
         stream.set_nodelay(true)?;
-        onward.set_nodelay(true)?;
-        let (near_read, near_write) = stream.into_split();
-        let (far_read, far_write) = onward.into_split();
-        tokio::try_join!(pump(&there, near_read, far_write), pump(&back, far_read, near_write))?;
+        upstream.set_nodelay(true)?;
+        let (client_read, client_write) = stream.into_split();
+        let (upstream_read, upstream_write) = upstream.into_split();
+        tokio::try_join!(
+            pump(&inbound, client_read, upstream_write),
+            pump(&outbound, upstream_read, client_write)
+        )?;
         Ok(())
     }
 }
 
 /// Forwards one direction of a connection until EOF or an error.
-async fn pump(line: &Line, reader: OwnedReadHalf, writer: OwnedWriteHalf) -> anyhow::Result<()> {
+async fn pump(
+    link: &LinkChannel,
+    reader: OwnedReadHalf,
+    writer: OwnedWriteHalf,
+) -> anyhow::Result<()> {
     let (queue, queued) = mpsc::channel(CHUNKS_MAX);
-    tokio::try_join!(read(line, reader, queue), write(line, queued, writer))?;
+    tokio::try_join!(read(link, reader, queue), write(link, queued, writer))?;
     Ok(())
 }
 
@@ -171,7 +179,7 @@ async fn pump(line: &Line, reader: OwnedReadHalf, writer: OwnedWriteHalf) -> any
 type Chunk = (Instant, Vec<u8>);
 
 async fn read(
-    line: &Line,
+    link: &LinkChannel,
     mut reader: OwnedReadHalf,
     queue: mpsc::Sender<Chunk>,
 ) -> anyhow::Result<()> {
@@ -182,8 +190,8 @@ async fn read(
             return Ok(());
         }
         let mut bytes = buffer[..length].to_vec();
-        let leaves = line.judge(&mut bytes);
-        if queue.send((leaves, bytes)).await.is_err() {
+        let send_at = link.apply_faults(&mut bytes);
+        if queue.send((send_at, bytes)).await.is_err() {
             // The writer has failed and returns the error.
             return Ok(());
         }
@@ -191,18 +199,18 @@ async fn read(
 }
 
 async fn write(
-    line: &Line,
+    link: &LinkChannel,
     mut queued: mpsc::Receiver<Chunk>,
     mut writer: OwnedWriteHalf,
 ) -> anyhow::Result<()> {
-    while let Some((leaves, bytes)) = queued.recv().await {
+    while let Some((send_at, bytes)) = queued.recv().await {
         // Most chunks are due immediately. Skip the timer for them, because it rounds up.
-        if leaves > Instant::now() {
-            sleep_until(leaves.into()).await;
+        if send_at > Instant::now() {
+            sleep_until(send_at.into()).await;
         }
-        line.pass().await;
+        link.wait_until_up().await;
         writer.write_all(&bytes).await?;
     }
-    line.pass().await;
+    link.wait_until_up().await;
     Ok(writer.shutdown().await?)
 }

@@ -11,7 +11,7 @@ use std::path::Path;
 use anyhow::Context;
 use serde::Serialize;
 
-use crate::check::{Finding, Verdict, View, write_gaps_ms};
+use crate::check::{Finding, HistoryView, Verdict, write_gaps_ms};
 use crate::history::Event;
 
 mod chart;
@@ -38,7 +38,7 @@ pub struct Run {
     /// The most severe verdict among the findings.
     pub verdict: Verdict,
     /// The injected faults.
-    pub faults: Vec<FaultWindow>,
+    pub faults: Vec<FaultSummary>,
     /// The finding of each checker.
     pub findings: Vec<Finding>,
     /// The command line that repeats this run.
@@ -47,7 +47,7 @@ pub struct Run {
 
 /// The summary of one injected fault.
 #[derive(Clone, Debug, Serialize)]
-pub struct FaultWindow {
+pub struct FaultSummary {
     /// The name of the fault.
     pub name: String,
     /// The affected nodes or links.
@@ -66,10 +66,10 @@ pub struct FaultWindow {
     pub write_gap_ms: u64,
 }
 
-impl FaultWindow {
+impl FaultSummary {
     /// Returns a summary of each fault in a history.
-    pub(crate) fn all(events: &[Event]) -> Vec<Self> {
-        let view = View::new(events);
+    pub(crate) fn from_history(events: &[Event]) -> Vec<Self> {
+        let view = HistoryView::new(events);
         let last_ns = events.last().map_or(0, |event| event.time_ns);
         let windows = view.windows.iter().zip(write_gaps_ms(&view));
         let faults = windows.map(|(window, write_gap_ms)| Self {
@@ -78,7 +78,7 @@ impl FaultWindow {
             parameters: window.parameters.clone(),
             begin_ns: window.begin.time_ns,
             end_ns: window.end.map_or(last_ns, |end| end.time_ns),
-            bit: window.bit.unwrap_or(false),
+            bit: window.had_effect.unwrap_or(false),
             evidence: match window.end {
                 Some(_) => window.evidence.unwrap_or_default().to_owned(),
                 None => "the fault never ended".to_owned(),

@@ -30,11 +30,12 @@ pub(super) fn summary(run: &Run, events: &[Event]) -> String {
     for finding in findings {
         for violation in finding.violations.iter().take(VIOLATIONS_SHOWN) {
             text += &format!("- {}: {}", finding.checker, escape(&violation.text));
-            let cited = cited(events, violation);
+            let cited = cited_events(events, violation);
             if let Some(first) = cited.first() {
                 let lines = cited.iter().map(|event| (event.index + 1).to_string());
                 let lines = lines.collect::<Vec<_>>().join(", ");
-                text += &format!(" ({}; history.jsonl, lines {lines})", seconds(first.time_ns));
+                text +=
+                    &format!(" ({}; history.jsonl, lines {lines})", format_seconds(first.time_ns));
             }
             text += "\n";
         }
@@ -47,8 +48,8 @@ pub(super) fn summary(run: &Run, events: &[Event]) -> String {
             fault.name,
             escape(&fault.targets.join(", ")),
             escape(&fault.parameters.to_string()),
-            seconds(fault.begin_ns),
-            seconds(fault.end_ns),
+            format_seconds(fault.begin_ns),
+            format_seconds(fault.end_ns),
             if fault.bit { "yes" } else { "none" },
             escape(&fault.evidence),
             fault.write_gap_ms,
@@ -58,16 +59,20 @@ pub(super) fn summary(run: &Run, events: &[Event]) -> String {
 }
 
 /// Returns the events that a violation cites, in history order.
-pub(super) fn cited<'a>(events: &'a [Event], violation: &Violation) -> Vec<&'a Event> {
-    let at = |index: &u64| events.binary_search_by_key(index, |event| event.index).ok();
-    let mut cited: Vec<&Event> =
-        violation.events.iter().filter_map(at).map(|place| &events[place]).collect();
+pub(super) fn cited_events<'a>(events: &'a [Event], violation: &Violation) -> Vec<&'a Event> {
+    let find_position = |index: &u64| events.binary_search_by_key(index, |event| event.index).ok();
+    let mut cited: Vec<&Event> = violation
+        .events
+        .iter()
+        .filter_map(find_position)
+        .map(|position| &events[position])
+        .collect();
     cited.sort_by_key(|event| event.index);
     cited
 }
 
 /// Formats nanoseconds as seconds, such as `12.345 s`.
-pub(super) fn seconds(time_ns: u64) -> String {
+pub(super) fn format_seconds(time_ns: u64) -> String {
     format!("{:.3} s", time_ns as f64 / 1e9)
 }
 
@@ -79,13 +84,13 @@ pub(super) fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FaultWindow, chart};
+    use super::super::{FaultSummary, chart};
     use super::*;
     use crate::check::Verdict;
     use crate::check::fixture::History;
 
     #[test]
-    fn a_report_says_first_what_failed_and_foreign_text_stays_text() {
+    fn report_lists_failures_first_and_escapes_markup() {
         let mut history = History::new();
         history.status("n1", "leader", 3, 1, 1).sent("a").at(100).sent("b");
         history.fault_begins("kill", "n1").at(2_000).status("n2", "leader", 4, 4, 4);
@@ -104,7 +109,7 @@ mod tests {
             subject: "raftmq 0.1.0".to_owned(),
             duration_ms: 3_000,
             verdict: Verdict::Fail,
-            faults: FaultWindow::all(&history.events),
+            faults: FaultSummary::from_history(&history.events),
             findings: vec![
                 finding("order", Verdict::Pass, Vec::new()),
                 finding("lost", Verdict::Fail, vec![lost]),

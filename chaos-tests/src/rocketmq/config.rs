@@ -10,7 +10,7 @@ pub(super) const GROUP: &str = "broker";
 
 /// The durability configuration of the brokers.
 #[derive(Clone, Copy, Debug)]
-pub enum Setting {
+pub enum Durability {
     /// Apache's defaults: the master acknowledges from memory and replicates asynchronously.
     Defaults,
     /// The master acknowledges a message after flushing it and replicating it to every in-sync
@@ -18,7 +18,7 @@ pub enum Setting {
     Strict,
 }
 
-impl Setting {
+impl Durability {
     /// Returns the keys to add to a broker's configuration.
     fn keys(self) -> &'static [(&'static str, &'static str)] {
         match self {
@@ -73,7 +73,7 @@ pub fn name_server(number: usize, ports: &Ports, data: &Path) -> String {
 }
 
 /// Renders the configuration of a broker. The controller assigns its role and its id.
-pub fn broker(number: usize, ports: &Ports, setting: Setting, data: &Path) -> String {
+pub fn broker(number: usize, ports: &Ports, durability: Durability, data: &Path) -> String {
     let mut pairs = vec![
         ("brokerClusterName", CLUSTER.to_owned()),
         ("brokerName", GROUP.to_owned()),
@@ -93,7 +93,7 @@ pub fn broker(number: usize, ports: &Ports, setting: Setting, data: &Path) -> St
         ("mappedFileSizeCommitLog", (64 << 20).to_string()),
         ("autoCreateTopicEnable", "false".to_owned()),
     ];
-    pairs.extend(setting.keys().iter().map(|(key, value)| (*key, (*value).to_owned())));
+    pairs.extend(durability.keys().iter().map(|(key, value)| (*key, (*value).to_owned())));
     render(&pairs)
 }
 

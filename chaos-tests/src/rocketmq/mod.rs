@@ -26,12 +26,12 @@ use raftmq_proto::remoting::{Frame, codes, properties, read_frame};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-use self::config::{GROUP, Ports, Setting};
+use self::config::{Durability, GROUP, Ports};
 use self::servers::{Kind, Servers};
-use crate::cluster::Stored;
-use crate::compare::Subject;
+use crate::cluster::StoredMessage;
+use crate::compare::SystemUnderTest;
 use crate::process::Process;
-use crate::until;
+use crate::wait_for;
 
 const NAME_SERVERS: usize = 3;
 /// The number of brokers in the replica group.
@@ -39,17 +39,17 @@ pub const BROKERS: usize = 3;
 const QUEUES: u32 = 8;
 
 /// Generous, because a JVM starts slowly on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Longer than a controller election followed by a master election.
-const MASTER_LIMIT: Duration = Duration::from_secs(120);
-const STOP_LIMIT: Duration = Duration::from_secs(90);
+const MASTER_ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 /// The exit code of a JVM after SIGTERM: 128 plus the signal number.
-const TERMINATED: i32 = 143;
+const SIGTERM_EXIT_CODE: i32 = 143;
 
-const ANSWER_LIMIT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The request code that queries a controller for the master and the in-sync replicas.
-const SYNC_STATES: i32 = 1006;
+const GET_SYNC_STATE_DATA: i32 = 1006;
 /// The `sysFlag` bit for a pull request whose header contains the subscription expression.
 const WITH_SUBSCRIPTION: u32 = 4;
 
@@ -67,19 +67,24 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster with all its files in `directory`, and waits until the replica group has a
     /// master and all replicas are in sync.
-    pub async fn start(directory: &Path, setting: Setting) -> anyhow::Result<Self> {
+    pub async fn start(directory: &Path, durability: Durability) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
         let ports = ports();
         let mut name_servers = Vec::new();
         for number in 0..NAME_SERVERS {
             let name = format!("namesrv-{}", number + 1);
             let text = config::name_server(number, &ports, &directory.join(&name));
-            name_servers.push(servers.configure(Kind::NameServer, &name, directory, &text)?);
+            name_servers.push(servers.configure_and_start(
+                Kind::NameServer,
+                &name,
+                directory,
+                &text,
+            )?);
         }
         let broker = |number| {
             let name = broker_name(number);
-            let text = config::broker(number, &ports, setting, &directory.join(&name));
-            servers.configure(Kind::Broker, &name, directory, &text).map(Some)
+            let text = config::broker(number, &ports, durability, &directory.join(&name));
+            servers.configure_and_start(Kind::Broker, &name, directory, &text).map(Some)
         };
         let brokers = (0..BROKERS).map(broker).collect::<anyhow::Result<_>>()?;
         let mut cluster = Self {
@@ -90,8 +95,10 @@ impl Cluster {
             brokers,
             name_servers,
         };
-        let whole = until("all replicas to be in sync", START_LIMIT, async || cluster.whole().await);
-        whole.await.with_context(|| cluster.log_tails())?;
+        let in_sync = wait_for("all replicas to be in sync", START_TIMEOUT, async || {
+            cluster.ensure_caught_up().await
+        });
+        in_sync.await.with_context(|| cluster.log_tails())?;
         cluster.start_proxy().await.with_context(|| cluster.log_tails())?;
         Ok(cluster)
     }
@@ -102,14 +109,15 @@ impl Cluster {
     async fn start_proxy(&mut self) -> anyhow::Result<()> {
         let Self { servers, directory, ports, proxy, .. } = self;
         let configuration = config::proxy(ports);
-        until("the proxy", START_LIMIT, async || {
+        wait_for("the proxy", START_TIMEOUT, async || {
             if let Some(process) = proxy.as_mut()
                 && process.exit_status()?.is_some()
             {
                 *proxy = None;
             }
             if proxy.is_none() {
-                let started = servers.configure(Kind::Proxy, "proxy", directory, &configuration);
+                let started =
+                    servers.configure_and_start(Kind::Proxy, "proxy", directory, &configuration);
                 *proxy = Some(started?);
             }
             TcpStream::connect(("127.0.0.1", ports.grpc)).await?;
@@ -124,16 +132,16 @@ impl Cluster {
     }
 
     async fn replicas(&self) -> anyhow::Result<Replicas> {
-        let mut failed = anyhow::anyhow!("no controller is configured");
+        let mut last_error = anyhow::anyhow!("no controller is configured");
         let names = serde_json::json!([GROUP]).to_string();
         for port in &self.ports.controllers {
-            let request = Frame::request(SYNC_STATES).with_body(names.clone());
-            match call(*port, request).await.and_then(success) {
-                Ok(answer) => return Replicas::parse(&answer.body),
-                Err(error) => failed = error,
+            let request = Frame::request(GET_SYNC_STATE_DATA).with_body(names.clone());
+            match send_request(*port, request).await.and_then(ensure_success) {
+                Ok(response) => return Replicas::parse(&response.body),
+                Err(error) => last_error = error,
             }
         }
-        Err(failed)
+        Err(last_error)
     }
 
     /// Creates a topic and a consumer group with the same name on the master.
@@ -149,7 +157,7 @@ impl Cluster {
     }
 }
 
-impl Subject for Cluster {
+impl SystemUnderTest for Cluster {
     fn endpoint(&self) -> String {
         Self::endpoint(self)
     }
@@ -160,7 +168,7 @@ impl Subject for Cluster {
 
     /// Waits until the controllers report a master, and returns its number.
     async fn leader(&self) -> anyhow::Result<usize> {
-        until("a master", MASTER_LIMIT, async || {
+        wait_for("a master", MASTER_ELECTION_TIMEOUT, async || {
             let port = self.replicas().await?.master.context("no live master")?;
             let number = self.ports.brokers.iter().position(|broker| *broker == port);
             number.context("the master is not a broker of this cluster")
@@ -168,7 +176,7 @@ impl Subject for Cluster {
         .await
     }
 
-    async fn whole(&self) -> anyhow::Result<()> {
+    async fn ensure_caught_up(&self) -> anyhow::Result<()> {
         let Replicas { master, in_sync } = self.replicas().await?;
         master.context("no live master")?;
         ensure!(in_sync == self.brokers.len(), "only {in_sync} replicas are in sync");
@@ -182,9 +190,13 @@ impl Subject for Cluster {
     async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
         let mut process = self.brokers[broker].take().context("the broker is already down")?;
         process.terminate()?;
-        let status = process.ended(STOP_LIMIT).await?;
-        let orderly = status.success() || status.code() == Some(TERMINATED);
-        ensure!(orderly, "the broker exited with {status} after SIGTERM\n{}", process.log_tail());
+        let status = process.wait_for_exit(STOP_TIMEOUT).await?;
+        let is_clean_exit = status.success() || status.code() == Some(SIGTERM_EXIT_CODE);
+        ensure!(
+            is_clean_exit,
+            "the broker exited with {status} after SIGTERM\n{}",
+            process.log_tail()
+        );
         Ok(())
     }
 
@@ -199,7 +211,7 @@ impl Subject for Cluster {
     }
 
     /// Reads all messages of a topic from the master, as consumers do.
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<Stored>> {
+    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
         let port = self.ports.brokers[self.leader().await?];
         let mut all = Vec::new();
         for queue in 0..QUEUES {
@@ -226,14 +238,14 @@ async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<
         .with("topicFilterType", "SINGLE_TAG")
         .with("topicSysFlag", 0)
         .with("order", false);
-    call(port, request).await.and_then(success)?;
+    send_request(port, request).await.and_then(ensure_success)?;
     let body = serde_json::json!({ "groupName": topic }).to_string();
     let request = Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(body);
-    call(port, request).await.and_then(success)?;
+    send_request(port, request).await.and_then(ensure_success)?;
     for name_server in name_servers {
-        until("the route of the new topic", START_LIMIT, async || {
+        wait_for("the route of the new topic", START_TIMEOUT, async || {
             let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
-            call(*name_server, request).await.and_then(success).map(drop)
+            send_request(*name_server, request).await.and_then(ensure_success).map(drop)
         })
         .await?;
     }
@@ -271,7 +283,7 @@ async fn pull(
     topic: &str,
     queue: u32,
     offset: u64,
-) -> anyhow::Result<Option<(Vec<Stored>, u64)>> {
+) -> anyhow::Result<Option<(Vec<StoredMessage>, u64)>> {
     let request = Frame::request(codes::PULL_MESSAGE)
         .with("consumerGroup", topic)
         .with("topic", topic)
@@ -284,28 +296,35 @@ async fn pull(
         .with("subscription", "*")
         .with("subVersion", 0)
         .with("expressionType", "TAG");
-    pulled(&call(port, request).await?, offset)
+    parse_pull_response(&send_request(port, request).await?, offset)
 }
 
-fn pulled(answer: &Frame, offset: u64) -> anyhow::Result<Option<(Vec<Stored>, u64)>> {
+fn parse_pull_response(
+    response: &Frame,
+    offset: u64,
+) -> anyhow::Result<Option<(Vec<StoredMessage>, u64)>> {
     let number = |name: &str| -> anyhow::Result<u64> {
-        let number = answer.number(name).with_context(|| format!("missing header field {name}"))?;
+        let number =
+            response.int_field(name).with_context(|| format!("missing header field {name}"))?;
         Ok(number.try_into()?)
     };
     let end = number("maxOffset")?;
-    match answer.code {
+    match response.code {
         codes::SUCCESS => {
-            let records = Record::decode_all(answer.body.clone()).context("failed to decode messages")?;
+            let records =
+                Record::decode_all(response.body.clone()).context("failed to decode messages")?;
             let messages: anyhow::Result<_> = records.into_iter().map(as_stored).collect();
             Ok(Some((messages?, number("nextBeginOffset")?)))
         }
         codes::PULL_NOT_FOUND | codes::PULL_OFFSET_MOVED if offset >= end => Ok(None),
-        code => bail!("pull failed with code {code} at offset {offset} of {end}: {}", answer.remark),
+        code => {
+            bail!("pull failed with code {code} at offset {offset} of {end}: {}", response.remark)
+        }
     }
 }
 
-fn as_stored(record: Record) -> anyhow::Result<Stored> {
-    Ok(Stored {
+fn as_stored(record: Record) -> anyhow::Result<StoredMessage> {
+    Ok(StoredMessage {
         id: properties::parse(&record.properties).remove("UNIQ_KEY").unwrap_or_default(),
         value: String::from_utf8(record.body.into())?,
     })
@@ -313,20 +332,25 @@ fn as_stored(record: Record) -> anyhow::Result<Stored> {
 
 /// Sends a remoting request to a local port. Apache's admin tool needs seconds of CPU time per
 /// request, which would disturb the measurements.
-async fn call(port: u16, request: Frame) -> anyhow::Result<Frame> {
+async fn send_request(port: u16, request: Frame) -> anyhow::Result<Frame> {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.write_all(&request.encode()).await?;
         read_frame(&mut stream, |_| true).await?.context("the server closed the connection")
     };
-    let answer = tokio::time::timeout(ANSWER_LIMIT, exchange).await;
-    let asked = || format!("request {} to port {port}", request.code);
-    answer.context("request timed out").flatten().with_context(asked)
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
+    let describe_request = || format!("request {} to port {port}", request.code);
+    response.context("request timed out").flatten().with_context(describe_request)
 }
 
-fn success(answer: Frame) -> anyhow::Result<Frame> {
-    ensure!(answer.code == codes::SUCCESS, "request failed with code {}: {}", answer.code, answer.remark);
-    Ok(answer)
+fn ensure_success(response: Frame) -> anyhow::Result<Frame> {
+    ensure!(
+        response.code == codes::SUCCESS,
+        "request failed with code {}: {}",
+        response.code,
+        response.remark
+    );
+    Ok(response)
 }
 
 fn broker_name(number: usize) -> String {
@@ -338,9 +362,9 @@ fn broker_name(number: usize) -> String {
 fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     // Concurrent test processes start at different ports.
-    let begin = (std::process::id() % 100) as u16 * 100;
+    let base = (std::process::id() % 100) as u16 * 100;
     loop {
-        let port = begin + NEXT.fetch_add(1, Ordering::Relaxed);
+        let port = base + NEXT.fetch_add(1, Ordering::Relaxed);
         if TcpListener::bind(("127.0.0.1", port)).is_ok() {
             return port;
         }
@@ -349,8 +373,8 @@ fn free_port() -> u16 {
 
 /// Allocates the ports of all servers.
 fn ports() -> Ports {
-    let some = |count: usize| (0..count).map(|_| free_port()).collect::<Vec<u16>>();
-    let (name_servers, controllers) = (some(NAME_SERVERS), some(NAME_SERVERS));
+    let allocate = |count: usize| (0..count).map(|_| free_port()).collect::<Vec<u16>>();
+    let (name_servers, controllers) = (allocate(NAME_SERVERS), allocate(NAME_SERVERS));
     let (brokers, replicas) = (0..BROKERS).map(|_| broker_ports()).unzip();
     Ports { name_servers, controllers, brokers, replicas, grpc: free_port(), remoting: free_port() }
 }
@@ -372,21 +396,21 @@ mod tests {
 
     use super::*;
 
-    fn answer(code: i32, end: u64) -> Frame {
+    fn response(code: i32, end: u64) -> Frame {
         Frame::request(code).with("maxOffset", end).with("nextBeginOffset", 0)
     }
 
     #[test]
-    fn a_queue_ends_where_the_broker_says_and_nowhere_else() {
-        assert!(pulled(&answer(codes::PULL_NOT_FOUND, 5), 5).unwrap().is_none());
-        assert!(pulled(&answer(codes::PULL_OFFSET_MOVED, 0), 0).unwrap().is_none());
-        assert!(pulled(&answer(codes::PULL_NOT_FOUND, 5), 4).is_err());
-        assert!(pulled(&answer(codes::SYSTEM_ERROR, 5), 5).is_err());
-        assert!(pulled(&answer(codes::SUCCESS, 5), 4).unwrap().is_some());
+    fn pull_reports_end_of_queue_only_at_max_offset() {
+        assert!(parse_pull_response(&response(codes::PULL_NOT_FOUND, 5), 5).unwrap().is_none());
+        assert!(parse_pull_response(&response(codes::PULL_OFFSET_MOVED, 0), 0).unwrap().is_none());
+        assert!(parse_pull_response(&response(codes::PULL_NOT_FOUND, 5), 4).is_err());
+        assert!(parse_pull_response(&response(codes::SYSTEM_ERROR, 5), 5).is_err());
+        assert!(parse_pull_response(&response(codes::SUCCESS, 5), 4).unwrap().is_some());
     }
 
     #[test]
-    fn the_master_is_who_the_controllers_say_if_it_is_alive() {
+    fn reported_master_is_used_only_if_alive() {
         let parse = |master: &str, alive: bool| {
             let replica = |port: u16, alive: bool| json!({ "alive": alive, "brokerAddress": format!("127.0.0.1:{port}") });
             let in_sync = [replica(30, alive), replica(33, true)];

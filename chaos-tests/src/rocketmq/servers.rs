@@ -78,7 +78,7 @@ impl Servers {
     }
 
     /// Writes a server's configuration file and starts the server.
-    pub fn configure(
+    pub fn configure_and_start(
         &self,
         kind: Kind,
         name: &str,

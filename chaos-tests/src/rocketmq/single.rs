@@ -6,9 +6,9 @@ use tokio::net::TcpStream;
 
 use super::config::render;
 use super::servers::{Kind, Servers};
-use super::{START_LIMIT, broker_ports, create, free_port};
+use super::{START_TIMEOUT, broker_ports, create, free_port};
 use crate::process::Process;
-use crate::until;
+use crate::wait_for;
 
 /// A RocketMQ name server and one broker.
 pub struct RocketMq {
@@ -22,21 +22,24 @@ impl RocketMq {
     /// server a few seconds later.
     pub fn start(directory: &Path) -> anyhow::Result<Self> {
         let servers = Servers::fetch()?;
-        let (names, name_server) = start_name_server(&servers, directory, free_port())?;
-        let mut settings = broker(directory, &name_server, broker_ports());
+        let (name_server_process, name_server) =
+            start_name_server(&servers, directory, free_port())?;
+        let mut settings = broker_settings(directory, &name_server, broker_ports());
         settings.push(("mappedFileSizeCommitLog", (64 << 20).to_string()));
-        let broker = servers.configure(Kind::Broker, "broker", directory, &render(&settings))?;
-        Ok(Self { name_server, _processes: [names, broker] })
+        let broker =
+            servers.configure_and_start(Kind::Broker, "broker", directory, &render(&settings))?;
+        Ok(Self { name_server, _processes: [name_server_process, broker] })
     }
 
     /// Starts a name server and a broker with an embedded proxy, and creates a topic and a consumer
     /// group named `topic`. Also returns the gRPC endpoint.
     pub async fn with_proxy(directory: &Path, topic: &str) -> anyhow::Result<(Self, String)> {
         let servers = Servers::fetch()?;
-        let (names_port, grpc_port, ports) = (free_port(), free_port(), broker_ports());
-        let (names, name_server) = start_name_server(&servers, directory, names_port)?;
+        let (name_server_port, grpc_port, ports) = (free_port(), free_port(), broker_ports());
+        let (name_server_process, name_server) =
+            start_name_server(&servers, directory, name_server_port)?;
         let broker_file = directory.join("broker.conf");
-        std::fs::write(&broker_file, render(&broker(directory, &name_server, ports)))?;
+        std::fs::write(&broker_file, render(&broker_settings(directory, &name_server, ports)))?;
         let proxy = serde_json::json!({
             "proxyMode": "LOCAL",
             "brokerConfigPath": broker_file,
@@ -44,12 +47,17 @@ impl RocketMq {
             "grpcServerPort": grpc_port,
             "remotingListenPort": free_port(),
         });
-        let both =
-            servers.configure(Kind::BrokerWithProxy, "proxy", directory, &proxy.to_string())?;
+        let broker_process = servers.configure_and_start(
+            Kind::BrokerWithProxy,
+            "proxy",
+            directory,
+            &proxy.to_string(),
+        )?;
         let endpoint = format!("127.0.0.1:{grpc_port}");
-        until("the proxy", START_LIMIT, async || Ok(TcpStream::connect(&endpoint).await?)).await?;
-        create(ports.0, &[names_port], topic).await?;
-        Ok((Self { name_server, _processes: [names, both] }, endpoint))
+        wait_for("the proxy", START_TIMEOUT, async || Ok(TcpStream::connect(&endpoint).await?))
+            .await?;
+        create(ports.0, &[name_server_port], topic).await?;
+        Ok((Self { name_server, _processes: [name_server_process, broker_process] }, endpoint))
     }
 }
 
@@ -60,11 +68,11 @@ fn start_name_server(
     port: u16,
 ) -> anyhow::Result<(Process, String)> {
     let settings = render(&[("listenPort", port.to_string())]);
-    let process = servers.configure(Kind::NameServer, "namesrv", directory, &settings)?;
+    let process = servers.configure_and_start(Kind::NameServer, "namesrv", directory, &settings)?;
     Ok((process, format!("127.0.0.1:{port}")))
 }
 
-fn broker(
+fn broker_settings(
     directory: &Path,
     name_server: &str,
     (port, replicas): (u16, u16),

@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
-use raftmq_chaos_tests::cluster::{Cluster, Size};
-use raftmq_chaos_tests::driver::{Driver, bodies};
-use raftmq_chaos_tests::{report_measurement, until};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
+use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
+use raftmq_chaos_tests::{report_measurement, wait_for};
 use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
 use serde_json::json;
 
 use crate::order::ensure_order_of_queues;
-use crate::{Stage, merged, start_driver};
+use crate::{TestContext, merged_events, start_driver};
 
 const KILLS: usize = 3;
 /// The IDs of two orderly consumers in one group. Orderly consumers lock their queues.
@@ -23,28 +23,28 @@ const ORDERLY: [&str; 2] = ["one", "other"];
 const MESSAGE_GROUPS: usize = 24;
 /// The number of messages per message group. The first ones are in flight when the leader is
 /// killed.
-const OF_EACH_GROUP: usize = 20;
+const MESSAGES_PER_GROUP: usize = 20;
 /// The time for which a killed broker stays down.
-const DEAD: Duration = Duration::from_millis(1_500);
+const DOWNTIME: Duration = Duration::from_millis(1_500);
 /// The time for which all brokers are up before the next kill. A client that connected to the
 /// killed broker when it was a follower gets a new route within 30 s. It does not need one, because
 /// it sends to other broker names until then.
-const WHOLE: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(10);
-const DRAIN_LIMIT: Duration = Duration::from_secs(60);
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+const SEND_INTERVAL: Duration = Duration::from_millis(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time allowed for the routes to reflect the state of the leader's followers.
-const ROUTE_LIMIT: Duration = Duration::from_secs(30);
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum time for which the queues of a dead follower may be unavailable. Clients poll routes
 /// every 30 s, and name servers detect a dead follower in about 4 s. The rest is slack for a busy
 /// machine.
-const REST_MAX: Duration = Duration::from_secs(45);
+const QUEUE_OUTAGE_MAX: Duration = Duration::from_secs(45);
 
 /// Starts a dedicated cluster and driver for one scenario.
-async fn start(stage: &Stage<'_>) -> anyhow::Result<(Cluster, Driver)> {
-    let directory = stage.directory.join(stage.name("cluster"));
+async fn start(ctx: &TestContext<'_>) -> anyhow::Result<(Cluster, Driver)> {
+    let directory = ctx.directory.join(ctx.name("cluster"));
     std::fs::create_dir_all(&directory)?;
-    let cluster = Cluster::start(&directory, Size::default()).await?;
-    let driver = start_driver(stage.client, &cluster, &directory.join("client"))?;
+    let cluster = Cluster::start(&directory, ClusterSize::default()).await?;
+    let driver = start_driver(ctx.client, &cluster, &directory.join("client"))?;
     Ok((cluster, driver))
 }
 
@@ -56,16 +56,16 @@ async fn start_producer(driver: &Driver, topic: &str) -> anyhow::Result<()> {
 
 /// Kills the leader repeatedly, and checks that no send fails and that clustering, broadcast and
 /// orderly consumers receive every message.
-pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::Result<()> {
-    let (topic, group) = (stage.name("topic"), stage.name("group"));
-    let (everybody, in_order) = (stage.name("everybody"), stage.name("in-order"));
-    let (mut cluster, driver) = start(stage).await?;
-    let groups = [group.clone(), everybody.clone(), in_order.clone()];
+pub async fn nobody_notices_that_the_leader_died(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    let (topic, group) = (ctx.name("topic"), ctx.name("group"));
+    let (broadcast_group, orderly_group) = (ctx.name("everybody"), ctx.name("in-order"));
+    let (mut cluster, driver) = start(ctx).await?;
+    let groups = [group.clone(), broadcast_group.clone(), orderly_group.clone()];
     cluster.create(std::slice::from_ref(&topic), &groups).await?;
     driver.consumer("consumer", &group, &topic, json!({})).await?;
-    driver.consumer("broadcast", &everybody, &topic, json!({ "kind": "broadcast" })).await?;
+    driver.consumer("broadcast", &broadcast_group, &topic, json!({ "kind": "broadcast" })).await?;
     for member in ORDERLY {
-        driver.consumer(member, &in_order, &topic, json!({ "kind": "orderly" })).await?;
+        driver.consumer(member, &orderly_group, &topic, json!({ "kind": "orderly" })).await?;
     }
     start_producer(&driver, &topic).await?;
     let mut sent = BTreeSet::new();
@@ -76,18 +76,18 @@ pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::R
             driver.send("producer", &topic, &[&body], json!({})).await?;
             longest = longest.max(begin.elapsed());
             sent.insert(body);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SEND_INTERVAL).await;
         }
         anyhow::Ok(())
     };
     let killing = async {
         for _ in 0..KILLS {
-            tokio::time::sleep(WHOLE).await;
-            let leader = cluster.leader().await?;
+            tokio::time::sleep(RECOVERY_TIME).await;
+            let leader = cluster.wait_for_leader().await?;
             cluster.kill(leader)?;
-            tokio::time::sleep(DEAD).await;
+            tokio::time::sleep(DOWNTIME).await;
             cluster.restart(leader)?;
-            cluster.caught_up(leader).await?;
+            cluster.wait_for_catch_up(leader).await?;
         }
         anyhow::Ok(())
     };
@@ -96,20 +96,29 @@ pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::R
         failed = sending => return failed.context("a send failed"),
     }
     println!("sent {} messages; the longest send took {longest:?}", sent.len());
-    until("every message in each group", DRAIN_LIMIT, async || {
+    wait_for("every message in each group", DRAIN_TIMEOUT, async || {
         for members in [&["consumer"][..], &["broadcast"], &ORDERLY] {
-            let events = merged(&driver, members);
-            let got: BTreeSet<_> = bodies(&events).into_iter().collect();
-            let lacking = sent.iter().filter(|body| !got.contains(body.as_str())).count();
-            ensure!(lacking == 0, "{lacking} of {} messages are missing at {members:?}", sent.len());
+            let events = merged_events(&driver, members);
+            let received: BTreeSet<_> = sorted_bodies(&events).into_iter().collect();
+            let missing = sent.iter().filter(|body| !received.contains(body.as_str())).count();
+            ensure!(
+                missing == 0,
+                "{missing} of {} messages are missing at {members:?}",
+                sent.len()
+            );
         }
         Ok(())
     })
     .await?;
     let broadcast = driver.events("broadcast");
-    let (came, once) = (broadcast.len(), bodies(&broadcast).into_iter().collect::<BTreeSet<_>>());
-    ensure!(came == once.len(), "received {came} broadcast messages, but only {} distinct ones", once.len());
-    ensure_order_of_queues(&merged(&driver, &ORDERLY)).context("orderly consumers")?;
+    let (total, distinct) =
+        (broadcast.len(), sorted_bodies(&broadcast).into_iter().collect::<BTreeSet<_>>());
+    ensure!(
+        total == distinct.len(),
+        "received {total} broadcast messages, but only {} distinct ones",
+        distinct.len()
+    );
+    ensure_order_of_queues(&merged_events(&driver, &ORDERLY)).context("orderly consumers")?;
     let stored = cluster.stored(&topic).await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
     ensure!(ids.len() == stored.len(), "{} messages are stored twice", stored.len() - ids.len());
@@ -119,40 +128,42 @@ pub async fn nobody_notices_that_the_leader_died(stage: &Stage<'_>) -> anyhow::R
 /// Checks that FIFO sends survive the loss of the leader, although clients retry a message group at
 /// one queue only. The leader stays down, so that no client can depend on its return.
 pub async fn message_groups_do_not_notice_that_the_leader_died(
-    stage: &Stage<'_>,
+    ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (mut cluster, driver) = start(stage).await?;
+    let (mut cluster, driver) = start(ctx).await?;
     let topic = CreateTopicRequest {
-        name: stage.name("topic"),
+        name: ctx.name("topic"),
         message_types: vec![MessageType::Fifo.into()],
         ..Default::default()
     };
-    cluster.create_as(std::slice::from_ref(&topic), &[]).await?;
-    until("all brokers in the routes", ROUTE_LIMIT, async || {
+    cluster.create_with(std::slice::from_ref(&topic), &[]).await?;
+    wait_for("all brokers in the routes", ROUTE_TIMEOUT, async || {
         let routes = cluster.routes().await?;
-        let silent = routes.iter().flatten().flat_map(|it| &it.members).find(|it| it.is_silent);
-        ensure!(silent.is_none(), "{silent:?}");
+        let unreachable =
+            routes.iter().flatten().flat_map(|item| &item.members).find(|item| item.is_silent);
+        ensure!(unreachable.is_none(), "{unreachable:?}");
         Ok(())
     })
     .await?;
     driver.producer("producer", &topic.name, json!({})).await?;
     let (driver, topic) = (&driver, topic.name.as_str());
     let send = move |group: usize| async move {
-        let (how, begin) = (json!({ "message_group": format!("group-{group}") }), Instant::now());
-        driver.send("producer", topic, &["body"], how).await?;
+        let (options, begin) =
+            (json!({ "message_group": format!("group-{group}") }), Instant::now());
+        driver.send("producer", topic, &["body"], options).await?;
         anyhow::Ok(begin.elapsed())
     };
     // Establish the connection of every message group before the kill.
     try_join_all((0..MESSAGE_GROUPS).map(send)).await?;
     let send_all = move |group: usize| async move {
         let mut longest = Duration::ZERO;
-        for _ in 0..OF_EACH_GROUP {
+        for _ in 0..MESSAGES_PER_GROUP {
             longest = longest.max(send(group).await?);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SEND_INTERVAL).await;
         }
         anyhow::Ok(longest)
     };
-    let leader = cluster.leader().await?;
+    let leader = cluster.wait_for_leader().await?;
     let sending = async {
         let sent = try_join_all((0..MESSAGE_GROUPS).map(send_all)).await;
         sent.context("a send failed")
@@ -163,13 +174,13 @@ pub async fn message_groups_do_not_notice_that_the_leader_died(
 }
 
 /// Returns the index of the follower that the routes assign to the first broker name.
-async fn named_follower(cluster: &Cluster) -> anyhow::Result<usize> {
-    until("a follower in the routes", ROUTE_LIMIT, async || {
+async fn follower_of_first_name(cluster: &Cluster) -> anyhow::Result<usize> {
+    wait_for("a follower in the routes", ROUTE_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let route = routes.iter().flatten().next().context("there are no routes")?;
         let address = route::address(route, 0);
-        let is_there = |it: &&RouteMember| route::address_at(it, 0) == address;
-        let member = route.members.iter().find(is_there).context("no member has the address")?;
+        let has_address = |member: &&RouteMember| route::address_at(member, 0) == address;
+        let member = route.members.iter().find(has_address).context("no member has the address")?;
         ensure!(member.node_id != route.leader_id, "the leader has the address");
         Ok(member.node_id as usize - 1)
     })
@@ -183,17 +194,20 @@ async fn send_to_all_names(
     topic: &str,
     killed: Instant,
 ) -> anyhow::Result<Vec<String>> {
-    let mut resting = BTreeSet::from(["broker-a.0", "broker-a.1", "broker-a.2"]);
+    let mut pending_names = BTreeSet::from(["broker-a.0", "broker-a.1", "broker-a.2"]);
     let mut all = Vec::new();
-    while !resting.is_empty() {
+    while !pending_names.is_empty() {
         let body = format!("{producer} {}", all.len());
         // If a broker name is unreachable, the client immediately retries at another.
         let sent = driver.send(producer, topic, &[&body], json!({})).await;
         let sent = sent.context("a send failed")?;
-        resting.remove(sent["broker"].as_str().context("no broker name")?);
-        ensure!(killed.elapsed() <= REST_MAX, "no message went to {resting:?} in {REST_MAX:?}");
+        pending_names.remove(sent["broker"].as_str().context("no broker name")?);
+        ensure!(
+            killed.elapsed() <= QUEUE_OUTAGE_MAX,
+            "no message went to {pending_names:?} in {QUEUE_OUTAGE_MAX:?}"
+        );
         all.push(body);
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(SEND_INTERVAL).await;
     }
     Ok(all)
 }
@@ -201,16 +215,16 @@ async fn send_to_all_names(
 /// Measures how long the queues of a dead follower are unavailable: until the clients' next route
 /// poll, about 30 s.
 pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
-    stage: &Stage<'_>,
+    ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (topic, group) = (stage.name("topic"), stage.name("group"));
-    let (mut cluster, driver) = start(stage).await?;
+    let (topic, group) = (ctx.name("topic"), ctx.name("group"));
+    let (mut cluster, driver) = start(ctx).await?;
     cluster.create(std::slice::from_ref(&topic), std::slice::from_ref(&group)).await?;
-    let follower = named_follower(&cluster).await?;
+    let follower = follower_of_first_name(&cluster).await?;
     driver.consumer("consumer", &group, &topic, json!({})).await?;
     start_producer(&driver, &topic).await?;
     driver.send("producer", &topic, &["before"], json!({})).await?;
-    driver.until_events("consumer", 1).await?;
+    driver.wait_for_events("consumer", 1).await?;
     cluster.kill(follower)?;
     let killed = Instant::now();
     let sending = async {
@@ -218,8 +232,11 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
         anyhow::Ok(killed.elapsed())
     };
     let reading = async {
-        until("a route without the dead follower", ROUTE_LIMIT, async || {
-            ensure!(named_follower(&cluster).await? != follower, "the dead follower is still in the route");
+        wait_for("a route without the dead follower", ROUTE_TIMEOUT, async || {
+            ensure!(
+                follower_of_first_name(&cluster).await? != follower,
+                "the dead follower is still in the route"
+            );
             Ok(())
         })
         .await?;
@@ -227,11 +244,11 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
         // yet.
         driver.producer("new", &topic, json!({ "timeout_ms": 10_000 })).await?;
         let sent = send_to_all_names(&driver, "new", &topic, killed).await?;
-        until("messages of all broker names", DRAIN_LIMIT, async || {
+        wait_for("messages of all broker names", DRAIN_TIMEOUT, async || {
             let events = driver.events("consumer");
-            let got = bodies(&events);
-            let lacking = sent.iter().find(|body| !got.contains(&body.as_str()));
-            ensure!(lacking.is_none(), "{lacking:?} is missing");
+            let received = sorted_bodies(&events);
+            let missing = sent.iter().find(|body| !received.contains(&body.as_str()));
+            ensure!(missing.is_none(), "{missing:?} is missing");
             Ok(())
         })
         .await?;

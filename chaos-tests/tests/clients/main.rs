@@ -16,7 +16,7 @@ mod members;
 mod order;
 mod produce;
 mod queues;
-mod refuse;
+mod reject;
 mod tools;
 
 use std::collections::HashMap;
@@ -26,10 +26,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Trial};
-use raftmq_chaos_tests::cluster::{Cluster, Size};
-use raftmq_chaos_tests::driver::{Client, Driver, EVENT_LIMIT, bodies};
-use raftmq_chaos_tests::place::ServerSite;
-use raftmq_chaos_tests::{paths, until};
+use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
+use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT, sorted_bodies};
+use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::{paths, wait_for};
 use raftmq_proto::v2::{DeadLetterQueue, MessageType};
 use raftmq_proto::{names, raftmq as wire};
 use serde_json::{Value, json};
@@ -46,10 +46,10 @@ const BROKER_OPTIONS: [&str; 3] = [
 ];
 
 /// The default number of concurrent scenarios. Most scenarios spend most of their time waiting.
-const SCENARIOS_AT_ONCE: usize = 8;
+const CONCURRENT_SCENARIOS: usize = 8;
 /// The time after which a scenario counts as hung. The longest one takes a minute, plus the time
 /// that it waits for others.
-const SCENARIO_LIMIT: Duration = Duration::from_secs(600);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
 /// Only the shard `client-failover` runs them, one at a time.
@@ -61,7 +61,7 @@ const MEASURED: [&str; 4] = [
 ];
 
 /// The scenarios that are skipped for a client, with the reason that `docs/clients.md` shows.
-const LACKING: [(Client, &str, &[&str]); 20] = [
+const UNSUPPORTED: [(Client, &str, &[&str]); 20] = [
     (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
     (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
@@ -74,12 +74,12 @@ const LACKING: [(Client, &str, &[&str]); 20] = [
     (Client::Go, "push consumer only", &[SIMPLE_LITE]),
     (Client::Node, "push consumer only", &[SIMPLE_LITE]),
     (
-        Client::ClassicJava4,
+        Client::RemotingJava4,
         "Java 5 only",
         &["members_share_one_queue", "delayed_messages_can_be_recalled"],
     ),
     (
-        Client::ClassicGo,
+        Client::RemotingGo,
         "Java only",
         &[
             "mqadmin_shows_and_changes",
@@ -87,13 +87,13 @@ const LACKING: [(Client, &str, &[&str]); 20] = [
             "delayed_messages_can_be_recalled",
         ],
     ),
-    (Client::ClassicGo, "no TLS", &["messages_go_through_tls"]),
-    (Client::ClassicGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
+    (Client::RemotingGo, "no TLS", &["messages_go_through_tls"]),
+    (Client::RemotingGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
     (Client::Go, "not tested", &[NAMESPACES]),
     (Client::Python, "not tested", &[NAMESPACES]),
     (Client::Node, "not tested", &[NAMESPACES]),
     (Client::Rust, "not tested", &[NAMESPACES]),
-    (Client::ClassicGo, "not tested", &[NAMESPACES]),
+    (Client::RemotingGo, "not tested", &[NAMESPACES]),
 ];
 
 const NAMESPACES: &str = "namespaces_are_kept_apart";
@@ -111,10 +111,10 @@ const LITE: [&str; 9] = [
 ];
 
 /// The resources that all scenarios share.
-struct Bench {
+struct Fixture {
     runtime: Runtime,
     /// The lock that a `MEASURED` scenario holds while it runs.
-    machine: Mutex<()>,
+    measurement_lock: Mutex<()>,
     directory: PathBuf,
     /// The shared cluster. The first scenario starts it, and it stops after the last one.
     cluster: OnceCell<Cluster>,
@@ -122,7 +122,7 @@ struct Bench {
 }
 
 /// The context of one scenario running with one client.
-struct Stage<'a> {
+struct TestContext<'a> {
     cluster: &'a Cluster,
     driver: &'a Driver,
     client: Client,
@@ -131,31 +131,31 @@ struct Stage<'a> {
 }
 
 /// Runs a scenario with one client.
-type Scenario = fn(&Bench, Client) -> anyhow::Result<()>;
+type Scenario = fn(&Fixture, Client) -> anyhow::Result<()>;
 
 macro_rules! scenarios {
     ($clients:expr => $($module:ident::$name:ident),* $(,)?) => {
         [$((
             stringify!($name),
             $clients.as_slice(),
-            (|bench, client| bench.run(client, stringify!($name), $module::$name)) as Scenario,
+            (|fixture, client| fixture.run(client, stringify!($name), $module::$name)) as Scenario,
         )),*]
     };
 }
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(SCENARIOS_AT_ONCE);
-    let (grpc, classic) = (Client::GRPC, Client::CLASSIC);
-    let all = [grpc.as_slice(), &classic].concat();
-    let bench = Arc::new(Bench {
+    arguments.test_threads.get_or_insert(CONCURRENT_SCENARIOS);
+    let (grpc, remoting) = (Client::GRPC, Client::REMOTING);
+    let all = [grpc.as_slice(), &remoting].concat();
+    let fixture = Arc::new(Fixture {
         runtime: Runtime::new()?,
-        machine: Mutex::default(),
+        measurement_lock: Mutex::default(),
         directory: paths::scratch("clients")?,
         cluster: OnceCell::new(),
         drivers: all.iter().map(|client| (*client, OnceCell::new())).collect(),
     });
-    let of_grpc = scenarios![grpc =>
+    let grpc_scenarios = scenarios![grpc =>
         // Start the longest scenarios first.
         lite::who_subscribes_last_has_an_exclusive_lite_topic,
         lite::lite_topics_of_a_dead_consumer_go_to_another,
@@ -165,7 +165,7 @@ fn main() -> anyhow::Result<()> {
         deliver::the_invisible_time_can_be_changed,
         deliver::groups_get_everything_and_members_share_it,
         deliver::higher_priorities_come_first,
-        refuse::topics_take_messages_of_their_types,
+        reject::topics_take_messages_of_their_types,
         order::message_groups_keep_their_order,
         order::the_last_attempt_lets_a_message_group_go_on,
         lite::lite_subscriptions_come_and_go,
@@ -177,7 +177,7 @@ fn main() -> anyhow::Result<()> {
         // See `MEASURED`.
         failover::message_groups_do_not_notice_that_the_leader_died,
     ];
-    let of_all = scenarios![all =>
+    let common_scenarios = scenarios![all =>
         produce::each_way_to_send_stores_once,
         produce::delayed_messages_come_when_they_are_due,
         produce::delayed_messages_can_be_recalled,
@@ -187,9 +187,9 @@ fn main() -> anyhow::Result<()> {
         deliver::failed_messages_come_again_and_end_as_dead_letters,
         deliver::thousands_of_messages_come_once,
         produce::a_message_comes_as_it_was_sent,
-        refuse::what_cannot_work_is_refused,
+        reject::what_cannot_work_is_refused,
     ];
-    let of_classic = scenarios![classic =>
+    let remoting_scenarios = scenarios![remoting =>
         produce::a_request_is_answered,
         produce::a_send_leaves_a_trace,
         produce::messages_go_through_tls,
@@ -211,23 +211,26 @@ fn main() -> anyhow::Result<()> {
     let mut trials = Vec::new();
     let columns: Vec<_> = all.iter().map(|client| client.name()).collect();
     let mut documented = vec![format!("| test | {} |", columns.join(" | "))];
-    for (name, clients, scenario) in of_grpc.into_iter().chain(of_all).chain(of_classic) {
-        let lacks = |client: Client| {
-            let lacking =
-                LACKING.iter().find(|(who, _, what)| *who == client && what.contains(&name));
-            lacking.map(|(_, why, _)| *why)
+    for (name, clients, scenario) in
+        grpc_scenarios.into_iter().chain(common_scenarios).chain(remoting_scenarios)
+    {
+        let skip_reason = |client: Client| {
+            let entry = UNSUPPORTED.iter().find(|(skipped_client, _, scenarios)| {
+                *skipped_client == client && scenarios.contains(&name)
+            });
+            entry.map(|(_, reason, _)| *reason)
         };
-        let cell = |client: &Client| match lacks(*client) {
+        let cell = |client: &Client| match skip_reason(*client) {
             _ if !clients.contains(client) => "–".to_owned(),
-            Some(why) => format!("❌ {why}"),
+            Some(reason) => format!("❌ {reason}"),
             None => "✓".to_owned(),
         };
         let cells: Vec<_> = all.iter().map(cell).collect();
         documented.push(format!("| `{name}` | {} |", cells.join(" | ")));
-        for client in clients.iter().copied().filter(|client| lacks(*client).is_none()) {
-            let bench = Arc::clone(&bench);
+        for client in clients.iter().copied().filter(|client| skip_reason(*client).is_none()) {
+            let fixture = Arc::clone(&fixture);
             let test =
-                move || scenario(&bench, client).map_err(|error| format!("{error:#}").into());
+                move || scenario(&fixture, client).map_err(|error| format!("{error:#}").into());
             let trial = Trial::test(format!("{}_{name}", client.name()), test);
             trials.push(trial.with_ignored_flag(MEASURED.contains(&name)));
         }
@@ -238,30 +241,33 @@ fn main() -> anyhow::Result<()> {
     let conclusion = libtest_mimic::run(&arguments, trials);
     // The scenario threads have finished, so this is the last reference, and dropping it stops the
     // cluster.
-    drop(Arc::into_inner(bench));
+    drop(Arc::into_inner(fixture));
     conclusion.exit()
 }
 
-/// Checks that `docs/clients.md` has a line ending with each of `ends`. Its table has a column for
+/// Checks that `docs/clients.md` has a line ending with each of `row_suffixes`. Its table has a column for
 /// each client, and gives the reason for every skipped scenario.
-fn ensure_documented(ends: &[String]) -> anyhow::Result<()> {
+fn ensure_documented(row_suffixes: &[String]) -> anyhow::Result<()> {
     let page = include_str!("../../../docs/clients.md");
-    for end in ends {
-        ensure!(page.lines().any(|line| line.ends_with(end.as_str())), "no line ends with {end}");
+    for suffix in row_suffixes {
+        ensure!(
+            page.lines().any(|line| line.ends_with(suffix.as_str())),
+            "no line ends with {suffix}"
+        );
     }
     Ok(())
 }
 
-impl Bench {
+impl Fixture {
     fn run(
         &self,
         client: Client,
         scenario: &'static str,
-        act: impl AsyncFnOnce(&Stage<'_>) -> anyhow::Result<()>,
+        body: impl AsyncFnOnce(&TestContext<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         self.runtime.block_on(async {
-            let _machine = match MEASURED.contains(&scenario) {
-                true => Some(self.machine.lock().await),
+            let _guard = match MEASURED.contains(&scenario) {
+                true => Some(self.measurement_lock.lock().await),
                 false => None,
             };
             let cluster = self.cluster.get_or_try_init(|| self.start()).await?;
@@ -275,16 +281,17 @@ impl Bench {
             // In `rocketmq-client-go` 2.1.2, `Shutdown` closes a channel that `putMessage` may be
             // about to send on, and the panic ends the process. Each of its scenarios therefore
             // has its own process, which is killed instead of shut down.
-            let own = (client == Client::ClassicGo)
+            let dedicated = (client == Client::RemotingGo)
                 .then(|| {
                     start_driver(client, cluster, &directory.join(client.name()).join(scenario))
                 })
                 .transpose()?;
-            let driver = own.as_ref().unwrap_or(shared);
-            let stage = Stage { cluster, driver, client, directory, scenario };
-            let outcome = timeout(SCENARIO_LIMIT, act(&stage)).await;
-            let outcome = outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the scenario timed out")));
-            shared.stop_all(&stage.name(""));
+            let driver = dedicated.as_ref().unwrap_or(shared);
+            let ctx = TestContext { cluster, driver, client, directory, scenario };
+            let outcome = timeout(SCENARIO_TIMEOUT, body(&ctx)).await;
+            let outcome =
+                outcome.unwrap_or_else(|_| Err(anyhow::anyhow!("the scenario timed out")));
+            shared.stop_all(&ctx.name(""));
             let outcome = outcome.or_else(|error| driver.ensure_alive().and(Err(error)));
             outcome.map_err(|error| error.context(format!("logs: {}", directory.display())))
         })
@@ -292,8 +299,8 @@ impl Bench {
 
     async fn start(&self) -> anyhow::Result<Cluster> {
         let directory = &self.directory;
-        let place = |name: &str| ServerSite::loopback(directory, name);
-        Cluster::start_at(directory, Size::default(), &BROKER_OPTIONS, place).await
+        let site_for = |name: &str| ServerSite::loopback(directory, name);
+        Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await
     }
 }
 
@@ -314,7 +321,7 @@ async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     let topic = format!("first-{}", driver.client.name());
     cluster.create(std::slice::from_ref(&topic), &[]).await?;
     let mut attempt = 0;
-    until("a first message", EVENT_LIMIT, async || {
+    wait_for("a first message", EVENT_TIMEOUT, async || {
         attempt += 1;
         let producer = format!("{topic}-{attempt}");
         driver.producer(&producer, &topic, json!({})).await?;
@@ -324,47 +331,55 @@ async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Stage<'_> {
+impl TestContext<'_> {
     /// Returns a name that is unique to this scenario and client.
-    fn name(&self, what: &str) -> String {
-        format!("{}-{}-{what}", self.scenario, self.client.name())
+    fn name(&self, suffix: &str) -> String {
+        format!("{}-{}-{suffix}", self.scenario, self.client.name())
     }
 
     /// Creates a topic for normal messages with `queue_count` queues.
     async fn topic(&self, queue_count: u32) -> anyhow::Result<String> {
-        self.make_topic("topic", wire::CreateTopicRequest { queue_count, ..Default::default() })
+        self.create_topic("topic", wire::CreateTopicRequest { queue_count, ..Default::default() })
             .await
     }
 
     /// Creates a topic that accepts the given message types.
-    async fn topic_of(&self, what: &str, types: &[MessageType]) -> anyhow::Result<String> {
+    async fn topic_with_types(
+        &self,
+        suffix: &str,
+        types: &[MessageType],
+    ) -> anyhow::Result<String> {
         let message_types = types.iter().copied().map(Into::into).collect();
         let topic = wire::CreateTopicRequest { message_types, ..Default::default() };
-        self.make_topic(what, topic).await
+        self.create_topic(suffix, topic).await
     }
 
-    async fn make_topic(
+    async fn create_topic(
         &self,
-        what: &str,
-        how: wire::CreateTopicRequest,
+        suffix: &str,
+        settings: wire::CreateTopicRequest,
     ) -> anyhow::Result<String> {
-        let topic = wire::CreateTopicRequest { name: self.name(what), ..how };
-        self.cluster.create_as(std::slice::from_ref(&topic), &[]).await?;
+        let topic = wire::CreateTopicRequest { name: self.name(suffix), ..settings };
+        self.cluster.create_with(std::slice::from_ref(&topic), &[]).await?;
         Ok(topic.name)
     }
 
     /// Creates a consumer group with the given settings. Groups with default settings are created
     /// automatically.
-    async fn group(&self, what: &str, how: wire::CreateGroupRequest) -> anyhow::Result<String> {
-        let group = wire::CreateGroupRequest { name: self.name(what), ..how };
-        self.cluster.create_as(&[], std::slice::from_ref(&group)).await?;
+    async fn group(
+        &self,
+        suffix: &str,
+        settings: wire::CreateGroupRequest,
+    ) -> anyhow::Result<String> {
+        let group = wire::CreateGroupRequest { name: self.name(suffix), ..settings };
+        self.cluster.create_with(&[], std::slice::from_ref(&group)).await?;
         Ok(group.name)
     }
 
     /// Returns the kind of consumer to use for plain reading: simple, or push for remoting clients,
     /// which have no simple consumer.
     fn simple_or_push(&self) -> &'static str {
-        if self.client.is_classic() { "push" } else { "simple" }
+        if self.client.is_remoting() { "push" } else { "simple" }
     }
 
     /// Starts another driver process for the same client.
@@ -383,10 +398,10 @@ impl Stage<'_> {
     }
 
     /// Waits until `group` has acknowledged every message, after which nothing is redelivered.
-    async fn until_consumed(&self, group: &str) -> anyhow::Result<()> {
-        until("all messages to be acknowledged", EVENT_LIMIT, async || {
-            let left = self.cluster.unconsumed(group).await?;
-            ensure!(left == 0, "{left} messages are left");
+    async fn wait_until_consumed(&self, group: &str) -> anyhow::Result<()> {
+        wait_for("all messages to be acknowledged", EVENT_TIMEOUT, async || {
+            let unacked = self.cluster.unconsumed(group).await?;
+            ensure!(unacked == 0, "{unacked} messages are left");
             Ok(())
         })
         .await
@@ -394,29 +409,37 @@ impl Stage<'_> {
 
     /// Waits until the message of `topic` with this `body` is the only dead letter of `group`, and
     /// reads it as an application would.
-    async fn until_dead(&self, group: &str, topic: &str, body: &str) -> anyhow::Result<()> {
-        let (reader, letters) = (self.name("dead"), names::dead_letter_topic(group));
-        until("the dead-letter topic", EVENT_LIMIT, async || {
+    async fn wait_for_dead_letter(
+        &self,
+        group: &str,
+        topic: &str,
+        body: &str,
+    ) -> anyhow::Result<()> {
+        let (reader, dead_letter_topic) = (self.name("dead"), names::dead_letter_topic(group));
+        wait_for("the dead-letter topic", EVENT_TIMEOUT, async || {
             for server in self.cluster.routes().await? {
                 let mut topics = server.iter().flat_map(|route| &route.topics);
-                ensure!(topics.any(|topic| topic.name == letters), "{letters} has no route");
+                ensure!(
+                    topics.any(|topic| topic.name == dead_letter_topic),
+                    "{dead_letter_topic} has no route"
+                );
             }
             Ok(())
         })
         .await?;
         let kind = json!({ "kind": self.simple_or_push() });
-        self.driver.consumer(&reader, &format!("{reader}-group"), &letters, kind).await?;
-        let events = self.driver.until_events(&reader, 1).await?;
-        ensure!(bodies(&events) == [body], "{events:?}");
-        if self.client.is_classic() {
+        self.driver.consumer(&reader, &format!("{reader}-group"), &dead_letter_topic, kind).await?;
+        let events = self.driver.wait_for_events(&reader, 1).await?;
+        ensure!(sorted_bodies(&events) == [body], "{events:?}");
+        if self.client.is_remoting() {
             return Ok(());
         }
         // Clients do not expose the origin of a dead letter, so read it from the broker.
-        let stored = self.cluster.messages(&letters).await?;
+        let stored = self.cluster.messages(&dead_letter_topic).await?;
         let origins: Vec<_> = stored
             .into_iter()
             .filter_map(|message| message.system_properties)
-            .map(|it| (it.message_id, it.dead_letter_queue))
+            .map(|properties| (properties.message_id, properties.dead_letter_queue))
             .collect();
         let message_id = events[0]["message_id"].as_str().context("no message id")?.to_owned();
         let origin = DeadLetterQueue { topic: topic.to_owned(), message_id: message_id.clone() };
@@ -426,7 +449,7 @@ impl Stage<'_> {
 }
 
 /// Returns the events of several clients of one driver in chronological order.
-fn merged(driver: &Driver, clients: &[&str]) -> Vec<Value> {
+fn merged_events(driver: &Driver, clients: &[&str]) -> Vec<Value> {
     let mut events: Vec<Value> = clients.iter().flat_map(|id| driver.events(id)).collect();
     events.sort_by_key(|event| event["order"].as_u64());
     events
@@ -440,13 +463,13 @@ async fn receive(
     invisible: Duration,
 ) -> anyhow::Result<Vec<Value>> {
     let mut messages = Vec::new();
-    let came = async {
+    let receiving = async {
         while messages.len() < count {
             messages.extend(driver.receive(consumer, count - messages.len(), invisible).await?);
         }
         anyhow::Ok(())
     };
-    let came = timeout(EVENT_LIMIT, came).await;
-    came.with_context(|| format!("timed out waiting for {count} messages"))??;
+    let result = timeout(EVENT_TIMEOUT, receiving).await;
+    result.with_context(|| format!("timed out waiting for {count} messages"))??;
     Ok(messages)
 }

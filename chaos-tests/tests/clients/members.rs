@@ -4,51 +4,51 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
-use raftmq_chaos_tests::driver::{Driver, EVENT_LIMIT};
-use raftmq_chaos_tests::{report_measurement, until};
+use raftmq_chaos_tests::driver::{Driver, EVENT_TIMEOUT};
+use raftmq_chaos_tests::{report_measurement, wait_for};
 use serde_json::{Value, json};
 
-use crate::Stage;
+use crate::TestContext;
 
 /// Clients that get no notification rebalance every 20 s. Queues that move within half of that
 /// show that the broker sent one.
-const MOVED_WITHIN_MS: u64 = 10_000;
+const REBALANCE_TIMEOUT_MS: u64 = 10_000;
 /// The time for both members to settle on their assigned queues.
-const SETTLED: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(20);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
+const SEND_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the milliseconds from `since_ms` until `consumer` receives a message that satisfies
-/// `counts`.
-async fn first_after(
+/// `predicate`.
+async fn ms_until_first_message(
     driver: &Driver,
     consumer: &str,
     since_ms: u64,
-    counts: impl Fn(&Value) -> bool,
+    predicate: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<u64> {
-    until(&format!("a message for {consumer}"), EVENT_LIMIT, async || {
+    wait_for(&format!("a message for {consumer}"), EVENT_TIMEOUT, async || {
         let events = driver.events(consumer);
-        let counted = events.iter().filter(|event| counts(event));
-        let after_ms = counted.filter_map(|event| event["at_ms"].as_u64()?.checked_sub(since_ms));
+        let matching = events.iter().filter(|event| predicate(event));
+        let after_ms = matching.filter_map(|event| event["at_ms"].as_u64()?.checked_sub(since_ms));
         after_ms.min().context("no message has arrived")
     })
     .await
 }
 
 /// Measures the rebalance time when a member joins, stops and is killed.
-pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()> {
-    let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
-    let (producer, stays) = (stage.name("producer"), stage.name("stays"));
-    driver.consumer(&stays, &group, &topic, json!({})).await?;
+pub async fn queues_move_within_a_second(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
+    let (producer, survivor) = (ctx.name("producer"), ctx.name("stays"));
+    driver.consumer(&survivor, &group, &topic, json!({})).await?;
     driver.producer(&producer, &topic, json!({})).await?;
-    let another = stage.another_driver("another")?;
+    let another = ctx.another_driver("another")?;
     // Warm up the second process, so that class loading is not measured.
-    let warm = stage.name("warm");
+    let warm = ctx.name("warm");
     another.consumer(&warm, &format!("{warm}-group"), &topic, json!({})).await?;
     let sending = async {
         for number in 0.. {
-            let how = json!({ "how": "select", "key": number.to_string() });
-            driver.send(&producer, &topic, &[&number.to_string()], how).await?;
-            tokio::time::sleep(PAUSE).await;
+            let options = json!({ "how": "select", "key": number.to_string() });
+            driver.send(&producer, &topic, &[&number.to_string()], options).await?;
+            tokio::time::sleep(SEND_INTERVAL).await;
         }
         Ok(())
     };
@@ -56,34 +56,35 @@ pub async fn queues_move_within_a_second(stage: &Stage<'_>) -> anyhow::Result<()
     let join = async |driver: &Driver, member: &str| {
         let since_ms = now_ms();
         driver.consumer(member, &group, &topic, json!({})).await?;
-        let waited_ms = first_after(driver, member, since_ms, |_| true).await?;
-        tokio::time::sleep(SETTLED).await;
+        let waited_ms = ms_until_first_message(driver, member, since_ms, |_| true).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
         anyhow::Ok((waited_ms, driver.events(member)))
     };
-    let take_over = async |since_ms: u64, got: &[Value]| {
-        let has_moved = |event: &Value| got.iter().any(|it| it["queue"] == event["queue"]);
-        first_after(driver, &stays, since_ms, has_moved).await
+    let take_over = async |since_ms: u64, received: &[Value]| {
+        let has_moved =
+            |event: &Value| received.iter().any(|earlier| earlier["queue"] == event["queue"]);
+        ms_until_first_message(driver, &survivor, since_ms, has_moved).await
     };
     let moving = async {
-        another.until_events(&warm, 1).await?;
-        let (ends, dies) = (stage.name("ends"), stage.name("dies"));
-        let (came_ms, got) = join(&another, &ends).await?;
+        another.wait_for_events(&warm, 1).await?;
+        let (stopped, killed) = (ctx.name("ends"), ctx.name("dies"));
+        let (joined_ms, received) = join(&another, &stopped).await?;
         let since_ms = now_ms();
-        another.ask("stop", &ends, json!({})).await?;
-        let ended_ms = take_over(since_ms, &got).await?;
-        let (_, got) = join(&another, &dies).await?;
+        another.request("stop", &stopped, json!({})).await?;
+        let stopped_ms = take_over(since_ms, &received).await?;
+        let (_, received) = join(&another, &killed).await?;
         let since_ms = now_ms();
         drop(another);
-        anyhow::Ok([came_ms, ended_ms, take_over(since_ms, &got).await?])
+        anyhow::Ok([joined_ms, stopped_ms, take_over(since_ms, &received).await?])
     };
     let moved_ms = tokio::select! {
         moved = moving => moved?,
         ended = sending => return ended,
     };
     println!("rebalance times in ms after a member joined, stopped and was killed: {moved_ms:?}");
-    ensure!(moved_ms.iter().all(|it| *it < MOVED_WITHIN_MS), "{moved_ms:?} ms");
+    ensure!(moved_ms.iter().all(|ms| *ms < REBALANCE_TIMEOUT_MS), "{moved_ms:?} ms");
     for ms in moved_ms {
-        report_measurement(&format!("rebalance_{}_ms", stage.client.name()), ms.into());
+        report_measurement(&format!("rebalance_{}_ms", ctx.client.name()), ms.into());
     }
     Ok(())
 }

@@ -5,61 +5,62 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies, in_turn};
-use raftmq_chaos_tests::driver_load::ensure_one_reader;
-use raftmq_chaos_tests::until;
+use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
+use raftmq_chaos_tests::driver_workload::ensure_one_reader;
+use raftmq_chaos_tests::wait_for;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest};
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
 
-use crate::{Stage, merged, receive};
+use crate::{TestContext, merged_events, receive};
 
 /// The names of the message groups or lite topics. Each body has the form `<name>-<number>`.
 pub const COLOURS: [&str; 3] = ["red", "green", "blue"];
 /// The number of messages for each name.
-pub const EACH: usize = 8;
+pub const MESSAGES_PER_NAME: usize = 8;
 /// The time until an unacknowledged message is redelivered. All other messages arrive earlier.
-const INVISIBLE: Duration = Duration::from_secs(20);
+const INVISIBLE_DURATION: Duration = Duration::from_secs(20);
 
 /// The unit within which messages are ordered.
 #[derive(Clone, Copy, PartialEq)]
-pub enum Lane {
+pub enum OrderingScope {
     MessageGroup,
     LiteTopic,
 }
 
-impl Lane {
+impl OrderingScope {
     /// Creates a topic and a FIFO consumer group, and starts a producer. Returns the topic and
     /// group names.
     pub async fn prepare(
         self,
-        stage: &Stage<'_>,
+        ctx: &TestContext<'_>,
         group: CreateGroupRequest,
     ) -> anyhow::Result<(String, String)> {
         let types = match self {
             Self::MessageGroup => MessageType::Fifo,
             Self::LiteTopic => MessageType::Lite,
         };
-        let topic = stage.topic_of("topic", &[types]).await?;
-        let group = stage.group("group", CreateGroupRequest { fifo: true, ..group }).await?;
-        stage.driver.producer(&stage.name("producer"), &topic, json!({})).await?;
+        let topic = ctx.topic_with_types("topic", &[types]).await?;
+        let group = ctx.group("group", CreateGroupRequest { fifo: true, ..group }).await?;
+        ctx.driver.producer(&ctx.name("producer"), &topic, json!({})).await?;
         Ok((topic, group))
     }
 
     /// Sends `bodies` one at a time, each to the message group or lite topic that its prefix names.
     pub async fn send(
         self,
-        stage: &Stage<'_>,
+        ctx: &TestContext<'_>,
         topic: &str,
         bodies: &[impl AsRef<str>],
     ) -> anyhow::Result<()> {
         for body in bodies {
-            let (name, _) = body.as_ref().rsplit_once('-').context("the body has no number suffix")?;
-            let how = match self {
+            let (name, _) =
+                body.as_ref().rsplit_once('-').context("the body has no number suffix")?;
+            let options = match self {
                 Self::MessageGroup => json!({ "message_group": name }),
                 Self::LiteTopic => json!({ "lite_topic": name }),
             };
-            stage.driver.send(&stage.name("producer"), topic, &[body.as_ref()], how).await?;
+            ctx.driver.send(&ctx.name("producer"), topic, &[body.as_ref()], options).await?;
         }
         Ok(())
     }
@@ -67,21 +68,21 @@ impl Lane {
     /// Starts a consumer and, for lite topics, subscribes it to `names`. Returns the consumer's ID.
     async fn consumer(
         self,
-        stage: &Stage<'_>,
+        ctx: &TestContext<'_>,
         topic: &str,
         group: &str,
         names: &[&str],
-        more: Value,
+        base_options: Value,
     ) -> anyhow::Result<String> {
-        let (id, mut how) = (stage.name("consumer"), more);
+        let (id, mut options) = (ctx.name("consumer"), base_options);
         if self == Self::MessageGroup {
-            stage.driver.consumer(&id, group, topic, how).await?;
+            ctx.driver.consumer(&id, group, topic, options).await?;
             return Ok(id);
         }
-        how["kind"] = format!("lite_{}", how["kind"].as_str().unwrap_or("push")).into();
-        stage.driver.consumer(&id, group, topic, how).await?;
+        options["kind"] = format!("lite_{}", options["kind"].as_str().unwrap_or("push")).into();
+        ctx.driver.consumer(&id, group, topic, options).await?;
         for name in names {
-            subscribe(stage, &id, name).await?;
+            subscribe(ctx, &id, name).await?;
         }
         Ok(id)
     }
@@ -89,157 +90,178 @@ impl Lane {
 
 /// Subscribes to a lite topic, with retries: the Python simple consumer allows no subscriptions
 /// until it has received the broker's settings.
-pub async fn subscribe(stage: &Stage<'_>, consumer: &str, lite_topic: &str) -> anyhow::Result<()> {
-    let what = json!({ "lite_topic": lite_topic });
-    until("the subscription", EVENT_LIMIT, async || {
-        stage.driver.ask("subscribe", consumer, what.clone()).await.map(drop)
+pub async fn subscribe(
+    ctx: &TestContext<'_>,
+    consumer: &str,
+    lite_topic: &str,
+) -> anyhow::Result<()> {
+    let arguments = json!({ "lite_topic": lite_topic });
+    wait_for("the subscription", EVENT_TIMEOUT, async || {
+        ctx.driver.request("subscribe", consumer, arguments.clone()).await.map(drop)
     })
     .await
 }
 
 /// Returns the bodies of all messages for `names`, interleaved round-robin.
-pub fn each(names: &[&str]) -> Vec<String> {
-    (0..EACH).flat_map(|number| names.iter().map(move |name| format!("{name}-{number}"))).collect()
+pub fn interleaved_bodies(names: &[&str]) -> Vec<String> {
+    (0..MESSAGES_PER_NAME)
+        .flat_map(|number| names.iter().map(move |name| format!("{name}-{number}")))
+        .collect()
 }
 
 /// Checks that exactly the messages for `names` arrived, each once and in order.
 pub fn ensure_order(events: &[Value], names: &[&str]) -> anyhow::Result<()> {
-    let came = in_turn(events);
-    ensure!(came.len() == names.len() * EACH, "received {} messages: {came:?}", came.len());
+    let received = bodies_in_order(events);
+    ensure!(
+        received.len() == names.len() * MESSAGES_PER_NAME,
+        "received {} messages: {received:?}",
+        received.len()
+    );
     for name in names {
-        let own = came.iter().filter(|body| body.rsplit_once('-').is_some_and(|it| it.0 == *name));
-        ensure!(own.copied().eq(each(&[*name])), "{name}: {came:?}");
+        let matching = received
+            .iter()
+            .filter(|body| body.rsplit_once('-').is_some_and(|parts| parts.0 == *name));
+        ensure!(matching.copied().eq(interleaved_bodies(&[*name])), "{name}: {received:?}");
     }
     Ok(())
 }
 
-pub async fn message_groups_keep_their_order(stage: &Stage<'_>) -> anyhow::Result<()> {
-    let (driver, lane) = (stage.driver, Lane::MessageGroup);
-    let (topic, group) = lane.prepare(stage, CreateGroupRequest::default()).await?;
-    lane.send(stage, &topic, &each(&COLOURS)).await?;
-    let (one, two) = (stage.name("one"), stage.name("two"));
+pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+    let (driver, scope) = (ctx.driver, OrderingScope::MessageGroup);
+    let (topic, group) = scope.prepare(ctx, CreateGroupRequest::default()).await?;
+    scope.send(ctx, &topic, &interleaved_bodies(&COLOURS)).await?;
+    let (one, two) = (ctx.name("one"), ctx.name("two"));
     for consumer in [&one, &two] {
         driver.consumer(consumer, &group, &topic, json!({ "kind": "simple" })).await?;
     }
     let member = async |consumer: &str| {
-        while merged(driver, &[&one, &two]).len() < COLOURS.len() * EACH {
-            driver.take(consumer, 4).await?;
+        while merged_events(driver, &[&one, &two]).len() < COLOURS.len() * MESSAGES_PER_NAME {
+            driver.receive_and_ack(consumer, 4).await?;
         }
         anyhow::Ok(())
     };
     tokio::try_join!(member(&one), member(&two))?;
-    ensure_order(&merged(driver, &[&one, &two]), &COLOURS)?;
+    ensure_order(&merged_events(driver, &[&one, &two]), &COLOURS)?;
 
-    let in_order = CreateGroupRequest { fifo: true, ..Default::default() };
-    let (other, group) = (stage.name("other"), stage.group("other-group", in_order).await?);
+    let fifo = CreateGroupRequest { fifo: true, ..Default::default() };
+    let (other, group) = (ctx.name("other"), ctx.group("other-group", fifo).await?);
     driver.consumer(&other, &group, &topic, json!({})).await?;
-    ensure_order(&driver.until_events(&other, COLOURS.len() * EACH).await?, &COLOURS)
+    ensure_order(
+        &driver.wait_for_events(&other, COLOURS.len() * MESSAGES_PER_NAME).await?,
+        &COLOURS,
+    )
 }
 
 /// Checks that a message group with an in-flight message does not block other message groups.
 pub async fn a_message_group_that_is_out_holds_up_no_other(
-    stage: &Stage<'_>,
+    ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    one_that_is_out_holds_up_no_other(stage, Lane::MessageGroup).await
+    check_inflight_message_blocks_only_its_scope(ctx, OrderingScope::MessageGroup).await
 }
 
 /// Leaves the first red message unacknowledged, and checks that the other colours continue and red
 /// is then redelivered in order.
-pub async fn one_that_is_out_holds_up_no_other(
-    stage: &Stage<'_>,
-    lane: Lane,
+pub async fn check_inflight_message_blocks_only_its_scope(
+    ctx: &TestContext<'_>,
+    scope: OrderingScope,
 ) -> anyhow::Result<()> {
-    let driver = stage.driver;
-    let (topic, group) = lane.prepare(stage, CreateGroupRequest::default()).await?;
+    let driver = ctx.driver;
+    let (topic, group) = scope.prepare(ctx, CreateGroupRequest::default()).await?;
     let simple = json!({ "kind": "simple" });
-    let consumer = lane.consumer(stage, &topic, &group, &COLOURS, simple).await?;
-    let sent = each(&COLOURS);
-    lane.send(stage, &topic, &sent[..1]).await?;
-    let out = receive(driver, &consumer, 1, INVISIBLE).await?;
-    ensure!(in_turn(&out) == ["red-0"], "{out:?}");
-    lane.send(stage, &topic, &sent[1..]).await?;
-    let events = driver.until_events(&consumer, sent.len()).await?;
+    let consumer = scope.consumer(ctx, &topic, &group, &COLOURS, simple).await?;
+    let sent = interleaved_bodies(&COLOURS);
+    scope.send(ctx, &topic, &sent[..1]).await?;
+    let inflight = receive(driver, &consumer, 1, INVISIBLE_DURATION).await?;
+    ensure!(bodies_in_order(&inflight) == ["red-0"], "{inflight:?}");
+    scope.send(ctx, &topic, &sent[1..]).await?;
+    let events = driver.wait_for_events(&consumer, sent.len()).await?;
     ensure_order(&events, &COLOURS)?;
-    let (others, red) = events.split_at(sent.len() - EACH);
-    let is_red = |event: &Value| event["body"].as_str().is_some_and(|it| it.starts_with("red"));
-    ensure!(!others.iter().any(is_red), "received {:?} while red-0 was in flight", in_turn(others));
+    let (others, red) = events.split_at(sent.len() - MESSAGES_PER_NAME);
+    let is_red = |event: &Value| event["body"].as_str().is_some_and(|body| body.starts_with("red"));
+    ensure!(
+        !others.iter().any(is_red),
+        "received {:?} while red-0 was in flight",
+        bodies_in_order(others)
+    );
     ensure!(red[0]["attempt"] == 2, "{}", red[0]);
     Ok(())
 }
 
 /// Checks that a message group resumes once its failing message has been dead-lettered.
-pub async fn the_last_attempt_lets_a_message_group_go_on(stage: &Stage<'_>) -> anyhow::Result<()> {
-    the_last_attempt_lets_others_go_on(stage, Lane::MessageGroup).await
+pub async fn the_last_attempt_lets_a_message_group_go_on(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
+    check_dead_lettering_unblocks_the_scope(ctx, OrderingScope::MessageGroup).await
 }
 
 /// Fails the first red message on every attempt, and checks that green continues and the later red
 /// messages arrive after the last attempt.
-pub async fn the_last_attempt_lets_others_go_on(
-    stage: &Stage<'_>,
-    lane: Lane,
+pub async fn check_dead_lettering_unblocks_the_scope(
+    ctx: &TestContext<'_>,
+    scope: OrderingScope,
 ) -> anyhow::Result<()> {
-    let driver = stage.driver;
+    let driver = ctx.driver;
     let backoff = Some(Backoff { delays_ms: vec![3_000], ..Default::default() });
-    let three = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
-    let (topic, group) = lane.prepare(stage, three).await?;
+    let settings = CreateGroupRequest { max_attempts: 3, backoff, ..Default::default() };
+    let (topic, group) = scope.prepare(ctx, settings).await?;
     let failing = json!({ "failures": { "red-0": 99 } });
     // The Go client continues with the next message of a response when one fails. To test that
     // case, all red messages are sent before its first receive.
-    let red_waits = stage.client == Client::Go && lane == Lane::MessageGroup;
-    if red_waits {
-        lane.send(stage, &topic, &["red-0", "red-1", "red-2"]).await?;
+    let send_red_first = ctx.client == Client::Go && scope == OrderingScope::MessageGroup;
+    if send_red_first {
+        scope.send(ctx, &topic, &["red-0", "red-1", "red-2"]).await?;
     }
-    let consumer = lane.consumer(stage, &topic, &group, &["red", "green"], failing).await?;
-    if !red_waits {
+    let consumer = scope.consumer(ctx, &topic, &group, &["red", "green"], failing).await?;
+    if !send_red_first {
         // Send the failing message alone, because some clients block all messages that arrived with
         // it.
-        lane.send(stage, &topic, &["red-0"]).await?;
+        scope.send(ctx, &topic, &["red-0"]).await?;
     }
-    driver.until_events(&consumer, 1).await?;
-    lane.send(stage, &topic, &["green-0"]).await?;
-    if !red_waits {
-        lane.send(stage, &topic, &["red-1", "red-2"]).await?;
+    driver.wait_for_events(&consumer, 1).await?;
+    scope.send(ctx, &topic, &["green-0"]).await?;
+    if !send_red_first {
+        scope.send(ctx, &topic, &["red-1", "red-2"]).await?;
     }
     // The Node.js client does not support a customized backoff, and dead-letters after the first
     // attempt.
-    let attempts = if stage.client == Client::Node { 1 } else { 3 };
-    let events = driver.until_events(&consumer, attempts + 3).await?;
-    let came = in_turn(&events);
-    let red: Vec<&str> = came.iter().copied().filter(|body| *body != "green-0").collect();
-    ensure!(red == [&vec!["red-0"; attempts][..], &["red-1", "red-2"]].concat(), "{came:?}");
-    let place = |wanted: &str| came.iter().position(|body| *body == wanted);
-    ensure!(attempts == 1 || place("green-0") < place("red-1"), "{came:?}");
+    let attempts = if ctx.client == Client::Node { 1 } else { 3 };
+    let events = driver.wait_for_events(&consumer, attempts + 3).await?;
+    let received = bodies_in_order(&events);
+    let red: Vec<&str> = received.iter().copied().filter(|body| *body != "green-0").collect();
+    ensure!(red == [&vec!["red-0"; attempts][..], &["red-1", "red-2"]].concat(), "{received:?}");
+    let position = |wanted: &str| received.iter().position(|body| *body == wanted);
+    ensure!(attempts == 1 || position("green-0") < position("red-1"), "{received:?}");
     // The Python client does not count attempts.
-    if stage.client != Client::Python {
+    if ctx.client != Client::Python {
         let failed = events.iter().filter(|event| event["body"] == "red-0");
         let numbers: Vec<_> = failed.map(|event| event["attempt"].as_u64()).collect();
         ensure!(numbers == (1..=attempts as u64).map(Some).collect::<Vec<_>>(), "{numbers:?}");
     }
-    stage.until_dead(&group, &topic, "red-0").await
+    ctx.wait_for_dead_letter(&group, &topic, "red-0").await
 }
 
-pub async fn ordered_messages_stay_in_order(stage: &Stage<'_>) -> anyhow::Result<()> {
+pub async fn ordered_messages_stay_in_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 90;
-    let (driver, topic, group) = (stage.driver, stage.topic(8).await?, stage.name("group"));
-    let producer = stage.name("producer");
-    let consumers = [stage.name("one"), stage.name("other")];
+    let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
+    let producer = ctx.name("producer");
+    let consumers = [ctx.name("one"), ctx.name("other")];
     for consumer in &consumers {
         // One message in ten fails once and blocks the later messages of its queue.
         let failures: serde_json::Map<String, Value> =
-            (0..COUNT).step_by(10).map(|it| (format!("{it:03}"), json!(1))).collect();
+            (0..COUNT).step_by(10).map(|number| (format!("{number:03}"), json!(1))).collect();
         let orderly = json!({ "kind": "orderly", "failures": failures });
         driver.consumer(consumer, &group, &topic, orderly).await?;
     }
     driver.producer(&producer, &topic, json!({})).await?;
     for number in 0..COUNT {
-        let how = json!({ "how": "select", "key": format!("key{}", number % 9) });
-        driver.send(&producer, &topic, &[&format!("{number:03}")], how).await?;
+        let options = json!({ "how": "select", "key": format!("key{}", number % 9) });
+        driver.send(&producer, &topic, &[&format!("{number:03}")], options).await?;
     }
     // Failed messages are reported twice, possibly by both consumers if their queue moves in
     // between.
-    let events = until("all messages", EVENT_LIMIT, async || {
-        let all = merged(driver, &[&consumers[0], &consumers[1]]);
-        let seen: BTreeSet<_> = bodies(&all).into_iter().map(str::to_owned).collect();
+    let events = wait_for("all messages", EVENT_TIMEOUT, async || {
+        let all = merged_events(driver, &[&consumers[0], &consumers[1]]);
+        let seen: BTreeSet<_> = sorted_bodies(&all).into_iter().map(str::to_owned).collect();
         ensure!(seen.len() == COUNT, "received {} of {COUNT} messages", seen.len());
         Ok(all)
     })
@@ -258,7 +280,10 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
         let mut last = -1;
         for event in events {
             let offset = event["offset"].as_i64().context("no offset")?;
-            ensure!(offset == last || offset == last + 1, "{queue}: offset {offset} follows {last}");
+            ensure!(
+                offset == last || offset == last + 1,
+                "{queue}: offset {offset} follows {last}"
+            );
             last = offset;
         }
     }
@@ -266,20 +291,20 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
 }
 
 pub async fn ordered_messages_that_always_fail_end_as_dead_letters(
-    stage: &Stage<'_>,
+    ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
-    let (driver, topic, group) = (stage.driver, stage.topic(1).await?, stage.name("group"));
-    let consumer = stage.name("consumer");
+    let (driver, topic, group) = (ctx.driver, ctx.topic(1).await?, ctx.name("group"));
+    let consumer = ctx.name("consumer");
     let failing = json!({ "kind": "orderly", "failures": { "bad": 99 }, "retries_max": 1 });
     driver.consumer(&consumer, &group, &topic, failing).await?;
-    stage.send_each(&topic, &["bad", "good"]).await?;
-    stage.until_dead(&group, &topic, "bad").await?;
+    ctx.send_each(&topic, &["bad", "good"]).await?;
+    ctx.wait_for_dead_letter(&group, &topic, "bad").await?;
     let mut expected = vec!["bad", "bad", "good"];
     // The Go remoting client makes one more attempt than configured.
-    if stage.client == Client::ClassicGo {
+    if ctx.client == Client::RemotingGo {
         expected.insert(0, "bad");
     }
-    let events = driver.until_events(&consumer, expected.len()).await?;
-    ensure!(bodies(&events) == expected, "{events:?}");
+    let events = driver.wait_for_events(&consumer, expected.len()).await?;
+    ensure!(sorted_bodies(&events) == expected, "{events:?}");
     Ok(())
 }

@@ -1,17 +1,17 @@
 //! Scenario for RocketMQ's admin tool `mqadmin`.
 
 use anyhow::{Context, ensure};
-use raftmq_chaos_tests::driver::{Client, EVENT_LIMIT, bodies};
-use raftmq_chaos_tests::until;
+use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
+use raftmq_chaos_tests::wait_for;
 use serde_json::json;
 
-use crate::Stage;
+use crate::TestContext;
 
-impl Stage<'_> {
+impl TestContext<'_> {
     /// Runs an `mqadmin` command, and returns its output.
     async fn mqadmin(&self, args: &[&str]) -> anyhow::Result<String> {
-        let answer = self.driver.ask("mqadmin", "mqadmin", json!({ "args": args })).await?;
-        answer["printed"].as_str().map(str::to_owned).context("mqadmin printed nothing")
+        let response = self.driver.request("mqadmin", "mqadmin", json!({ "args": args })).await?;
+        response["printed"].as_str().map(str::to_owned).context("mqadmin printed nothing")
     }
 }
 
@@ -24,20 +24,21 @@ fn sum(printed: &str, column: usize) -> u64 {
 }
 
 /// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
-pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> {
+pub async fn mqadmin_shows_and_changes(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const SENT: usize = 9;
-    let (driver, topic, group) = (stage.driver, stage.name("topic"), stage.name("group"));
-    let (producer, consumer) = (stage.name("producer"), stage.name("consumer"));
-    let cluster = stage.mqadmin(&["clusterList"]).await?;
+    let (driver, topic, group) = (ctx.driver, ctx.name("topic"), ctx.name("group"));
+    let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
+    let cluster = ctx.mqadmin(&["clusterList"]).await?;
     let names = ["broker-a.0", "broker-a.1", "broker-a.2"];
     ensure!(names.iter().all(|name| cluster.contains(name)), "{cluster}");
     // The first round creates the topic and the group, and the second updates them.
     for (queues, retries) in [("1", "3"), ("2", "5")] {
-        let each = ["-r", queues, "-w", queues];
-        let topic = [&["updateTopic", "-c", "DefaultCluster", "-t", &topic], &each[..]].concat();
+        let queue_args = ["-r", queues, "-w", queues];
+        let topic =
+            [&["updateTopic", "-c", "DefaultCluster", "-t", &topic], &queue_args[..]].concat();
         let group = ["updateSubGroup", "-c", "DefaultCluster", "-g", &group, "-r", retries];
         for create in [&topic[..], &group[..]] {
-            let created = stage.mqadmin(create).await?;
+            let created = ctx.mqadmin(create).await?;
             ensure!(created.contains("success"), "{created}");
         }
     }
@@ -50,47 +51,48 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
     }
     let message_id = sent["message_id"].as_str().context("no message id")?;
     let key = format!("key{}", SENT - 1);
-    let found = stage.mqadmin(&["queryMsgByKey", "-t", &topic, "-k", &key]).await?;
+    let found = ctx.mqadmin(&["queryMsgByKey", "-t", &topic, "-k", &key]).await?;
     ensure!(found.matches(message_id).count() == 1, "{message_id} is not in {found}");
-    let found = stage.mqadmin(&["queryMsgByUniqueKey", "-t", &topic, "-i", message_id]).await?;
+    let found = ctx.mqadmin(&["queryMsgByUniqueKey", "-t", &topic, "-i", message_id]).await?;
     ensure!(found.contains(&key), "{found}");
     let offset_id = sent["offset_id"].as_str().context("no offset id")?;
     let mut by_id = vec!["queryMsgById", "-i", offset_id];
     // Version 5 needs the topic, and version 4 has no such option.
-    if stage.client == Client::ClassicJava {
+    if ctx.client == Client::RemotingJava {
         by_id.extend(["-t", topic.as_str()]);
     }
-    let found = stage.mqadmin(&by_id).await?;
+    let found = ctx.mqadmin(&by_id).await?;
     ensure!(found.contains(message_id) && found.contains(&key), "{found}");
     driver.consumer(&consumer, &group, &topic, json!({})).await?;
-    driver.until_events(&consumer, SENT).await?;
+    driver.wait_for_events(&consumer, SENT).await?;
 
-    let status = stage.mqadmin(&["topicStatus", "-t", &topic]).await?;
+    let status = ctx.mqadmin(&["topicStatus", "-t", &topic]).await?;
     ensure!(sum(&status, 3) == SENT as u64, "{status}");
     ensure!(status.lines().filter(|line| line.contains("broker-a.")).count() == 6, "{status}");
-    let connected = stage.mqadmin(&["consumerConnection", "-g", &group]).await?;
+    let connected = ctx.mqadmin(&["consumerConnection", "-g", &group]).await?;
     ensure!(connected.contains(&consumer) && connected.contains(&topic), "{connected}");
     let id = connected.split_whitespace().find(|word| word.contains(&format!("{consumer}#")));
     let client = id.or_else(|| connected.split_whitespace().find(|word| word.ends_with(&consumer)));
     let client = client.context("no client id")?;
-    let running = stage.mqadmin(&["consumerStatus", "-g", &group, "-i", client]).await?;
+    let running = ctx.mqadmin(&["consumerStatus", "-g", &group, "-i", client]).await?;
     ensure!(running.contains("Consumer Properties") && running.contains(&topic), "{running}");
-    let one = ["queryMsgByUniqueKey", "-t", &topic, "-i", message_id, "-g", &group, "-d", client];
-    let consumed = stage.mqadmin(&one).await?;
+    let consume_directly =
+        ["queryMsgByUniqueKey", "-t", &topic, "-i", message_id, "-g", &group, "-d", client];
+    let consumed = ctx.mqadmin(&consume_directly).await?;
     ensure!(consumed.contains("CR_SUCCESS"), "{consumed}");
-    driver.until_events(&consumer, SENT + 1).await?;
+    driver.wait_for_events(&consumer, SENT + 1).await?;
     // A producer that had no route at startup sends its first heartbeat 30 s later.
-    until("the producer to connect", EVENT_LIMIT, async || {
+    wait_for("the producer to connect", EVENT_TIMEOUT, async || {
         let producers = format!("{producer}-producers");
         let show = ["producerConnection", "-g", &producers, "-t", &topic];
-        let connected = stage.mqadmin(&show).await?;
+        let connected = ctx.mqadmin(&show).await?;
         ensure!(connected.contains(&producer), "{connected}");
         Ok(())
     })
     .await?;
     // Consumers commit their offsets every 5 s.
-    until("the consumer lag to reach zero", EVENT_LIMIT, async || {
-        let progress = stage.mqadmin(&["consumerProgress", "-g", &group]).await?;
+    wait_for("the consumer lag to reach zero", EVENT_TIMEOUT, async || {
+        let progress = ctx.mqadmin(&["consumerProgress", "-g", &group]).await?;
         ensure!(
             sum(&progress, 4) == SENT as u64 && progress.contains("Diff Total: 0"),
             "{progress}"
@@ -101,57 +103,65 @@ pub async fn mqadmin_shows_and_changes(stage: &Stage<'_>) -> anyhow::Result<()> 
 
     let broker = cluster.lines().find(|line| line.contains("broker-a.0"));
     let address = broker.and_then(|line| line.split_whitespace().nth(3)).context("no address")?;
-    let all = stage.mqadmin(&["brokerConsumeStats", "-b", address]).await?;
+    let all = ctx.mqadmin(&["brokerConsumeStats", "-b", address]).await?;
     ensure!(all.contains(&group), "{all}");
-    let status = stage.mqadmin(&["brokerStatus", "-b", address]).await?;
+    let status = ctx.mqadmin(&["brokerStatus", "-b", address]).await?;
     ensure!(status.contains("msgPutTotalTodayNow"), "{status}");
-    let rates = stage.mqadmin(&["statsAll", "-t", &topic]).await?;
+    let rates = ctx.mqadmin(&["statsAll", "-t", &topic]).await?;
     ensure!(rates.contains(&group), "{rates}");
-    let producers = stage.mqadmin(&["producer", "-b", address]).await?;
+    let producers = ctx.mqadmin(&["producer", "-b", address]).await?;
     ensure!(producers.contains(&producer), "{producers}");
-    let messages = stage.mqadmin(&["printMsg", "-t", &topic]).await?;
+    let messages = ctx.mqadmin(&["printMsg", "-t", &topic]).await?;
     ensure!(messages.contains(message_id), "{messages}");
 
-    stage.mqadmin(&["resetOffsetByTime", "-g", &group, "-t", &topic, "-s", "0"]).await?;
-    let events = driver.until_events(&consumer, 2 * SENT + 1).await?;
-    let bodies = bodies(&events);
-    let twice = |number: usize| bodies.iter().filter(|it| **it == number.to_string()).count() >= 2;
+    ctx.mqadmin(&["resetOffsetByTime", "-g", &group, "-t", &topic, "-s", "0"]).await?;
+    let events = driver.wait_for_events(&consumer, 2 * SENT + 1).await?;
+    let bodies = sorted_bodies(&events);
+    let twice =
+        |number: usize| bodies.iter().filter(|body| **body == number.to_string()).count() >= 2;
     ensure!((0..SENT).all(twice), "{bodies:?}");
-    driver.ask("stop", &consumer, json!({})).await?;
+    driver.request("stop", &consumer, json!({})).await?;
 
-    mqadmin_shows_settings(stage, &topic, &group).await?;
-    mqadmin_moves_offsets(stage, &topic, &group).await?;
+    mqadmin_shows_settings(ctx, &topic, &group).await?;
+    mqadmin_moves_offsets(ctx, &topic, &group).await?;
 
-    stage.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
-    until("the topic to be deleted", EVENT_LIMIT, async || {
-        let topics = stage.mqadmin(&["topicList"]).await?;
+    ctx.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
+    wait_for("the topic to be deleted", EVENT_TIMEOUT, async || {
+        let topics = ctx.mqadmin(&["topicList"]).await?;
         ensure!(!topics.lines().any(|line| line.trim() == topic), "{topics}");
         Ok(())
     })
     .await?;
 
     let line = format!("group {group}");
-    ensure!(stage.cluster.inventory().await?.contains(&line), "the group was deleted with the topic");
-    let deleted = stage.mqadmin(&["deleteSubGroup", "-c", "DefaultCluster", "-g", &group]).await?;
-    ensure!(!stage.cluster.inventory().await?.contains(&line), "the group was not deleted: {deleted}");
+    ensure!(ctx.cluster.inventory().await?.contains(&line), "the group was deleted with the topic");
+    let deleted = ctx.mqadmin(&["deleteSubGroup", "-c", "DefaultCluster", "-g", &group]).await?;
+    ensure!(
+        !ctx.cluster.inventory().await?.contains(&line),
+        "the group was not deleted: {deleted}"
+    );
     Ok(())
 }
 
 /// Checks that `mqadmin` shows two queues per broker name for the topic, and five retries for the
 /// group.
-async fn mqadmin_shows_settings(stage: &Stage<'_>, topic: &str, group: &str) -> anyhow::Result<()> {
-    let route = stage.mqadmin(&["topicRoute", "-t", topic]).await?;
+async fn mqadmin_shows_settings(
+    ctx: &TestContext<'_>,
+    topic: &str,
+    group: &str,
+) -> anyhow::Result<()> {
+    let route = ctx.mqadmin(&["topicRoute", "-t", topic]).await?;
     ensure!(route.matches(r#""writeQueueNums":2"#).count() == 3, "{route}");
-    let clusters = stage.mqadmin(&["topicClusterList", "-t", topic]).await?;
+    let clusters = ctx.mqadmin(&["topicClusterList", "-t", topic]).await?;
     ensure!(clusters.trim() == "DefaultCluster", "{clusters}");
-    let shown = stage.mqadmin(&["getConsumerConfig", "-g", group]).await?;
+    let shown = ctx.mqadmin(&["getConsumerConfig", "-g", group]).await?;
     let retries = shown.lines().find(|line| line.starts_with("retryMaxTimes"));
     ensure!(retries.is_some_and(|line| line.trim().ends_with(" 5")), "{shown}");
-    let shown = stage.mqadmin(&["getBrokerConfig", "-c", "DefaultCluster"]).await?;
+    let shown = ctx.mqadmin(&["getBrokerConfig", "-c", "DefaultCluster"]).await?;
     ensure!(shown.contains("SYNC_FLUSH"), "{shown}");
-    let path = stage.directory.to_string_lossy();
-    stage.mqadmin(&["exportMetadata", "-c", "DefaultCluster", "-f", &path]).await?;
-    let exported = std::fs::read(stage.directory.join("metadata.json"))?;
+    let path = ctx.directory.to_string_lossy();
+    ctx.mqadmin(&["exportMetadata", "-c", "DefaultCluster", "-f", &path]).await?;
+    let exported = std::fs::read(ctx.directory.join("metadata.json"))?;
     let exported: serde_json::Value = serde_json::from_slice(&exported)?;
     ensure!(exported["topicConfigTable"][topic]["writeQueueNums"] == 6, "{exported}");
     ensure!(exported["subscriptionGroupTable"][group]["retryMaxTimes"] == 5, "{exported}");
@@ -159,22 +169,26 @@ async fn mqadmin_shows_settings(stage: &Stage<'_>, topic: &str, group: &str) -> 
 }
 
 /// Sends one more message, which the group skips while it has no members.
-async fn mqadmin_moves_offsets(stage: &Stage<'_>, topic: &str, group: &str) -> anyhow::Result<()> {
+async fn mqadmin_moves_offsets(
+    ctx: &TestContext<'_>,
+    topic: &str,
+    group: &str,
+) -> anyhow::Result<()> {
     let queue = ["-t", topic, "-b", "broker-a.1", "-i", "1"];
     let send = [&["sendMessage", "-p", "by hand", "-k", "last-key"], &queue[..]].concat();
-    let sent = stage.mqadmin(&send).await?;
+    let sent = ctx.mqadmin(&send).await?;
     ensure!(sent.contains("SEND_OK"), "{sent}");
-    let status = stage.mqadmin(&["topicStatus", "-t", topic]).await?;
+    let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
     let end = status.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
         ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
         _ => None,
     });
     let last = (end.context("the queue is not listed")? - 1).to_string();
-    let found = stage.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
+    let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
     ensure!(found.contains("last-key"), "{found}");
 
-    stage.mqadmin(&["skipAccumulatedMessage", "-g", group, "-t", topic]).await?;
-    let progress = stage.mqadmin(&["consumerProgress", "-g", group]).await?;
+    ctx.mqadmin(&["skipAccumulatedMessage", "-g", group, "-t", topic]).await?;
+    let progress = ctx.mqadmin(&["consumerProgress", "-g", group]).await?;
     ensure!(sum(&progress, 4) == sum(&status, 3), "{progress}");
     Ok(())
 }

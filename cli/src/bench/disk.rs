@@ -15,9 +15,9 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
+use super::load::duration_from_seconds;
 use super::load::histogram;
 use super::load::record;
-use super::load::span;
 use super::random_body;
 use super::report::Percentiles;
 use crate::exit::Failure;
@@ -55,7 +55,7 @@ struct Report {
 }
 
 pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
-    let duration = span("--seconds", args.seconds)?;
+    let duration = duration_from_seconds("--seconds", args.seconds)?;
     let measured = tokio::task::spawn_blocking(move || measure(&args.dir, duration)).await;
     let report = measured.map_err(Failure::failed)??;
     output.print(&report, |report| {
@@ -70,14 +70,14 @@ pub async fn run(args: DiskArgs, output: OutputArgs) -> Result<(), Failure> {
 
 fn measure(dir: &Path, duration: Duration) -> Result<Report, Failure> {
     let path = dir.join(FILE);
-    let unusable =
+    let io_failure =
         |error: io::Error| Failure::failed(format!("I/O error on {}: {error}", path.display()));
-    let appends = appends(&path, duration);
-    let sequential = appends.and_then(|appends| Ok((appends, sequential(&path)?)));
+    let appends = measure_appends(&path, duration);
+    let sequential = appends.and_then(|appends| Ok((appends, measure_sequential(&path)?)));
     // Remove the file even if the measurement failed.
     let removed = std::fs::remove_file(&path);
-    let ((latencies, elapsed), sequential_mb_per_s) = sequential.map_err(unusable)?;
-    removed.map_err(unusable)?;
+    let ((latencies, elapsed), sequential_mb_per_s) = sequential.map_err(io_failure)?;
+    removed.map_err(io_failure)?;
     Ok(Report {
         bench: "disk",
         append_bytes: APPEND_BYTES,
@@ -88,7 +88,7 @@ fn measure(dir: &Path, duration: Duration) -> Result<Report, Failure> {
     })
 }
 
-fn appends(path: &Path, duration: Duration) -> io::Result<(Histogram<u64>, Duration)> {
+fn measure_appends(path: &Path, duration: Duration) -> io::Result<(Histogram<u64>, Duration)> {
     let mut file = File::create(path)?;
     let body = random_body(APPEND_BYTES);
     let mut latencies = histogram();
@@ -103,7 +103,7 @@ fn appends(path: &Path, duration: Duration) -> io::Result<(Histogram<u64>, Durat
 }
 
 /// Returns the sequential write throughput in megabytes (10^6 bytes) per second.
-fn sequential(path: &Path) -> io::Result<f64> {
+fn measure_sequential(path: &Path) -> io::Result<f64> {
     let mut file = File::create(path)?;
     let block = random_body(BLOCK_BYTES);
     let started = Instant::now();

@@ -65,7 +65,7 @@ struct Echo {
     next_offset: AtomicI64,
 }
 
-type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 impl Echo {
     fn new(client_address: String) -> Self {
@@ -79,7 +79,7 @@ impl Echo {
         Self { route, next_offset: AtomicI64::new(0) }
     }
 
-    fn stored(&self, message: &Message) -> SendResultEntry {
+    fn send_result(&self, message: &Message) -> SendResultEntry {
         let system = message.system_properties.as_ref();
         SendResultEntry {
             status: ok(),
@@ -95,7 +95,7 @@ fn ok() -> Option<Status> {
 }
 
 /// Returns the client's settings with the server-side fields filled in.
-fn grant(mut settings: Settings) -> Settings {
+fn complete_settings(mut settings: Settings) -> Settings {
     settings.backoff_policy = Some(RetryPolicy { max_attempts: 3, strategy: None });
     if let Some(PubSub::Publishing(publishing)) = &mut settings.pub_sub {
         publishing.max_body_size = BODY_BYTES_MAX;
@@ -105,7 +105,7 @@ fn grant(mut settings: Settings) -> Settings {
     settings
 }
 
-fn nothing_stored<T>() -> Result<T, tonic::Status> {
+fn unsupported<T>() -> Result<T, tonic::Status> {
     Err(tonic::Status::unimplemented("the echo server stores nothing; use a broker"))
 }
 
@@ -116,7 +116,8 @@ impl MessagingService for Echo {
         request: Request<QueryRouteRequest>,
     ) -> Result<Response<QueryRouteResponse>, tonic::Status> {
         let resource = request.into_inner().topic.unwrap_or_default();
-        let topic = RouteTopic { queue_count: QUEUE_COUNT, ..route::to_be_created(&resource.name) };
+        let topic =
+            RouteTopic { queue_count: QUEUE_COUNT, ..route::auto_created_topic(&resource.name) };
         let message_queues =
             route::message_queues(&self.route, &topic, &resource, route::Shape::OneAddress);
         let message_queues = message_queues.collect();
@@ -128,7 +129,7 @@ impl MessagingService for Echo {
         request: Request<SendMessageRequest>,
     ) -> Result<Response<SendMessageResponse>, tonic::Status> {
         let messages = request.into_inner().messages;
-        let entries = messages.iter().map(|message| self.stored(message)).collect();
+        let entries = messages.iter().map(|message| self.send_result(message)).collect();
         Ok(Response::new(SendMessageResponse { status: ok(), entries }))
     }
 
@@ -146,108 +147,108 @@ impl MessagingService for Echo {
         Ok(Response::new(NotifyClientTerminationResponse { status: ok() }))
     }
 
-    type TelemetryStream = Frames<TelemetryCommand>;
+    type TelemetryStream = ResponseStream<TelemetryCommand>;
 
     async fn telemetry(
         &self,
         request: Request<Streaming<TelemetryCommand>>,
     ) -> Result<Response<Self::TelemetryStream>, tonic::Status> {
-        let answers = request.into_inner().filter_map(async |command| match command {
+        let responses = request.into_inner().filter_map(async |command| match command {
             Ok(TelemetryCommand { command: Some(Command::Settings(settings)), .. }) => {
-                let command = Some(Command::Settings(grant(settings)));
+                let command = Some(Command::Settings(complete_settings(settings)));
                 Some(Ok(TelemetryCommand { status: ok(), command }))
             }
             Ok(_) => None,
             Err(status) => Some(Err(status)),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
-    type ReceiveMessageStream = Frames<ReceiveMessageResponse>;
+    type ReceiveMessageStream = ResponseStream<ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
         _request: Request<ReceiveMessageRequest>,
     ) -> Result<Response<Self::ReceiveMessageStream>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
-    type PullMessageStream = Frames<PullMessageResponse>;
+    type PullMessageStream = ResponseStream<PullMessageResponse>;
 
     async fn pull_message(
         &self,
         _request: Request<PullMessageRequest>,
     ) -> Result<Response<Self::PullMessageStream>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn query_assignment(
         &self,
         _request: Request<QueryAssignmentRequest>,
     ) -> Result<Response<QueryAssignmentResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn ack_message(
         &self,
         _request: Request<AckMessageRequest>,
     ) -> Result<Response<AckMessageResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn forward_message_to_dead_letter_queue(
         &self,
         _request: Request<ForwardMessageToDeadLetterQueueRequest>,
     ) -> Result<Response<ForwardMessageToDeadLetterQueueResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn update_offset(
         &self,
         _request: Request<UpdateOffsetRequest>,
     ) -> Result<Response<UpdateOffsetResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn get_offset(
         &self,
         _request: Request<GetOffsetRequest>,
     ) -> Result<Response<GetOffsetResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn query_offset(
         &self,
         _request: Request<QueryOffsetRequest>,
     ) -> Result<Response<QueryOffsetResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn end_transaction(
         &self,
         _request: Request<EndTransactionRequest>,
     ) -> Result<Response<EndTransactionResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn change_invisible_duration(
         &self,
         _request: Request<ChangeInvisibleDurationRequest>,
     ) -> Result<Response<ChangeInvisibleDurationResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn recall_message(
         &self,
         _request: Request<RecallMessageRequest>,
     ) -> Result<Response<RecallMessageResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 
     async fn sync_lite_subscription(
         &self,
         _request: Request<SyncLiteSubscriptionRequest>,
     ) -> Result<Response<SyncLiteSubscriptionResponse>, tonic::Status> {
-        nothing_stored()
+        unsupported()
     }
 }

@@ -31,9 +31,9 @@ use serde::Serialize;
 
 use super::EndpointArgs;
 use super::LoadArgs;
-use super::cause;
 use super::close;
 use super::consumers;
+use super::error_label;
 use super::load::histogram;
 use super::load::record;
 use super::random_body;
@@ -44,7 +44,7 @@ use crate::output::OutputArgs;
 
 const HEADER_BYTES: usize = 24;
 /// The maximum time to wait after the last send for acknowledged messages to be delivered.
-const GRACE: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub struct EndToEndArgs {
@@ -84,7 +84,7 @@ struct Report<'a> {
     received: u64,
     /// The number of redeliveries of messages that were already received.
     duplicates: u64,
-    /// The number of acknowledged sends that were not delivered within `GRACE` after the run.
+    /// The number of acknowledged sends that were not delivered within `DRAIN_TIMEOUT` after the run.
     missing: u64,
 }
 
@@ -112,23 +112,23 @@ pub async fn run(
     let count = load.messages_per_request;
     let (shared, sending) = (Arc::clone(&producers), Arc::clone(&run));
     let measured = plan
-        .run(move |turn| {
+        .run(move |slot| {
             let (producers, run) = (Arc::clone(&shared), Arc::clone(&sending));
             async move {
-                let producer = &producers[turn.caller % producers.len()];
+                let producer = &producers[slot.worker % producers.len()];
                 let (numbers, messages): (Vec<_>, Vec<_>) =
-                    (0..count).map(|_| run.message(turn.intended)).unzip();
+                    (0..count).map(|_| run.next_message(slot.intended)).unzip();
                 match producer.send_batch(&messages).await {
                     Ok(_) => {
-                        run.acknowledged(&numbers);
+                        run.record_acknowledged(&numbers);
                         Ok(u64::from(count))
                     }
-                    Err(error) => Err(cause(&error.last)),
+                    Err(error) => Err(error_label(&error.last)),
                 }
             }
         })
         .await;
-    let missing = run.wait_for_the_rest().await;
+    let missing = run.wait_for_pending().await;
     run.stopped.store(true, Ordering::Relaxed);
     for receiver in receivers {
         // Abort, because the receiver may be blocked in a long poll.
@@ -172,7 +172,7 @@ pub async fn run(
 
 /// The state of one run, shared by its senders and receivers.
 struct Run {
-    number: u64,
+    id: u64,
     started: Instant,
     measure_from: Instant,
     filler: Bytes,
@@ -187,13 +187,13 @@ struct Arrivals {
     seen: HashSet<u64>,
     duplicates: u64,
     /// The sequence numbers of acknowledged sends that have not been delivered yet.
-    awaited: HashSet<u64>,
+    pending: HashSet<u64>,
 }
 
 impl Run {
     fn new(filler: Bytes, measure_from: Instant) -> Self {
         Self {
-            number: rand::random(),
+            id: rand::random(),
             started: Instant::now(),
             measure_from,
             filler,
@@ -203,53 +203,53 @@ impl Run {
                 latencies: histogram(),
                 seen: HashSet::new(),
                 duplicates: 0,
-                awaited: HashSet::new(),
+                pending: HashSet::new(),
             }),
         }
     }
 
     /// Returns the next sequence number and a message whose body contains it and the intended send
     /// time.
-    fn message(&self, intended: Instant) -> (u64, OutgoingMessage) {
+    fn next_message(&self, intended: Instant) -> (u64, OutgoingMessage) {
         let number = self.next_message.fetch_add(1, Ordering::Relaxed);
         let sent_ns = intended.saturating_duration_since(self.started).as_nanos() as u64;
         let mut body = BytesMut::with_capacity(self.filler.len());
-        body.put_u64(self.number);
+        body.put_u64(self.id);
         body.put_u64(number);
         body.put_u64(sent_ns);
         body.put_slice(&self.filler[HEADER_BYTES..]);
         (number, OutgoingMessage::new(body))
     }
 
-    fn acknowledged(&self, numbers: &[u64]) {
+    fn record_acknowledged(&self, numbers: &[u64]) {
         let mut arrivals = self.arrivals.lock();
         for &number in numbers {
             if !arrivals.seen.contains(&number) {
-                arrivals.awaited.insert(number);
+                arrivals.pending.insert(number);
             }
         }
     }
 
     async fn receive(&self, consumer: &Consumer) {
         while !self.stopped.load(Ordering::Relaxed) {
-            let Ok(received) = consumer.receive(ReceiveOptions::default()).await else {
+            let Ok(received) = consumer.options(ReceiveOptions::default()).await else {
                 // During a failover, the client tries another broker on the next receive.
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             };
             let now = Instant::now();
             for delivery in &received.deliveries {
-                self.arrived(&delivery.body, now);
+                self.record_arrival(&delivery.body, now);
             }
             // If the acknowledgement fails, the message is redelivered and counted as a duplicate.
             let _acked = consumer.ack(&received.deliveries).await;
         }
     }
 
-    fn arrived(&self, body: &[u8], now: Instant) {
+    fn record_arrival(&self, body: &[u8], now: Instant) {
         let Some((number, sent)) = self.parse(body) else { return };
         let mut arrivals = self.arrivals.lock();
-        arrivals.awaited.remove(&number);
+        arrivals.pending.remove(&number);
         if !arrivals.seen.insert(number) {
             arrivals.duplicates += 1;
         } else if sent >= self.measure_from {
@@ -264,17 +264,17 @@ impl Run {
             let bytes = body.get(8 * position..8 * position + 8)?;
             Some(u64::from_be_bytes(bytes.try_into().ok()?))
         };
-        (field(0)? == self.number).then_some(())?;
+        (field(0)? == self.id).then_some(())?;
         Some((field(1)?, self.started + Duration::from_nanos(field(2)?)))
     }
 
-    /// Waits up to `GRACE` for undelivered messages, and returns how many are still missing.
-    async fn wait_for_the_rest(&self) -> u64 {
-        let deadline = Instant::now() + GRACE;
+    /// Waits up to `DRAIN_TIMEOUT` for undelivered messages, and returns how many are still missing.
+    async fn wait_for_pending(&self) -> u64 {
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            let awaited = self.arrivals.lock().awaited.len();
-            if awaited == 0 || Instant::now() >= deadline {
-                return awaited as u64;
+            let pending = self.arrivals.lock().pending.len();
+            if pending == 0 || Instant::now() >= deadline {
+                return pending as u64;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -286,29 +286,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_of_this_run_are_told_from_others_and_counted_once() {
+    async fn only_messages_of_this_run_are_counted_and_only_once() {
         let run = Run::new(random_body(100), Instant::now());
         let other = Run::new(random_body(100), Instant::now());
-        let (number, message) = run.message(Instant::now());
+        let (number, message) = run.next_message(Instant::now());
         assert_eq!(message.body.len(), 100);
-        run.acknowledged(&[number]);
-        run.arrived(&other.message(Instant::now()).1.body, Instant::now());
-        run.arrived(b"short", Instant::now());
-        assert_eq!(run.arrivals.lock().awaited.len(), 1);
-        run.arrived(&message.body, Instant::now());
-        run.arrived(&message.body, Instant::now());
-        assert_eq!(run.wait_for_the_rest().await, 0);
+        run.record_acknowledged(&[number]);
+        run.record_arrival(&other.next_message(Instant::now()).1.body, Instant::now());
+        run.record_arrival(b"short", Instant::now());
+        assert_eq!(run.arrivals.lock().pending.len(), 1);
+        run.record_arrival(&message.body, Instant::now());
+        run.record_arrival(&message.body, Instant::now());
+        assert_eq!(run.wait_for_pending().await, 0);
         let arrivals = run.arrivals.lock();
         assert_eq!((arrivals.seen.len(), arrivals.duplicates), (1, 1));
         assert_eq!(arrivals.latencies.len(), 1);
     }
 
     #[test]
-    fn what_arrives_before_its_acknowledgement_is_not_awaited() {
+    fn message_delivered_before_its_send_ack_is_not_pending() {
         let run = Run::new(random_body(24), Instant::now());
-        let (number, message) = run.message(Instant::now());
-        run.arrived(&message.body, Instant::now());
-        run.acknowledged(&[number]);
-        assert!(run.arrivals.lock().awaited.is_empty());
+        let (number, message) = run.next_message(Instant::now());
+        run.record_arrival(&message.body, Instant::now());
+        run.record_acknowledged(&[number]);
+        assert!(run.arrivals.lock().pending.is_empty());
     }
 }

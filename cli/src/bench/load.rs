@@ -31,7 +31,7 @@ const SHARDS: usize = 16;
 
 /// The concurrency, rate and duration of a load.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct LoadPlan {
     concurrency: usize,
     /// The target rate, or `None` for a closed loop.
     requests_per_s: Option<f64>,
@@ -41,16 +41,16 @@ pub struct Plan {
 
 /// The worker and the start time assigned to one request.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct RequestSlot {
     /// The zero-based index of the worker.
-    pub caller: usize,
+    pub worker: usize,
     /// The time at which the request was due.
     pub intended: Instant,
 }
 
 /// The results of a load, excluding the warm-up.
 #[derive(Debug)]
-pub struct Measured {
+pub struct LoadStats {
     /// The number of successful requests.
     pub requests: u64,
     /// The number of messages in successful requests.
@@ -67,7 +67,7 @@ pub struct Measured {
     pub cpu: Duration,
 }
 
-impl Default for Measured {
+impl Default for LoadStats {
     fn default() -> Self {
         Self {
             requests: 0,
@@ -81,7 +81,7 @@ impl Default for Measured {
     }
 }
 
-impl Plan {
+impl LoadPlan {
     /// Validates the options and creates a plan. A rate of 0 selects a closed loop.
     pub fn new(
         concurrency: u32,
@@ -95,50 +95,50 @@ impl Plan {
         Ok(Self {
             concurrency: concurrency as usize,
             requests_per_s: (requests_per_s > 0.0).then_some(requests_per_s),
-            warmup: span("--warmup-seconds", warmup_seconds)?,
-            duration: span("--seconds", seconds)?,
+            warmup: duration_from_seconds("--warmup-seconds", warmup_seconds)?,
+            duration: duration_from_seconds("--seconds", seconds)?,
         })
     }
 
     /// Runs `operation` repeatedly until the plan ends, then waits for the requests in flight.
     /// `operation` returns the number of messages sent, or the cause of its failure.
-    pub async fn run<F, Fut>(&self, operation: F) -> Measured
+    pub async fn run<F, Fut>(&self, operation: F) -> LoadStats
     where
-        F: Fn(Turn) -> Fut + Clone + Send + 'static,
+        F: Fn(RequestSlot) -> Fut + Clone + Send + 'static,
         Fut: Future<Output = Result<u64, &'static str>> + Send + 'static,
     {
         let start = Instant::now();
         let measure_from = start + self.warmup;
         let end = measure_from + self.duration;
-        let pace = Arc::new(Pace::start(self.requests_per_s, start, end));
+        let pacer = Arc::new(Pacer::start(self.requests_per_s, start, end));
         let recorder = Arc::new(Recorder::new(measure_from));
-        let call = |caller| {
-            let (pace, recorder) = (Arc::clone(&pace), Arc::clone(&recorder));
+        let spawn_worker = |worker| {
+            let (pacer, recorder) = (Arc::clone(&pacer), Arc::clone(&recorder));
             let operation = operation.clone();
             tokio::spawn(async move {
-                while let Some(intended) = pace.next().await {
-                    let result = operation(Turn { caller, intended }).await;
-                    recorder.record(caller, intended, result);
+                while let Some(intended) = pacer.next().await {
+                    let result = operation(RequestSlot { worker, intended }).await;
+                    recorder.record(worker, intended, result);
                 }
             })
         };
-        let calls: Vec<_> = (0..self.concurrency).map(call).collect();
+        let workers: Vec<_> = (0..self.concurrency).map(spawn_worker).collect();
         let cpu = async {
             tokio::time::sleep_until(measure_from.into()).await;
             let before = cpu_time();
             tokio::time::sleep_until(end.into()).await;
             cpu_time().saturating_sub(before)
         };
-        let (cpu, _) = tokio::join!(cpu, join_all(calls));
+        let (cpu, _) = tokio::join!(cpu, join_all(workers));
         let mut measured = recorder.sum();
-        measured.not_started = pace.not_started();
+        measured.not_started = pacer.not_started();
         measured.cpu = cpu;
         measured
     }
 }
 
 /// Decides when workers start their next request.
-enum Pace {
+enum Pacer {
     Closed { end: Instant },
     Open(Arc<Schedule>),
 }
@@ -152,9 +152,9 @@ struct Schedule {
     due: Semaphore,
 }
 
-impl Pace {
+impl Pacer {
     fn start(requests_per_s: Option<f64>, start: Instant, end: Instant) -> Self {
-        let Some(requests_per_s) = requests_per_s else { return Pace::Closed { end } };
+        let Some(requests_per_s) = requests_per_s else { return Pacer::Closed { end } };
         let schedule = Arc::new(Schedule {
             start,
             requests_per_s,
@@ -166,15 +166,15 @@ impl Pace {
         // Use a dedicated thread, because Tokio's timers have a resolution of only 1 ms. The thread
         // exits when the schedule ends.
         std::thread::spawn(move || paced.release(end));
-        Pace::Open(schedule)
+        Pacer::Open(schedule)
     }
 
     /// Waits until the next request is due and returns its due time, or `None` if the run has
     /// ended.
     async fn next(&self) -> Option<Instant> {
         match self {
-            Pace::Closed { end } => Some(Instant::now()).filter(|now| now < end),
-            Pace::Open(schedule) => {
+            Pacer::Closed { end } => Some(Instant::now()).filter(|now| now < end),
+            Pacer::Open(schedule) => {
                 schedule.due.acquire().await.ok()?.forget();
                 let number = schedule.taken.fetch_add(1, Ordering::Relaxed);
                 Some(schedule.due_at(number))
@@ -184,8 +184,8 @@ impl Pace {
 
     fn not_started(&self) -> u64 {
         match self {
-            Pace::Closed { .. } => 0,
-            Pace::Open(schedule) => {
+            Pacer::Closed { .. } => 0,
+            Pacer::Open(schedule) => {
                 schedule.count.saturating_sub(schedule.taken.load(Ordering::Relaxed))
             }
         }
@@ -221,7 +221,7 @@ struct Shard {
     messages: u64,
     errors: BTreeMap<&'static str, u64>,
     latencies: Histogram<u64>,
-    last: Option<Instant>,
+    last_response_at: Option<Instant>,
 }
 
 impl Recorder {
@@ -232,19 +232,19 @@ impl Recorder {
                 messages: 0,
                 errors: BTreeMap::new(),
                 latencies: histogram(),
-                last: None,
+                last_response_at: None,
             })
         };
         Self { measure_from, shards: (0..SHARDS).map(|_| shard()).collect() }
     }
 
-    fn record(&self, caller: usize, intended: Instant, result: Result<u64, &'static str>) {
+    fn record(&self, worker: usize, intended: Instant, result: Result<u64, &'static str>) {
         if intended < self.measure_from {
             return;
         }
         let now = Instant::now();
-        let mut shard = self.shards[caller % SHARDS].lock();
-        shard.last = Some(now);
+        let mut shard = self.shards[worker % SHARDS].lock();
+        shard.last_response_at = Some(now);
         match result {
             Ok(messages) => {
                 shard.requests += 1;
@@ -255,8 +255,8 @@ impl Recorder {
         }
     }
 
-    fn sum(&self) -> Measured {
-        let mut sum = Measured::default();
+    fn sum(&self) -> LoadStats {
+        let mut sum = LoadStats::default();
         for shard in &self.shards {
             let shard = shard.lock();
             sum.requests += shard.requests;
@@ -265,7 +265,9 @@ impl Recorder {
                 *sum.errors.entry(cause).or_default() += count;
             }
             merge(&mut sum.latencies, &shard.latencies);
-            let elapsed = shard.last.map(|last| last.saturating_duration_since(self.measure_from));
+            let elapsed = shard
+                .last_response_at
+                .map(|last| last.saturating_duration_since(self.measure_from));
             sum.elapsed = sum.elapsed.max(elapsed.unwrap_or_default());
         }
         sum
@@ -273,7 +275,7 @@ impl Recorder {
 }
 
 /// Converts `seconds` to a duration, or returns a usage error that names `option`.
-pub fn span(option: &str, seconds: f64) -> Result<Duration, Failure> {
+pub fn duration_from_seconds(option: &str, seconds: f64) -> Result<Duration, Failure> {
     Duration::try_from_secs_f64(seconds)
         .map_err(|error| Failure::usage(format!("{option} {seconds}: {error}")))
 }
@@ -308,13 +310,13 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn plan(concurrency: u32, rate: f64) -> Plan {
-        Plan::new(concurrency, rate, 0.0, 0.3).unwrap()
+    fn plan(concurrency: u32, rate: f64) -> LoadPlan {
+        LoadPlan::new(concurrency, rate, 0.0, 0.3).unwrap()
     }
 
     #[tokio::test]
-    async fn a_closed_loop_keeps_all_callers_busy() {
-        let measured = Plan::new(4, 0.0, 0.0, 2.0)
+    async fn closed_loop_keeps_all_workers_busy() {
+        let measured = LoadPlan::new(4, 0.0, 0.0, 2.0)
             .unwrap()
             .run(|_| async {
                 tokio::time::sleep(10 * MS).await;
@@ -328,14 +330,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_loop_makes_as_many_requests_as_were_due() {
-        let measured = Plan::new(8, 60.0, 0.0, 1.0).unwrap().run(|_| async { Ok(1) }).await;
+    async fn open_loop_accounts_for_every_scheduled_request() {
+        let measured = LoadPlan::new(8, 60.0, 0.0, 1.0).unwrap().run(|_| async { Ok(1) }).await;
         assert_eq!(measured.requests + measured.not_started, 60);
         assert_ne!(measured.requests, 0);
     }
 
     #[tokio::test]
-    async fn a_stall_shows_in_the_latency_of_everything_that_was_due_meanwhile() {
+    async fn stall_adds_to_the_latency_of_all_requests_due_during_it() {
         // The only worker takes 100 ms per request, but a request is due every 10 ms.
         let measured = plan(1, 100.0)
             .run(|_| async {
@@ -356,9 +358,9 @@ mod tests {
     }
 
     #[test]
-    fn rates_and_times_are_checked() {
-        assert!(Plan::new(1, f64::NAN, 0.0, 1.0).is_err());
-        assert!(Plan::new(1, -1.0, 0.0, 1.0).is_err());
-        assert!(Plan::new(1, 1.0, 0.0, -1.0).is_err());
+    fn invalid_rates_and_durations_are_rejected() {
+        assert!(LoadPlan::new(1, f64::NAN, 0.0, 1.0).is_err());
+        assert!(LoadPlan::new(1, -1.0, 0.0, 1.0).is_err());
+        assert!(LoadPlan::new(1, 1.0, 0.0, -1.0).is_err());
     }
 }

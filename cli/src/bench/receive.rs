@@ -10,27 +10,27 @@ use clap::Args;
 use futures::future::join_all;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use raftmq_client::CallError;
 use raftmq_client::Consumer;
 use raftmq_client::ReceiveOptions;
+use raftmq_client::RpcError;
 use serde::Serialize;
 
 use super::EndpointArgs;
-use super::cause;
 use super::close;
 use super::consumers;
-use super::load::Measured;
+use super::error_label;
+use super::load::LoadStats;
 use super::load::cpu_time;
+use super::load::duration_from_seconds;
 use super::load::histogram;
 use super::load::record;
-use super::load::span;
 use super::report::Percentiles;
 use super::report::Throughput;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
 /// An invisible duration long enough to prevent redeliveries during the benchmark.
-const INVISIBLE: Duration = Duration::from_secs(600);
+const INVISIBLE_DURATION: Duration = Duration::from_secs(600);
 
 #[derive(Args)]
 pub struct ReceiveArgs {
@@ -81,8 +81,8 @@ struct Report<'a> {
 }
 
 /// The statistics of all workers combined.
-struct Seen {
-    receives: Measured,
+struct ReceiveStats {
+    receives: LoadStats,
     body_bytes: u64,
     acks: Histogram<u64>,
 }
@@ -94,26 +94,30 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let consumers =
         Arc::new(consumers(endpoint, &args.topic, &args.group, args.connections).await?);
-    let duration = span("--seconds", args.seconds)?;
+    let duration = duration_from_seconds("--seconds", args.seconds)?;
     let started = Instant::now();
     let drain = Arc::new(Drain {
         started,
         end: started + duration,
         batch: args.batch,
         drained: AtomicBool::new(false),
-        seen: Mutex::new(Seen { receives: Measured::default(), body_bytes: 0, acks: histogram() }),
+        stats: Mutex::new(ReceiveStats {
+            receives: LoadStats::default(),
+            body_bytes: 0,
+            acks: histogram(),
+        }),
     });
     let cpu_before = cpu_time();
-    let call = |caller: usize| {
+    let spawn_worker = |worker: usize| {
         let (drain, consumers) = (Arc::clone(&drain), Arc::clone(&consumers));
-        tokio::spawn(async move { drain.run(&consumers[caller % consumers.len()]).await })
+        tokio::spawn(async move { drain.run(&consumers[worker % consumers.len()]).await })
     };
-    join_all((0..args.concurrency as usize).map(call)).await;
+    join_all((0..args.concurrency as usize).map(spawn_worker)).await;
     let cpu = cpu_time().saturating_sub(cpu_before);
     close(consumers, Consumer::close).await;
 
-    let mut seen = drain.seen.lock();
-    seen.receives.cpu = cpu;
+    let mut stats = drain.stats.lock();
+    stats.receives.cpu = cpu;
     let report = Report {
         bench: "receive",
         topic: &args.topic,
@@ -122,9 +126,9 @@ pub async fn run(
         connections: args.connections,
         batch: args.batch,
         drained: drain.drained.load(Ordering::Relaxed),
-        throughput: Throughput::new(&seen.receives, seen.body_bytes),
-        latency: Percentiles::from(&seen.receives.latencies),
-        ack_latency: Percentiles::from(&seen.acks),
+        throughput: Throughput::new(&stats.receives, stats.body_bytes),
+        latency: Percentiles::from(&stats.receives.latencies),
+        ack_latency: Percentiles::from(&stats.acks),
     };
     output.print(&report, |report| {
         format!(
@@ -141,14 +145,14 @@ struct Drain {
     end: Instant,
     batch: u32,
     drained: AtomicBool,
-    seen: Mutex<Seen>,
+    stats: Mutex<ReceiveStats>,
 }
 
 impl Drain {
     async fn run(&self, consumer: &Consumer) {
         let receive = ReceiveOptions {
             count_max: self.batch,
-            invisible: INVISIBLE,
+            invisible: INVISIBLE_DURATION,
             ..ReceiveOptions::default()
         };
         while Instant::now() < self.end && !self.drained.load(Ordering::Relaxed) {
@@ -157,7 +161,7 @@ impl Drain {
                 Ok(0) => self.drained.store(true, Ordering::Relaxed),
                 Ok(_) => {}
                 Err(error) => {
-                    *self.seen.lock().receives.errors.entry(cause(&error)).or_default() += 1;
+                    *self.stats.lock().receives.errors.entry(error_label(&error)).or_default() += 1;
                 }
             }
         }
@@ -167,23 +171,24 @@ impl Drain {
         &self,
         consumer: &Consumer,
         receive: ReceiveOptions,
-    ) -> Result<usize, CallError> {
-        let asked = Instant::now();
-        let deliveries = consumer.receive(receive).await?.deliveries;
-        let answered = Instant::now();
+    ) -> Result<usize, RpcError> {
+        let requested_at = Instant::now();
+        let deliveries = consumer.options(receive).await?.deliveries;
+        let received_at = Instant::now();
         if deliveries.is_empty() {
             return Ok(0);
         }
         for result in consumer.ack(&deliveries).await? {
             result?;
         }
-        let mut seen = self.seen.lock();
-        record(&mut seen.receives.latencies, answered - asked);
-        record(&mut seen.acks, answered.elapsed());
-        seen.receives.requests += 1;
-        seen.receives.messages += deliveries.len() as u64;
-        seen.receives.elapsed = self.started.elapsed();
-        seen.body_bytes += deliveries.iter().map(|d| d.body.len() as u64).sum::<u64>();
+        let mut stats = self.stats.lock();
+        record(&mut stats.receives.latencies, received_at - requested_at);
+        record(&mut stats.acks, received_at.elapsed());
+        stats.receives.requests += 1;
+        stats.receives.messages += deliveries.len() as u64;
+        stats.receives.elapsed = self.started.elapsed();
+        stats.body_bytes +=
+            deliveries.iter().map(|delivery| delivery.body.len() as u64).sum::<u64>();
         Ok(deliveries.len())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::load::Measured;
+use super::load::LoadStats;
 use crate::output;
 
 /// A latency distribution, in microseconds.
@@ -73,7 +73,7 @@ impl Percentiles {
 }
 
 impl Throughput {
-    pub fn new(measured: &Measured, body_bytes: u64) -> Self {
+    pub fn new(measured: &LoadStats, body_bytes: u64) -> Self {
         let elapsed_s = measured.elapsed.as_secs_f64().max(1e-6);
         let per_s = |count: u64| (count as f64 / elapsed_s * 10.0).round() / 10.0;
         let mib = body_bytes as f64 / f64::from(1 << 20);
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_recorded_is_zero() {
+    fn empty_histogram_has_zero_percentiles() {
         let percentiles = Percentiles::from(&histogram());
         assert_eq!((percentiles.p50_us, percentiles.max_us), (0, 0));
     }

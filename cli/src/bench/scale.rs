@@ -65,37 +65,37 @@ use crate::exit::Failure;
 use crate::output::OutputArgs;
 
 /// The number of concurrent requests used to create topics, groups, clients and messages.
-const MAKERS: usize = 64;
+const SETUP_CONCURRENCY: usize = 64;
 /// The body size of a small send.
 const BODY_BYTES: u32 = 100;
 /// The body size of the messages for the slow reader.
 const LARGE_BODY_BYTES: u32 = 64 << 10;
 /// An invisible duration long enough to prevent redeliveries during a scenario.
-const INVISIBLE: Duration = Duration::from_secs(3600);
+const INVISIBLE_DURATION: Duration = Duration::from_secs(3600);
 /// The duration of the warm-up before each measurement.
 const WARMUP_SECONDS: f64 = 0.25;
 /// The time limit for one scenario, including its setup.
-const LIMIT: Duration = Duration::from_secs(400);
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(400);
 /// The time that a broker needs to finish the work caused by clients connecting or disconnecting.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// The time for which the allocator retains freed memory. New allocations reuse that memory and do
 /// not show up in the resident size.
-const MEMORY_RETURNED_WITHIN: Duration = Duration::from_secs(12);
+const ALLOCATOR_DECAY_TIME: Duration = Duration::from_secs(12);
 /// The number of topics in the scenario with long-polling consumers.
 const TOPICS: usize = 10_000;
 const GROUPS: usize = 1_000;
 /// The number of clients that receive from one topic.
 const CONSUMERS: u32 = 8;
 /// The number of topics in the retention scenario. Their messages expire one topic at a time.
-const TRIMS: usize = 6;
+const TRIM_TOPICS: usize = 6;
 /// The number of receives that a client makes before it restarts.
-const RECEIVES: usize = 3;
-const RECEIVED: usize = 32;
+const RECEIVES_PER_CLIENT: usize = 3;
+const MESSAGES_PER_RECEIVE: usize = 32;
 
 /// A background load scenario. The help text of a variant, prefixed with the count, is also the
 /// label of its result row.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Beside {
+enum BackgroundLoad {
     /// no background load
     Nothing,
     /// a metrics scrape every 0.2 s
@@ -133,7 +133,7 @@ pub struct ScaleArgs {
     /// Background loads to run, in order. Topics, groups and messages are not cleaned up, so
     /// catch-up can consume the messages that backlog created
     #[arg(value_enum, required = true, value_name = "LOAD")]
-    beside: Vec<Beside>,
+    beside: Vec<BackgroundLoad>,
 
     /// Number of topics, groups, clients or messages in each load, instead of the defaults listed
     /// in docs/performance.md
@@ -168,7 +168,7 @@ pub struct ScaleArgs {
 
 /// The performance of small sends to one broker.
 #[derive(Clone, Copy, Serialize)]
-struct Sends {
+struct SendStats {
     /// The closed-loop throughput with 64 workers.
     messages_per_s: f64,
     /// The 99th percentile latency at 500 sends per second.
@@ -183,8 +183,8 @@ struct Sends {
 struct Row {
     beside: String,
     #[serde(flatten)]
-    sends: Sends,
-    alone: Sends,
+    sends: SendStats,
+    alone: SendStats,
     /// The median of the per-round ratios of loaded to baseline, as is `p99_ratio`. A machine's
     /// speed varies less within a round than between rounds.
     rate_ratio: f64,
@@ -198,7 +198,7 @@ struct Row {
 
 /// The memory cost of one topic, group, consumer or message.
 #[derive(Serialize)]
-struct Weight {
+struct MemoryCost {
     each: &'static str,
     /// The growth of the broker's resident memory per item.
     bytes: u64,
@@ -209,14 +209,14 @@ struct Scale {
     args: ScaleArgs,
     /// The broker with the background load.
     endpoint: EndpointArgs,
-    alone: EndpointArgs,
+    baseline: EndpointArgs,
     admin: Admin,
     output: OutputArgs,
     /// The runtime of the background clients.
     background: runtime::Handle,
-    /// The number of completed background operations, from which [`Sends::meanwhile_per_s`] is
+    /// The number of completed background operations, from which [`SendStats::meanwhile_per_s`] is
     /// computed.
-    done: Arc<AtomicU64>,
+    background_ops: Arc<AtomicU64>,
 }
 
 pub async fn run(
@@ -225,23 +225,31 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     raise_limit(1);
-    let alone = EndpointArgs { endpoint: args.alone.clone() };
+    let baseline = EndpointArgs { endpoint: args.alone.clone() };
     let admin = args.admin.admin();
     // On Linux, the nice value is per thread. A failure only makes the measured ratios worse.
-    let give_way = || _ = rustix::process::setpriority_process(None, 19);
+    let lower_priority = || _ = rustix::process::setpriority_process(None, 19);
     let threads =
-        runtime::Builder::new_multi_thread().enable_all().on_thread_start(give_way).build();
+        runtime::Builder::new_multi_thread().enable_all().on_thread_start(lower_priority).build();
     let threads = threads.map_err(Failure::failed)?;
     let (endpoint, background) = (endpoint.clone(), threads.handle().clone());
-    let scale = Scale { args, endpoint, alone, admin, output, background, done: Arc::default() };
+    let scale = Scale {
+        args,
+        endpoint,
+        baseline,
+        admin,
+        output,
+        background,
+        background_ops: Arc::default(),
+    };
     let measured = scale.measure_all().await;
     threads.shutdown_background();
     measured
 }
 
-impl Beside {
+impl BackgroundLoad {
     /// Returns the default number of items, or 0 if the scenario has no count.
-    fn count(self) -> usize {
+    fn default_count(self) -> usize {
         match self {
             Self::Backlog | Self::CatchUp => 10_000_000,
             Self::Topics
@@ -257,7 +265,7 @@ impl Beside {
     }
 }
 
-impl Sends {
+impl SendStats {
     fn median(all: &[Self]) -> Self {
         Self {
             messages_per_s: median(all.iter().map(|sends| sends.messages_per_s)),
@@ -277,8 +285,8 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
 impl Row {
     fn text(&self) -> String {
         let Self { beside, sends, slow_applies, .. } = self;
-        let idle = self.idle_processors.map(|it| format!(", {it:.2} CPU cores when idle"));
-        let done = Some(sends.meanwhile_per_s).filter(|it| *it > 0.0);
+        let idle = self.idle_processors.map(|cores| format!(", {cores:.2} CPU cores when idle"));
+        let background_rate = Some(sends.meanwhile_per_s).filter(|rate| *rate > 0.0);
         format!(
             "{:.0} sends/s, {:.0} % of baseline; p99 {:.1} ms, {:.1} times baseline; {} errors, \
              {slow_applies} slow applies{}  with {beside}{}",
@@ -288,17 +296,19 @@ impl Row {
             self.p99_ratio,
             sends.errors + self.alone.errors,
             idle.unwrap_or_default(),
-            done.map(|it| format!(" ({it:.0} per second)")).unwrap_or_default(),
+            background_rate.map(|rate| format!(" ({rate:.0} per second)")).unwrap_or_default(),
         )
     }
 }
 
 impl Scale {
     async fn measure_all(&self) -> Result<(), Failure> {
-        for beside in &self.args.beside {
-            let measured = tokio::time::timeout(LIMIT, Box::pin(self.measure(*beside))).await;
-            measured
-                .map_err(|_| Failure::failed(format!("{beside:?} timed out after {LIMIT:?}")))??;
+        for scenario in &self.args.beside {
+            let measured =
+                tokio::time::timeout(SCENARIO_TIMEOUT, Box::pin(self.measure(*scenario))).await;
+            measured.map_err(|_| {
+                Failure::failed(format!("{scenario:?} timed out after {SCENARIO_TIMEOUT:?}"))
+            })??;
         }
         Ok(())
     }
@@ -313,21 +323,21 @@ impl Scale {
         })
     }
 
-    async fn measure(&self, beside: Beside) -> Result<(), Failure> {
-        let count = match beside.count() {
+    async fn measure(&self, scenario: BackgroundLoad) -> Result<(), Failure> {
+        let count = match scenario.default_count() {
             0 => 0,
-            usual => self.args.count.unwrap_or(usual).max(1),
+            default_count => self.args.count.unwrap_or(default_count).max(1),
         };
-        let kept = self.in_background(self.set_up(beside, count)).await?;
-        let (mut alone, mut sends, mut slow_applies) = (Vec::new(), Vec::new(), 0);
-        let (mut idle, mut worked) = (Duration::ZERO, Some(Duration::ZERO));
+        let setup_tasks = self.in_background(self.set_up(scenario, count)).await?;
+        let (mut baseline, mut sends, mut slow_applies) = (Vec::new(), Vec::new(), 0);
+        let (mut idle, mut idle_cpu) = (Duration::ZERO, Some(Duration::ZERO));
         for _ in 0..self.args.rounds {
-            let (begin, before) = (Instant::now(), self.processor_time());
-            alone.push(self.send(&self.alone).await?);
+            let (begin, before) = (Instant::now(), self.cpu_time());
+            baseline.push(self.send(&self.baseline).await?);
             idle += begin.elapsed();
-            let now = self.processor_time();
-            worked = worked.and_then(|worked| Some(worked + now?.saturating_sub(before?)));
-            let running = self.in_background(self.start(beside, count)).await?;
+            let now = self.cpu_time();
+            idle_cpu = idle_cpu.and_then(|idle_cpu| Some(idle_cpu + now?.saturating_sub(before?)));
+            let running = self.in_background(self.start(scenario, count)).await?;
             let slow_before = self.slow_applies().await;
             sends.push(self.send(&self.endpoint).await?);
             slow_applies += self.slow_applies().await.saturating_sub(slow_before);
@@ -335,26 +345,29 @@ impl Scale {
                 stop(running).await;
             }
         }
-        kept.iter().for_each(AbortHandle::abort);
-        let value = beside.to_possible_value();
+        setup_tasks.iter().for_each(AbortHandle::abort);
+        let value = scenario.to_possible_value();
         let name = value.and_then(|value| value.get_help().map(ToString::to_string));
         let name = name.unwrap_or_default();
-        let ratio = |value: fn(&Sends) -> f64| {
-            median(iter::zip(&sends, &alone).map(|(sends, alone)| value(sends) / value(alone)))
+        let ratio = |value: fn(&SendStats) -> f64| {
+            median(
+                iter::zip(&sends, &baseline)
+                    .map(|(sends, baseline)| value(sends) / value(baseline)),
+            )
         };
         let row = Row {
             beside: if count == 0 { name } else { format!("{count} {name}") },
-            sends: Sends::median(&sends),
-            alone: Sends::median(&alone),
+            sends: SendStats::median(&sends),
+            alone: SendStats::median(&baseline),
             rate_ratio: ratio(|sends| sends.messages_per_s),
             p99_ratio: ratio(|sends| sends.p99_us),
-            idle_processors: worked.map(|worked| worked.as_secs_f64() / idle.as_secs_f64()),
+            idle_processors: idle_cpu.map(|idle_cpu| idle_cpu.as_secs_f64() / idle.as_secs_f64()),
             slow_applies,
         };
         self.output.print(&row, Row::text)
     }
 
-    async fn send(&self, endpoint: &EndpointArgs) -> Result<Sends, Failure> {
+    async fn send(&self, endpoint: &EndpointArgs) -> Result<SendStats, Failure> {
         let load = |rate| LoadArgs {
             topic: "scale".to_owned(),
             body_bytes: BODY_BYTES,
@@ -365,9 +378,9 @@ impl Scale {
             seconds: self.args.seconds,
             warmup_seconds: WARMUP_SECONDS,
         };
-        let (begin, done) = (Instant::now(), self.done.load(Ordering::Relaxed));
+        let (begin, done) = (Instant::now(), self.background_ops.load(Ordering::Relaxed));
         let fast = send::load(&load(0.0), endpoint, None, None).await?;
-        let done = self.done.load(Ordering::Relaxed) - done;
+        let done = self.background_ops.load(Ordering::Relaxed) - done;
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
         let steady = send::load(&load(500.0), endpoint, None, None).await?;
         let p99_us = match steady.latencies.is_empty() {
@@ -376,7 +389,7 @@ impl Scale {
             true => (WARMUP_SECONDS + self.args.seconds) * 1e6,
             false => steady.latencies.value_at_quantile(0.99) as f64,
         };
-        Ok(Sends {
+        Ok(SendStats {
             messages_per_s: fast.messages as f64 / fast.elapsed.as_secs_f64().max(1e-6),
             p99_us,
             meanwhile_per_s,
@@ -386,48 +399,63 @@ impl Scale {
 
     /// Creates the state that lasts for the whole scenario. Returns the tasks that must run until
     /// it ends.
-    async fn set_up(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
-        match beside {
-            Beside::Consumers => {
-                self.make_topics(TOPICS).await?;
-                self.make_groups(GROUPS).await?;
-                let waiting = self.weigh("long-polling consumer", count, self.wait(count)).await?;
+    async fn set_up(
+        &self,
+        scenario: BackgroundLoad,
+        count: usize,
+    ) -> Result<Vec<AbortHandle>, Failure> {
+        match scenario {
+            BackgroundLoad::Consumers => {
+                self.create_topics(TOPICS).await?;
+                self.create_groups(GROUPS).await?;
+                let waiting = self
+                    .measure_memory("long-polling consumer", count, self.start_long_polling(count))
+                    .await?;
                 stop(waiting).await;
             }
-            Beside::Topics => self.weigh("topic", count, self.make_topics(count)).await?,
-            Beside::Groups => self.weigh("consumer group", count, self.make_groups(count)).await?,
-            Beside::InFlight => {
-                self.fill(topic("scale-held"), count, BODY_BYTES).await?;
-                sleep(MEMORY_RETURNED_WITHIN).await;
-                let holding = self.receive_and_hold("scale-held");
-                let holding = self.weigh("message in flight", count, holding).await?;
-                return Ok(holding.into_iter().map(wait).collect());
+            BackgroundLoad::Topics => {
+                self.measure_memory("topic", count, self.create_topics(count)).await?
             }
-            Beside::Restarts => {
-                let messages = count * RECEIVES * RECEIVED;
+            BackgroundLoad::Groups => {
+                self.measure_memory("consumer group", count, self.create_groups(count)).await?
+            }
+            BackgroundLoad::InFlight => {
+                self.fill(topic("scale-held"), count, BODY_BYTES).await?;
+                sleep(ALLOCATOR_DECAY_TIME).await;
+                let holding = self.receive_and_hold("scale-held");
+                let holding = self.measure_memory("message in flight", count, holding).await?;
+                return Ok(holding.into_iter().map(spawn_long_poll).collect());
+            }
+            BackgroundLoad::Restarts => {
+                let messages = count * RECEIVES_PER_CLIENT * MESSAGES_PER_RECEIVE;
                 self.fill(topic("scale-restarts"), messages, BODY_BYTES).await?;
             }
-            Beside::Backlog => self.fill(topic("scale-backlog"), count, BODY_BYTES).await?,
-            Beside::SlowReader => self.fill(topic("scale-large"), 512, LARGE_BODY_BYTES).await?,
-            Beside::DeadMember => {
+            BackgroundLoad::Backlog => self.fill(topic("scale-backlog"), count, BODY_BYTES).await?,
+            BackgroundLoad::SlowReader => {
+                self.fill(topic("scale-large"), 512, LARGE_BODY_BYTES).await?
+            }
+            BackgroundLoad::DeadMember => {
                 self.fill(topic("scale-dead"), count, BODY_BYTES).await?;
                 // The consumers disappear without notifying the broker, as in a crash.
                 drop(self.receive_and_hold("scale-dead").await?);
                 // Wait for the first redelivery, because a dead consumer causes no load before
                 // then.
-                let next = Consumer::start(self.consumer("scale-dead")).await?;
-                while next.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
+                let next = Consumer::start(self.consumer_options("scale-dead")).await?;
+                while next.options(ReceiveOptions::default()).await?.deliveries.is_empty() {}
             }
-            Beside::PoisonedGroup => {
+            BackgroundLoad::PoisonedGroup => {
                 let message_types = vec![MessageType::Fifo.into()];
                 let poisoned = CreateTopicRequest { message_types, ..topic("scale-poisoned") };
                 self.fill(poisoned, count, BODY_BYTES).await?;
                 // This consumer receives the first message of the message group and never
                 // acknowledges it.
-                let dead = Consumer::start(self.consumer("scale-poisoned")).await?;
-                let first =
-                    ReceiveOptions { count_max: 1, invisible: INVISIBLE, ..Default::default() };
-                dead.receive(first).await?;
+                let dead = Consumer::start(self.consumer_options("scale-poisoned")).await?;
+                let first = ReceiveOptions {
+                    count_max: 1,
+                    invisible: INVISIBLE_DURATION,
+                    ..Default::default()
+                };
+                dead.options(first).await?;
             }
             _ => (),
         }
@@ -435,83 +463,88 @@ impl Scale {
     }
 
     /// Starts the tasks that run only while sends are measured.
-    async fn start(&self, beside: Beside, count: usize) -> Result<Vec<AbortHandle>, Failure> {
+    async fn start(
+        &self,
+        scenario: BackgroundLoad,
+        count: usize,
+    ) -> Result<Vec<AbortHandle>, Failure> {
         // The total duration of the throughput and latency measurements.
-        let turn = Duration::from_secs_f64(2.0 * (WARMUP_SECONDS + self.args.seconds));
-        Ok(match beside {
-            Beside::Scrapes => vec![spawn(scrape(self.args.http.clone()))],
-            Beside::Snapshots => vec![spawn(snapshots(self.admin.clone()))],
-            Beside::Trims => {
-                for part in 1..=TRIMS {
-                    let retention_ms = turn.as_millis() as u64 * part as u64 / TRIMS as u64;
+        let round_duration = Duration::from_secs_f64(2.0 * (WARMUP_SECONDS + self.args.seconds));
+        Ok(match scenario {
+            BackgroundLoad::Scrapes => vec![spawn(scrape(self.args.http.clone()))],
+            BackgroundLoad::Snapshots => vec![spawn(snapshots(self.admin.clone()))],
+            BackgroundLoad::Trims => {
+                for part in 1..=TRIM_TOPICS {
+                    let retention_ms =
+                        round_duration.as_millis() as u64 * part as u64 / TRIM_TOPICS as u64;
                     let short = topic(&format!("scale-short-{part}"));
                     let short = CreateTopicRequest { retention_ms, ..short };
-                    self.fill(short, count.div_ceil(TRIMS), BODY_BYTES).await?;
+                    self.fill(short, count.div_ceil(TRIM_TOPICS), BODY_BYTES).await?;
                 }
                 Vec::new()
             }
-            Beside::Restarts => {
-                let client = self.holder("scale-restarts");
+            BackgroundLoad::Restarts => {
+                let client = self.auto_renew_options("scale-restarts");
                 let clients = connect(iter::repeat_n(client.clone(), count)).await?;
-                many(count, async |number| {
-                    for _ in 0..RECEIVES {
-                        clients[number].receive(ReceiveOptions::default()).await?;
+                run_concurrently(count, async |number| {
+                    for _ in 0..RECEIVES_PER_CLIENT {
+                        clients[number].options(ReceiveOptions::default()).await?;
                     }
                     Ok::<(), Failure>(())
                 })
                 .await?;
                 let restarts = clients.into_iter().enumerate().map(|(number, old)| {
-                    let after = turn.mul_f64(number as f64 / count as f64);
-                    spawn(restart(old, client.clone(), after, self.done.clone()))
+                    let after = round_duration.mul_f64(number as f64 / count as f64);
+                    spawn(restart(old, client.clone(), after, self.background_ops.clone()))
                 });
                 restarts.collect()
             }
-            Beside::Consumers => {
-                let waiting = self.wait(count).await?;
+            BackgroundLoad::Consumers => {
+                let waiting = self.start_long_polling(count).await?;
                 // Wait until all long polls have reached the broker.
-                sleep(2 * SETTLE).await;
+                sleep(2 * SETTLE_TIME).await;
                 waiting
             }
-            Beside::CatchUp => {
+            BackgroundLoad::CatchUp => {
                 let consumers = self.consumers("scale-backlog").await?;
                 consumers
                     .into_iter()
-                    .map(|consumer| spawn(catch_up(consumer, self.done.clone())))
+                    .map(|consumer| spawn(catch_up(consumer, self.background_ops.clone())))
                     .collect()
             }
-            Beside::SlowReader => {
+            BackgroundLoad::SlowReader => {
                 let address = format!("http://{}", self.endpoint.endpoints().swap_remove(0));
                 let channel = Endpoint::from_shared(address).map_err(Failure::failed)?;
                 let client = MessagingServiceClient::new(raftmq_listener::channel(&channel));
                 (0..16).map(|_| spawn(read_slowly(client.clone()))).collect()
             }
-            Beside::DeadMember => {
-                self.consumers("scale-dead").await?.into_iter().map(wait).collect()
+            BackgroundLoad::DeadMember => {
+                self.consumers("scale-dead").await?.into_iter().map(spawn_long_poll).collect()
             }
-            Beside::PoisonedGroup => {
-                self.consumers("scale-poisoned").await?.into_iter().map(wait).collect()
+            BackgroundLoad::PoisonedGroup => {
+                self.consumers("scale-poisoned").await?.into_iter().map(spawn_long_poll).collect()
             }
             _ => Vec::new(),
         })
     }
 
-    /// Runs `make`, which creates `count` items, and prints the broker's memory growth per item.
-    async fn weigh<T>(
+    /// Runs `create`, which creates `count` items, and prints the broker's memory growth per item.
+    async fn measure_memory<T>(
         &self,
         each: &'static str,
         count: usize,
-        make: impl Future<Output = Result<T, Failure>>,
+        create: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         let before = self.resident_bytes();
-        let made = make.await?;
-        sleep(SETTLE).await;
+        let created = create.await?;
+        sleep(SETTLE_TIME).await;
         if let (Some(before), Some(after)) = (before, self.resident_bytes()) {
             let bytes = after.saturating_sub(before) / count as u64;
-            self.output.print(&Weight { each, bytes, count }, |_| {
+            self.output.print(&MemoryCost { each, bytes, count }, |_| {
                 format!("{bytes} bytes of memory per {each} (measured with {count})")
             })?;
         }
-        Ok(made)
+        Ok(created)
     }
 
     fn resident_bytes(&self) -> Option<u64> {
@@ -522,7 +555,7 @@ impl Scale {
     }
 
     /// Returns the total CPU time of all threads of the broker.
-    fn processor_time(&self) -> Option<Duration> {
+    fn cpu_time(&self) -> Option<Duration> {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.args.pid?)).ok()?;
         let (_, fields) = stat.rsplit_once(')')?;
         // Fields 14 and 15 in proc(5) are `utime` and `stime`, in clock ticks of 10 ms.
@@ -542,32 +575,36 @@ impl Scale {
             .saturating_sub(count(r#"raftmq_apply_seconds_bucket{le="0.01"}"#))
     }
 
-    async fn make_topics(&self, count: usize) -> Result<(), Failure> {
-        many(count, async |number| create_topic(&self.admin, topic(&numbered(number))).await).await
+    async fn create_topics(&self, count: usize) -> Result<(), Failure> {
+        run_concurrently(count, async |number| {
+            create_topic(&self.admin, topic(&numbered_name(number))).await
+        })
+        .await
     }
 
-    async fn make_groups(&self, count: usize) -> Result<(), Failure> {
-        many(count, async |number| {
-            let group = CreateGroupRequest { name: numbered(number), ..Default::default() };
+    async fn create_groups(&self, count: usize) -> Result<(), Failure> {
+        run_concurrently(count, async |number| {
+            let group = CreateGroupRequest { name: numbered_name(number), ..Default::default() };
             create_group(&self.admin, group).await
         })
         .await
     }
 
     /// Starts `count` long-polling consumers, spread round-robin over the topics and groups.
-    async fn wait(&self, count: usize) -> Result<Vec<AbortHandle>, Failure> {
+    async fn start_long_polling(&self, count: usize) -> Result<Vec<AbortHandle>, Failure> {
         let consumer = |number: usize| {
-            let (topic, group) = (numbered(number % TOPICS), numbered(number % GROUPS));
+            let (topic, group) = (numbered_name(number % TOPICS), numbered_name(number % GROUPS));
             ConsumerOptions::new(self.endpoint.endpoints(), topic, group)
         };
-        Ok(connect((0..count).map(consumer)).await?.into_iter().map(wait).collect())
+        Ok(connect((0..count).map(consumer)).await?.into_iter().map(spawn_long_poll).collect())
     }
 
     /// Returns consumers that have received all messages of the topic without acknowledging any.
     async fn receive_and_hold(&self, name: &str) -> Result<Vec<Consumer>, Failure> {
-        let consumers = connect(iter::repeat_n(self.holder(name), CONSUMERS as usize)).await?;
+        let consumers =
+            connect(iter::repeat_n(self.auto_renew_options(name), CONSUMERS as usize)).await?;
         let received = consumers.iter().map(async |consumer| {
-            while !consumer.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
+            while !consumer.options(ReceiveOptions::default()).await?.deliveries.is_empty() {}
             Ok::<(), Failure>(())
         });
         try_join_all(received).await?;
@@ -575,12 +612,12 @@ impl Scale {
     }
 
     /// Returns options for a consumer whose messages stay in flight for as long as it is alive.
-    fn holder(&self, name: &str) -> ConsumerOptions {
-        ConsumerOptions { auto_renew: true, ..self.consumer(name) }
+    fn auto_renew_options(&self, name: &str) -> ConsumerOptions {
+        ConsumerOptions { auto_renew: true, ..self.consumer_options(name) }
     }
 
     /// Returns consumer options in which both the topic and the group are `name`.
-    fn consumer(&self, name: &str) -> ConsumerOptions {
+    fn consumer_options(&self, name: &str) -> ConsumerOptions {
         ConsumerOptions::new(self.endpoint.endpoints(), name, name)
     }
 
@@ -614,7 +651,7 @@ impl Scale {
         // Keep the requests in flight below the node's per-connection memory budget, which charges
         // an extra 1 KiB per message.
         let batch = ((1 << 19) / body_bytes as usize).clamp(1, MESSAGES_MAX / 4);
-        many(count.div_ceil(batch), async |number| {
+        run_concurrently(count.div_ceil(batch), async |number| {
             let rest = count - number * batch;
             let messages = Vec::from_iter((0..batch.min(rest)).map(|_| message()));
             producer.send_batch(&messages).await.map(drop).map_err(Failure::from)
@@ -623,7 +660,7 @@ impl Scale {
     }
 }
 
-fn numbered(number: usize) -> String {
+fn numbered_name(number: usize) -> String {
     format!("scale-{number}")
 }
 
@@ -631,33 +668,33 @@ fn topic(name: &str) -> CreateTopicRequest {
     CreateTopicRequest { name: name.to_owned(), ..Default::default() }
 }
 
-/// Runs `call` for each number in `0..count`, with up to `MAKERS` in flight.
-async fn many<F>(count: usize, call: impl FnMut(usize) -> F) -> Result<(), Failure>
+/// Runs `call` for each number in `0..count`, with up to `SETUP_CONCURRENCY` in flight.
+async fn run_concurrently<F>(count: usize, call: impl FnMut(usize) -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<(), Failure>>,
 {
     let numbers = stream::iter((0..count).map(Ok::<usize, Failure>));
-    numbers.try_for_each_concurrent(MAKERS, call).await
+    numbers.try_for_each_concurrent(SETUP_CONCURRENCY, call).await
 }
 
 /// Starts one consumer, with separate connections, for each set of options.
 async fn connect(all: impl Iterator<Item = ConsumerOptions>) -> Result<Vec<Consumer>, Failure> {
-    let started = stream::iter(all).map(Consumer::start).buffer_unordered(MAKERS);
+    let started = stream::iter(all).map(Consumer::start).buffer_unordered(SETUP_CONCURRENCY);
     Ok(started.try_collect::<Vec<_>>().await?)
 }
 
 async fn create_topic(admin: &Admin, topic: CreateTopicRequest) -> Result<(), Failure> {
-    made(admin.call(topic, AdminClient::create_topic).await)
+    ignore_already_exists(admin.call(topic, AdminClient::create_topic).await)
 }
 
 async fn create_group(admin: &Admin, group: CreateGroupRequest) -> Result<(), Failure> {
-    made(admin.call(group, AdminClient::create_group).await)
+    ignore_already_exists(admin.call(group, AdminClient::create_group).await)
 }
 
 /// Treats `AlreadyExists` as success, because an earlier run may have created the resource.
-fn made<T>(result: Result<T, AdminError>) -> Result<(), Failure> {
+fn ignore_already_exists<T>(result: Result<T, AdminError>) -> Result<(), Failure> {
     match result {
-        Ok(_) | Err(AdminError::Refused { code: tonic::Code::AlreadyExists, .. }) => Ok(()),
+        Ok(_) | Err(AdminError::Rejected { code: tonic::Code::AlreadyExists, .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
@@ -668,17 +705,17 @@ fn spawn(work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
 
 async fn stop(running: Vec<AbortHandle>) {
     running.iter().for_each(AbortHandle::abort);
-    sleep(SETTLE).await;
+    sleep(SETTLE_TIME).await;
 }
 
-fn wait(consumer: Consumer) -> AbortHandle {
+fn spawn_long_poll(consumer: Consumer) -> AbortHandle {
     let receive = ReceiveOptions { wait: Duration::from_secs(20), ..Default::default() };
-    spawn(async move { while consumer.receive(receive).await.is_ok() {} })
+    spawn(async move { while consumer.options(receive).await.is_ok() {} })
 }
 
 /// Receives and acknowledges messages as fast as possible.
 async fn catch_up(consumer: Consumer, done: Arc<AtomicU64>) {
-    while let Ok(received) = consumer.receive(ReceiveOptions::default()).await {
+    while let Ok(received) = consumer.options(ReceiveOptions::default()).await {
         if consumer.ack(&received.deliveries).await.is_err() {
             return;
         }
@@ -707,8 +744,8 @@ async fn read_slowly(mut client: MessagingServiceClient<Channel>) {
         });
         let client_id = AsciiMetadataValue::from_static("slow-reader");
         request.metadata_mut().insert("x-mq-client-id", client_id);
-        if let Ok(answer) = client.pull_message(request).await {
-            let mut parts = answer.into_inner();
+        if let Ok(response) = client.pull_message(request).await {
+            let mut parts = response.into_inner();
             while let Ok(Some(_)) = parts.message().await {
                 sleep(Duration::from_secs(1)).await;
             }
@@ -726,7 +763,7 @@ async fn scrape(address: String) {
 
 /// Returns the metrics page, or an empty string if it is unavailable.
 async fn metrics(address: &str) -> String {
-    let ask = async {
+    let fetch = async {
         let mut connection = TcpStream::connect(address).await?;
         let request = b"GET /metrics HTTP/1.1\r\nhost: bench\r\nconnection: close\r\n\r\n";
         connection.write_all(request).await?;
@@ -734,7 +771,7 @@ async fn metrics(address: &str) -> String {
         connection.read_to_string(&mut page).await?;
         std::io::Result::Ok(page)
     };
-    ask.await.unwrap_or_default()
+    fetch.await.unwrap_or_default()
 }
 
 async fn snapshots(admin: Admin) {

@@ -9,26 +9,26 @@ use raftmq_client::MessageId;
 use raftmq_client::OutgoingMessage;
 use raftmq_client::Producer;
 use raftmq_client::remoting;
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::record::Batched;
+use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::record::encode_batch;
 use serde::Serialize;
 
 use super::EndpointArgs;
 use super::LoadArgs;
-use super::cause;
 use super::close;
-use super::load::Measured;
-use super::load::span;
+use super::error_label;
+use super::load::LoadStats;
+use super::load::duration_from_seconds;
 use super::random_body;
 use super::report::Percentiles;
 use super::report::Throughput;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
-use crate::quantity::now_ms;
+use crate::parse::now_ms;
 
 #[derive(Args)]
 pub struct SendArgs {
@@ -55,13 +55,13 @@ pub struct SendArgs {
 
 /// The time window in which the delayed messages of a run become due.
 #[derive(Clone, Copy)]
-pub struct Due {
+pub struct DeliveryWindow {
     from: SystemTime,
     spread_seconds: f64,
 }
 
-impl Due {
-    fn draw(self) -> SystemTime {
+impl DeliveryWindow {
+    fn sample(self) -> SystemTime {
         self.from + Duration::from_secs_f64(self.spread_seconds * rand::random::<f64>())
     }
 }
@@ -87,12 +87,17 @@ pub async fn run(
     endpoint: &EndpointArgs,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let spread_seconds = span("--due-spread-seconds", args.due_spread_seconds)?.as_secs_f64();
-    let due_in = args.due_in_seconds.map(|it| span("--due-in-seconds", it)).transpose()?;
-    let due = due_in.map(|due_in| Due { from: SystemTime::now() + due_in, spread_seconds });
-    let (is_classic, message_groups, args) = (args.classic, args.message_groups, args.load);
-    let measured = match is_classic {
-        true => classic_load(&args, endpoint).await?,
+    let spread_seconds =
+        duration_from_seconds("--due-spread-seconds", args.due_spread_seconds)?.as_secs_f64();
+    let due_in = args
+        .due_in_seconds
+        .map(|seconds| duration_from_seconds("--due-in-seconds", seconds))
+        .transpose()?;
+    let due =
+        due_in.map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread_seconds });
+    let (is_remoting, message_groups, args) = (args.classic, args.message_groups, args.load);
+    let measured = match is_remoting {
+        true => remoting_load(&args, endpoint).await?,
         false => load(&args, endpoint, due, message_groups).await?,
     };
     let report = Report {
@@ -115,29 +120,29 @@ pub async fn run(
 pub async fn load(
     args: &LoadArgs,
     endpoint: &EndpointArgs,
-    due: Option<Due>,
+    due: Option<DeliveryWindow>,
     message_groups: Option<u32>,
-) -> Result<Measured, Failure> {
+) -> Result<LoadStats, Failure> {
     let plan = args.plan()?;
     let producers = Arc::new(args.producers(endpoint).await?);
     let body = random_body(args.body_bytes);
     let count = args.messages_per_request;
     let shared = Arc::clone(&producers);
     let measured = plan
-        .run(move |turn| {
+        .run(move |slot| {
             let (producers, body) = (Arc::clone(&shared), body.clone());
             async move {
-                let producer = &producers[turn.caller % producers.len()];
+                let producer = &producers[slot.worker % producers.len()];
                 let message_group = message_groups.map(|count| rand::random_range(0..count));
                 let message = || OutgoingMessage {
                     message_group: message_group.map(|number| number.to_string()),
-                    deliver_at: due.map(Due::draw),
+                    deliver_at: due.map(DeliveryWindow::sample),
                     ..OutgoingMessage::new(body.clone())
                 };
                 let messages: Vec<_> = (0..count).map(|_| message()).collect();
                 match producer.send_batch(&messages).await {
                     Ok(_) => Ok(u64::from(count)),
-                    Err(error) => Err(cause(&error.last)),
+                    Err(error) => Err(error_label(&error.last)),
                 }
             }
         })
@@ -148,7 +153,7 @@ pub async fn load(
 
 /// Runs a send load over the remoting protocol. Like a RocketMQ 4 client, it chooses the queue of
 /// each request itself.
-async fn classic_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<Measured, Failure> {
+async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadStats, Failure> {
     let name_server = endpoint.endpoints().swap_remove(0);
     let clients = (0..args.connections).map(|_| Cluster::new(name_server.clone()));
     let clients: Arc<[Cluster]> = clients.collect();
@@ -158,12 +163,12 @@ async fn classic_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<Measur
         .into();
     let (topic, body): (Arc<str>, _) = (args.topic.as_str().into(), random_body(args.body_bytes));
     let count = args.messages_per_request;
-    let send = move |turn: super::load::Turn| {
+    let send = move |slot: super::load::RequestSlot| {
         let (clients, queues) = (clients.clone(), queues.clone());
         let (topic, body) = (topic.clone(), body.clone());
         async move {
             let queue = &queues[rand::random_range(0..queues.len())];
-            let message = || Batched {
+            let message = || BatchMessage {
                 flag: 0,
                 body: body.clone(),
                 properties: format!("UNIQ_KEY\u{1}{}\u{2}", MessageId::generate()),
@@ -177,10 +182,10 @@ async fn classic_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<Measur
                     .with_body(encode_batch(&Vec::from_iter((0..count).map(|_| message())))),
             };
             let request = request.with("f", 0).with("g", now_ms()).with("h", 0);
-            let sent = clients[turn.caller % clients.len()].ask_broker(&queue.broker, request);
+            let sent = clients[slot.worker % clients.len()].call_broker(&queue.broker, request);
             match sent.await {
                 Ok(_) => Ok(u64::from(count)),
-                Err(CallError::Refused { .. }) => Err("refused"),
+                Err(RemotingError::Rejected { .. }) => Err("refused"),
                 Err(_) => Err("broken"),
             }
         }

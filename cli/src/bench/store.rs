@@ -23,7 +23,7 @@ use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
 use serde::Serialize;
 
-use super::load::Plan;
+use super::load::LoadPlan;
 use super::random_body;
 use super::report::Percentiles;
 use super::report::Throughput;
@@ -32,7 +32,7 @@ use crate::output::OutputArgs;
 
 /// The timeout for startup, for the election and for the last responses. Without it, the node would
 /// wait indefinitely for a full disk to get free space.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub struct StoreArgs {
@@ -75,9 +75,9 @@ struct Report {
 }
 
 /// A state machine that discards the entries that it applies.
-struct Counting;
+struct NoopStateMachine;
 
-impl Apply for Counting {
+impl Apply for NoopStateMachine {
     fn apply(
         &mut self,
         _: LogPosition,
@@ -114,7 +114,7 @@ pub async fn run(args: StoreArgs, output: OutputArgs) -> Result<(), Failure> {
 }
 
 async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure> {
-    let plan = Plan::new(args.concurrency, 0.0, 1.0, args.seconds)?;
+    let plan = LoadPlan::new(args.concurrency, 0.0, 1.0, args.seconds)?;
     let config = RaftConfig {
         cluster: "bench".to_owned(),
         group: "store".to_owned(),
@@ -135,18 +135,18 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         settings: HashMap::new(),
         feature_level: raftmq_broker::command::FEATURE_LEVEL,
         on_fatal: Arc::new(|error| {
-            raftmq_broker::end_process(&format!("failed to write the commit log: {error}"));
+            raftmq_broker::fatal_exit(&format!("failed to write the commit log: {error}"));
         }),
     };
     let stuck =
         |_| Failure::failed(format!("the disk of {} is full or stalled", args.dir.display()));
-    let starting = RaftGroup::start(config, Box::new(Counting));
-    let started = tokio::time::timeout(WAIT_MAX, starting).await.map_err(stuck)?;
+    let starting = RaftGroup::start(config, Box::new(NoopStateMachine));
+    let started = tokio::time::timeout(STALL_TIMEOUT, starting).await.map_err(stuck)?;
     let raft = started.map_err(Failure::failed)?;
     let mut leadership = raft.leadership();
-    let leads = leadership.wait_for(|now| matches!(now, Leadership::Local { .. }));
-    let led = matches!(tokio::time::timeout(WAIT_MAX, leads).await, Ok(Ok(_)));
-    if !led {
+    let elected = leadership.wait_for(|state| matches!(state, Leadership::Local { .. }));
+    let is_leader = matches!(tokio::time::timeout(STALL_TIMEOUT, elected).await, Ok(Ok(_)));
+    if !is_leader {
         return Err(Failure::failed("the only node did not become leader"));
     }
 
@@ -156,8 +156,8 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         let (handle, entry) = (handle.clone(), entry.clone());
         async move { handle.propose(entry).await.map(|_| count).map_err(|_| "propose") }
     });
-    let within = Duration::from_secs_f64(args.seconds) + WAIT_MAX;
-    let measured = tokio::time::timeout(within, measuring).await;
+    let timeout = Duration::from_secs_f64(args.seconds) + STALL_TIMEOUT;
+    let measured = tokio::time::timeout(timeout, measuring).await;
     raft.shutdown().await;
     let measured = measured.map_err(stuck)?;
     Ok(Report {

@@ -24,19 +24,19 @@ use raftmq_raft_store::offline::Target;
 use serde::Serialize;
 
 use self::manifest::Manifest;
-use self::restore::Plan;
-pub(super) use self::store::Store;
+use self::restore::RestorePlan;
+pub(super) use self::store::BackupStore;
 use super::AdminArgs;
 use super::recovery::MissingView;
-use super::recovery::Scratch;
+use super::recovery::ScratchDir;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::COMMON;
+use crate::output::COMMON_OPTIONS;
 use crate::output::OutputArgs;
 use crate::output::Table;
+use crate::parse;
 use crate::progress::Progress;
-use crate::quantity;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -55,9 +55,9 @@ restore creates a new broker group with one node, to which you add the others: s
 #[command(after_help = AFTER_HELP)]
 pub struct BackupArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: BackupCommand,
     /// Maximum copy rate, in bytes per second; 0 means no limit
-    #[arg(long, global = true, default_value_t = 0, value_name = "BYTES", help_heading = COMMON)]
+    #[arg(long, global = true, default_value_t = 0, value_name = "BYTES", help_heading = COMMON_OPTIONS)]
     bytes_per_second: u64,
     #[command(flatten)]
     admin: AdminArgs,
@@ -73,18 +73,18 @@ struct BackupLocation {
 }
 
 #[derive(Args)]
-struct Choice {
+struct BackupSelection {
     /// Name of the backup, as shown by `backup list` [default: the newest]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum BackupCommand {
     /// Back up the broker group at --admin, reading from a follower if one is reachable there
     Create {
         #[command(flatten)]
-        at: BackupLocation,
+        location: BackupLocation,
         /// Omit old messages that are in tiered storage; a restored broker group then depends on
         /// the original group's objects
         #[arg(long)]
@@ -93,14 +93,14 @@ enum Verb {
     /// List all backups, oldest first
     List {
         #[command(flatten)]
-        at: BackupLocation,
+        location: BackupLocation,
     },
     /// Verify a backup by reading all of it and rebuilding its state in a temporary directory
     Verify {
         #[command(flatten)]
-        at: BackupLocation,
+        location: BackupLocation,
         #[command(flatten)]
-        choice: Choice,
+        selection: BackupSelection,
         /// Working directory; needs free space for twice the state store [default: the system's
         /// temporary directory]
         #[arg(long, value_name = "DIRECTORY")]
@@ -113,14 +113,14 @@ enum Verb {
     /// Restore a backup into an empty data directory, for the first node of a new broker group
     Restore {
         #[command(flatten)]
-        at: BackupLocation,
+        location: BackupLocation,
         #[command(flatten)]
-        choice: Choice,
+        selection: BackupSelection,
         /// Data directory of the new node; created if it is missing
         #[arg(long, value_name = "DIRECTORY")]
         data_dir: PathBuf,
         /// Restore the broker group to this point in time [default: the end of the backup]
-        #[arg(long, value_parser = quantity::time, value_name = "TIME")]
+        #[arg(long, value_parser = parse::time, value_name = "TIME")]
         until: Option<SystemTime>,
         /// Tiered storage (tier_to) of the backed-up broker group; data that the backup lacks is
         /// restored from there, including later messages
@@ -135,36 +135,36 @@ enum Verb {
 impl BackupArgs {
     /// Returns whether the subcommand connects to a broker.
     pub fn connects(&self) -> bool {
-        matches!(self.verb, Verb::Create { .. })
+        matches!(self.command, BackupCommand::Create { .. })
     }
 }
 
 pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
-    let meter = Meter::new(output, args.bytes_per_second);
-    match args.verb {
-        Verb::Create { at, skip_tiered } => {
-            let store = Store::open(&at.place)?;
-            let made = create::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
-            output.print(&BackupView::from(made), |view| {
+    let meter = TransferMeter::new(output, args.bytes_per_second);
+    match args.command {
+        BackupCommand::Create { location: at, skip_tiered } => {
+            let store = BackupStore::open(&at.place)?;
+            let backup = create::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
+            output.print(&BackupView::from(backup), |view| {
                 format!("{}: backed up everything up to entry {}", view.name, view.last_index)
             })
         }
-        Verb::List { at } => {
-            let backups = manifest::all(&Store::open(&at.place)?).await?;
+        BackupCommand::List { location: at } => {
+            let backups = manifest::all(&BackupStore::open(&at.place)?).await?;
             let backups = Vec::from_iter(backups.into_iter().map(BackupView::from));
             output.print(&backups, |backups| text(backups))
         }
-        Verb::Verify { at, choice, scratch, tier_to } => {
-            let store = Store::open(&at.place)?;
-            let tier = tier_to.as_deref().map(Store::open).transpose()?;
-            let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
-            let plan = Plan::new(&backups, u64::MAX)?;
+        BackupCommand::Verify { location: at, selection: choice, scratch, tier_to } => {
+            let store = BackupStore::open(&at.place)?;
+            let tier = tier_to.as_deref().map(BackupStore::open).transpose()?;
+            let backups = manifest::list_for_restore(&store, choice.backup.as_deref()).await?;
+            let plan = RestorePlan::new(&backups, u64::MAX)?;
             let verify = async {
-                let scratch = Scratch::new(scratch)?;
+                let scratch = ScratchDir::new(scratch)?;
                 plan.verify(&store, tier.as_ref(), &scratch.0, meter).await
             };
-            let report = super::recovery::unless_stopped(verify).await?;
+            let report = super::recovery::until_interrupted(verify).await?;
             let count = report.objects.len();
             let view = VerifiedView {
                 restored: RestoredView::new(&backups, &report, None),
@@ -173,17 +173,24 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             };
             output.print(&view, VerifiedView::text)
         }
-        Verb::Restore { at, choice, data_dir, until, tier_to, accept_damage } => {
-            let store = Store::open(&at.place)?;
-            let backups = manifest::of_one_broker_group(&store, choice.backup.as_deref()).await?;
-            let until_ms = until.map(quantity::since_1970_ms).transpose();
+        BackupCommand::Restore {
+            location: at,
+            selection: choice,
+            data_dir,
+            until,
+            tier_to,
+            accept_damage,
+        } => {
+            let store = BackupStore::open(&at.place)?;
+            let backups = manifest::list_for_restore(&store, choice.backup.as_deref()).await?;
+            let until_ms = until.map(parse::unix_time_ms).transpose();
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
-            let plan = Plan::new(&backups, until_ms)?;
+            let plan = RestorePlan::new(&backups, until_ms)?;
             let mut recovery = Recovery::default();
-            if let (Some(place), Some(backup)) = (tier_to, backups.last()) {
+            if let (Some(url), Some(backup)) = (tier_to, backups.last()) {
                 let group_id =
                     u64::from_str_radix(&backup.broker_group_id, 16).map_err(Failure::failed)?;
-                recovery.add_object_store(Store::open(&place)?.objects().clone(), group_id);
+                recovery.add_object_store(BackupStore::open(&url)?.objects().clone(), group_id);
             }
             let report = plan.restore(&store, recovery, &data_dir, accept_damage, meter).await?;
             output.print(&RestoredView::new(&backups, &report, Some(data_dir)), |view| {
@@ -195,7 +202,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
                      raftmq broker --data-dir {}",
                     view.missing.text(),
                     view.last_written,
-                    names::quoted(directory)
+                    names::shell_quote(directory)
                 )
             })
         }
@@ -206,34 +213,34 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
 /// bytes.
 pub(super) async fn add_newest(
     recovery: &mut Recovery,
-    place: &str,
+    url: &str,
     broker_group_id: &str,
     target: &Target,
     output: OutputArgs,
 ) -> Result<u64, Failure> {
-    let store = Store::open(place)?;
+    let store = BackupStore::open(url)?;
     store.check_directory()?;
     let missing = || {
         Failure::new(
             Exit::NotFound,
-            format!("{place} has no backup of broker group {broker_group_id}"),
+            format!("{url} has no backup of broker group {broker_group_id}"),
         )
     };
-    let plan = Plan::new(
-        &[manifest::newest_of(&store, broker_group_id).await?.ok_or_else(missing)?],
+    let plan = RestorePlan::new(
+        &[manifest::newest_for_group(&store, broker_group_id).await?.ok_or_else(missing)?],
         u64::MAX,
     )?;
-    plan.add_to(recovery, &store, target, &mut Meter::new(output, 0)).await?;
+    plan.add_to(recovery, &store, target, &mut TransferMeter::new(output, 0)).await?;
     Ok(plan.bytes())
 }
 
 /// The maximum backlog, in time, that a throttled copy may make up for by exceeding its rate limit.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const MAX_CATCH_UP: Duration = Duration::from_secs(1);
 /// The interval at which the rate of a long transfer is refreshed.
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reports the progress of a copy and enforces its rate limit.
-pub struct Meter {
+pub struct TransferMeter {
     output: OutputArgs,
     progress: Progress,
     total_bytes: u64,
@@ -245,20 +252,20 @@ pub struct Meter {
     due: Instant,
 }
 
-impl Meter {
+impl TransferMeter {
     fn new(output: OutputArgs, bytes_per_second: u64) -> Self {
         let (progress, due) = (Progress::new(output, 1), Instant::now());
         Self { output, progress, total_bytes: 0, bytes: 0, rate: 0, bytes_per_second, due }
     }
 
     /// Sets the approximate number of bytes to copy.
-    fn expect(&mut self, total_bytes: u64) {
+    fn set_total(&mut self, total_bytes: u64) {
         self.total_bytes = total_bytes;
         self.progress = Progress::new(self.output, total_bytes);
     }
 
     /// Counts bytes as done without throttling.
-    fn pass(&mut self, bytes: u64) {
+    fn advance(&mut self, bytes: u64) {
         self.bytes += bytes;
         let text = self.text();
         self.progress.show(self.bytes, &text);
@@ -271,35 +278,35 @@ impl Meter {
 
     /// Awaits `transfer`, which reads or writes a file in `store`, and keeps showing its rate,
     /// because it can take minutes.
-    async fn watch<T>(&mut self, store: &Store, transfer: impl Future<Output = T>) -> T {
-        let (begun, before) = (Instant::now(), store.moved_bytes());
+    async fn watch<T>(&mut self, store: &BackupStore, transfer: impl Future<Output = T>) -> T {
+        let (started_at, before) = (Instant::now(), store.moved_bytes());
         let mut transfer = pin!(transfer);
         loop {
             let done = tokio::time::timeout(RATE_INTERVAL, &mut transfer).await;
             let moved = store.moved_bytes() - before;
             // Deduplicated content is not transferred, so it must not affect the rate.
             if moved > 0 {
-                self.rate = (moved as f64 / begun.elapsed().as_secs_f64()) as u64;
+                self.rate = (moved as f64 / started_at.elapsed().as_secs_f64()) as u64;
             }
             match done {
                 Ok(done) => return done,
-                Err(_) => self.pass(0),
+                Err(_) => self.advance(0),
             }
         }
     }
 
-    async fn add(&mut self, bytes: usize) {
-        self.pass(bytes as u64);
+    async fn advance_throttled(&mut self, bytes: usize) {
+        self.advance(bytes as u64);
         if self.bytes_per_second > 0 {
-            let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-            tokio::time::sleep(self.wait(takes, Instant::now())).await;
+            let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+            tokio::time::sleep(self.throttle_delay(cost, Instant::now())).await;
         }
     }
 
-    /// Returns how long to sleep after a chunk that takes `takes` at the rate limit. Idle time
-    /// earns at most [`CATCH_UP`] of credit.
-    fn wait(&mut self, takes: Duration, now: Instant) -> Duration {
-        self.due = self.due.max(now.checked_sub(CATCH_UP).unwrap_or(now)) + takes;
+    /// Returns how long to sleep after a chunk that takes `cost` at the rate limit. Idle time
+    /// earns at most [`MAX_CATCH_UP`] of credit.
+    fn throttle_delay(&mut self, cost: Duration, now: Instant) -> Duration {
+        self.due = self.due.max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now)) + cost;
         self.due.saturating_duration_since(now)
     }
 }
@@ -403,10 +410,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn progress_tells_the_rate() {
+    async fn progress_shows_the_transfer_rate() {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
-        let mut meter = Meter::new(OutputArgs { output: output::Format::Json }, 0);
+        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
+        let mut meter = TransferMeter::new(OutputArgs { output: output::Format::Json }, 0);
         assert_eq!(meter.text(), "0 B of about 0 B, 0 B/s");
         let content = vec![0; 1 << 20];
         meter.watch(&store, store.put(&content)).await.unwrap();
@@ -414,14 +421,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_is_not_made_up_for_at_a_higher_rate() {
-        let mut meter = Meter::new(OutputArgs { output: output::Format::Json }, 1);
+    fn idle_time_does_not_allow_a_long_burst() {
+        let mut meter = TransferMeter::new(OutputArgs { output: output::Format::Json }, 1);
         let [second, hour] = [1, 3600].map(Duration::from_secs);
-        let begun = meter.due;
-        assert_eq!(meter.wait(second, begun), second);
+        let start = meter.due;
+        assert_eq!(meter.throttle_delay(second, start), second);
         // An hour passes without copying, for example while files of earlier backups are checked.
-        let later = begun + hour;
-        assert_eq!(meter.wait(second, later), Duration::ZERO);
-        assert_eq!(meter.wait(second, later), second);
+        let later = start + hour;
+        assert_eq!(meter.throttle_delay(second, later), Duration::ZERO);
+        assert_eq!(meter.throttle_delay(second, later), second);
     }
 }

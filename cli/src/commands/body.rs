@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_are_text_or_digits() {
+    fn bodies_serialize_as_text_or_hex() {
         let json = |body: &'static [u8]| {
             serde_json::to_string(&BodyView::new(&Bytes::from_static(body))).unwrap()
         };
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    pub fn excerpts_are_short_and_harmless() {
+    pub fn excerpts_are_truncated_and_sanitized() {
         assert_eq!(BodyView::Body("a\u{1b}[2Jb\nc".into()).excerpt(), "a\u{fffd}[2Jb\n  c");
         assert!(BodyView::Body("x".repeat(1000)).excerpt().ends_with("… (1000 characters)"));
     }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use clap::Args;
 use raftmq_broker::Broker;
-use raftmq_broker::RaftEnd;
+use raftmq_broker::FatalError;
 
-use crate::config::BrokerKeys;
+use crate::config::BrokerSettings;
 use crate::config::ConfigArgs;
-use crate::config::FromVariables;
-use crate::config::Running;
+use crate::config::EnvArgIds;
+use crate::config::RuntimeSettings;
 use crate::config::broker_to_file;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
@@ -34,25 +34,25 @@ Flags override variables, which override the file. Show the result with --print-
 #[command(after_long_help = AFTER_HELP)]
 pub struct BrokerArgs {
     #[command(flatten)]
-    variables: FromVariables,
+    variables: EnvArgIds,
     #[command(flatten)]
-    from: ConfigArgs,
+    source: ConfigArgs,
     #[command(flatten)]
-    keys: BrokerKeys,
+    settings: BrokerSettings,
 }
 
 pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
-    let BrokerArgs { variables, from, keys } = args;
+    let BrokerArgs { variables, source: from, settings: keys } = args;
     let mut config = keys.clone().with_file(&from)?.into_config()?;
     if from.print_config {
         return output::print(&broker_to_file(&config)?);
     }
-    for port in config.open_ports() {
+    for port in config.open_port_warnings() {
         tracing::warn!(risk = %port, "a port is not secured; see `raftmq init-security --help`");
     }
     let mut stop = std::pin::pin!(stop::requested()?);
     config.descriptors = raise_limit(1);
-    config.settings = Some(Arc::new(Running::new(keys, &variables, from, &config)));
+    config.settings = Some(Arc::new(RuntimeSettings::new(keys, &variables, from, &config)));
     let name = config.broker_name();
     // After a kill, this is the only log line that shows that a new process has started.
     tracing::info!(version = env!("CARGO_PKG_VERSION"), broker = %name, "starting the broker");
@@ -68,13 +68,13 @@ pub async fn run(args: BrokerArgs) -> Result<(), Failure> {
             broker.shutdown().await;
             Ok(())
         }
-        end = broker.failed() => match end {
-            RaftEnd::Refused(why) => {
+        error = broker.failed() => match error {
+            FatalError::Rejected(reason) => {
                 broker.stop().await;
-                Err(Failure::usage(why))
+                Err(Failure::usage(reason))
             }
-            RaftEnd::Failed(why) => {
-                raftmq_broker::end_process(&format!("{name} failed: {why}"))
+            FatalError::Failed(reason) => {
+                raftmq_broker::fatal_exit(&format!("{name} failed: {reason}"))
             }
         },
     }

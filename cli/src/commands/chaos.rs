@@ -19,11 +19,11 @@ pub struct ChaosArgs {
 }
 
 pub fn run(args: ChaosArgs) -> Result<(), Failure> {
-    let own = std::env::current_exe()?;
-    let beside = own.with_file_name("chaos");
-    let program = if beside.exists() { beside } else { PathBuf::from("chaos") };
+    let current_exe = std::env::current_exe()?;
+    let sibling = current_exe.with_file_name("chaos");
+    let program = if sibling.exists() { sibling } else { PathBuf::from("chaos") };
     // `exec` returns only on failure.
-    let error = Command::new(&program).args(args.arguments).env("RAFTMQ_BIN", own).exec();
+    let error = Command::new(&program).args(args.arguments).env("RAFTMQ_BIN", current_exe).exec();
     Err(Failure::failed(format!(
         "failed to start {}: {error}; build it with: cargo build --release -p raftmq-chaos-tests",
         program.display()

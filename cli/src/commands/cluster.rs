@@ -39,8 +39,8 @@ use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
 use crate::output::Table;
+use crate::parse;
 use crate::progress::Progress;
-use crate::quantity;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -55,19 +55,19 @@ Examples:
   raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum";
 
 /// The interval between progress polls during a membership change or a drain.
-const ASK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which `drain-node` renews the leader's permission to stop, which lasts 15 s.
 const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 /// The longest time that a membership change or a drain tolerates an unavailable leader, for
 /// example during an election or a restart.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Show cluster status, and add, remove, replace or drain nodes.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: ClusterCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -75,7 +75,7 @@ pub struct ClusterArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum ClusterCommand {
     /// Show every node of every broker group, and any metadata that a broker group is missing
     Status,
     /// Transfer leadership of a broker group to another node
@@ -97,11 +97,11 @@ enum Verb {
         #[arg(env = "RAFTMQ_NODE_ID")]
         node_id: u64,
         /// Fail if the node cannot be stopped safely within this time
-        #[arg(long, default_value = "4m", value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, default_value = "4m", value_parser = parse::duration, value_name = "DURATION")]
         wait: Duration,
         /// Time to wait for clients to fetch routes without the drained node; they refresh routes
         /// every 30 s
-        #[arg(long, default_value = "35s", value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, default_value = "35s", value_parser = parse::duration, value_name = "DURATION")]
         wait_for_clients: Duration,
     },
     /// Add a node, and wait until it has caught up and become a voter
@@ -159,14 +159,14 @@ enum Verb {
 
 pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::Status => {
-            let broker_groups = whole_cluster(&admin).await?;
+    match args.command {
+        ClusterCommand::Status => {
+            let broker_groups = cluster_view(&admin).await?;
             output.print(&broker_groups, |broker_groups| {
                 broker_groups.iter().map(broker_group_text).collect::<Vec<_>>().join("\n")
             })
         }
-        Verb::TransferLeader { to, from } => {
+        ClusterCommand::TransferLeader { to, from } => {
             let request = TransferLeaderCommand {
                 to_node_id: to.unwrap_or_default(),
                 from_node_id: from.unwrap_or_default(),
@@ -176,31 +176,31 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
             let leader_id = transferred.leader_id;
             output.print(&json!({ "leader_id": leader_id }), |_| format!("node {leader_id} leads"))
         }
-        Verb::DrainNode { node_id, wait, wait_for_clients } => {
+        ClusterCommand::DrainNode { node_id, wait, wait_for_clients } => {
             drain_node(&admin, output, node_id, wait, wait_for_clients).await?;
             output.print(&json!({ "drained_node_id": node_id }), |_| {
                 format!("node {node_id} is drained and can be stopped")
             })
         }
-        Verb::AddNode { peer_address } => {
+        ClusterCommand::AddNode { peer_address } => {
             let node_id = add(&admin, output, peer_address, 0).await?;
             let added = json!({ "added_node_id": node_id, "removed_node_id": null });
             output.print(&added, |_| format!("node {node_id} is a voter"))
         }
-        Verb::ReplaceNode { node_id: old, peer_address } => {
+        ClusterCommand::ReplaceNode { node_id: old, peer_address } => {
             let node_id = add(&admin, output, peer_address, old).await?;
             let changed = json!({ "added_node_id": node_id, "removed_node_id": old });
             output.print(&changed, |_| format!("node {node_id} has replaced node {old}"))
         }
-        Verb::RemoveNode { node_id } => {
+        ClusterCommand::RemoveNode { node_id } => {
             remove(&admin, output, node_id).await?;
             let removed = json!({ "added_node_id": null, "removed_node_id": node_id });
             output.print(&removed, |_| {
                 format!("node {node_id} is no longer a member: stop its process")
             })
         }
-        Verb::DrainGroup(args) => drain_group::run(args, &admin, output).await,
-        Verb::Snapshot => {
+        ClusterCommand::DrainGroup(args) => drain_group::run(args, &admin, output).await,
+        ClusterCommand::Snapshot => {
             let request = TriggerSnapshotRequest {};
             let built = admin.call(request, AdminClient::trigger_snapshot).await?;
             let index = built.snapshot_index;
@@ -208,9 +208,9 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
                 format!("built a snapshot up to log index {index}")
             })
         }
-        Verb::Recover(args) => Box::pin(recover::run(args, output)).await,
-        Verb::Losses => losses::list(&admin, output).await,
-        Verb::AcceptLoss(args) => losses::accept(args, &admin, output).await,
+        ClusterCommand::Recover(args) => Box::pin(recover::run(args, output)).await,
+        ClusterCommand::Losses => losses::list(&admin, output).await,
+        ClusterCommand::AcceptLoss(args) => losses::accept(args, &admin, output).await,
     }
 }
 
@@ -223,28 +223,32 @@ async fn drain_node(
     wait: Duration,
     wait_for_clients: Duration,
 ) -> Result<(), Failure> {
-    let begun = Instant::now();
-    let mut led = begun;
+    let started_at = Instant::now();
+    let mut leader_seen_at = started_at;
     // The first and the latest time at which the leader permitted the stop. The pair is reset after
     // a gap in which the node may have returned to the routes.
-    let mut allowed: Option<(Instant, Instant)> = None;
-    let holds = |(_, last): &(Instant, Instant)| last.elapsed() < 3 * RENEW_INTERVAL;
+    let mut permitted: Option<(Instant, Instant)> = None;
+    let is_valid = |(_, last): &(Instant, Instant)| last.elapsed() < 3 * RENEW_INTERVAL;
     // While the permission is still valid, a single failed request does not fail the command, even
     // after `wait` has elapsed.
-    let is_late = |allowed: Option<(Instant, Instant)>| {
-        begun.elapsed() >= wait && !allowed.as_ref().is_some_and(holds)
+    let is_timed_out = |permitted: Option<(Instant, Instant)>| {
+        started_at.elapsed() >= wait && !permitted.as_ref().is_some_and(is_valid)
     };
     let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
     loop {
         let request = ClusterStatusRequest {};
-        let asked = admin.call(request, AdminClient::cluster_status).await;
-        let broker_group = match asked {
+        let response = admin.call(request, AdminClient::cluster_status).await;
+        let broker_group = match response {
             Ok(broker_group) => broker_group,
             // The node may just be overloaded and still be the leader. If it stays unreachable for
             // longer, it is hung or has not started.
-            Err(error) if may_pass(&error) && led.elapsed() < SILENCE_MAX && !is_late(allowed) => {
+            Err(error)
+                if is_transient(&error)
+                    && leader_seen_at.elapsed() < UNAVAILABLE_TIMEOUT
+                    && !is_timed_out(permitted) =>
+            {
                 progress.show(0, &error.to_string());
-                tokio::time::sleep(ASK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             Err(error) => return Err(error.into()),
@@ -253,71 +257,72 @@ async fn drain_node(
             let text = format!("broker group {} has no node {node_id}", broker_group.group);
             return Err(Failure::new(Exit::NotFound, text));
         }
-        let mut missing = missing_without(&broker_group, node_id);
+        let mut blockers = stop_blockers(&broker_group, node_id);
         let leader_id = leader(&broker_group).map(|leader| leader.node_id);
         if leader_id.is_some() {
-            led = Instant::now();
+            leader_seen_at = Instant::now();
         }
         // The leader must arbitrate, because two concurrent drains would each see the other nodes
         // as ready.
-        let may_stop = missing.is_empty() && is_voter(&broker_group, node_id);
+        let may_stop = blockers.is_empty() && is_voter(&broker_group, node_id);
         if (may_stop || leader_id == Some(node_id)) && broker_group.members.len() > 1 {
             let request =
                 TransferLeaderCommand { to_node_id: 0, from_node_id: node_id, is_stopping: true };
-            let let_stop = admin.call(request, AdminClient::transfer_leader).await;
-            missing.extend(let_stop.err().map(|error| error.to_string()));
+            let permission = admin.call(request, AdminClient::transfer_leader).await;
+            blockers.extend(permission.err().map(|error| error.to_string()));
         }
-        if missing.is_empty() {
-            let since = allowed.filter(holds).map_or_else(Instant::now, |(since, _)| since);
-            allowed = Some((since, Instant::now()));
-            let left = wait_for_clients.saturating_sub(since.elapsed());
+        if blockers.is_empty() {
+            let since = permitted.filter(is_valid).map_or_else(Instant::now, |(since, _)| since);
+            permitted = Some((since, Instant::now()));
+            let remaining = wait_for_clients.saturating_sub(since.elapsed());
             // Routes list only voters, and the clients of a single-node group have nowhere to move.
-            if left.is_zero() || !may_stop || broker_group.members.len() == 1 {
+            if remaining.is_zero() || !may_stop || broker_group.members.len() == 1 {
                 return Ok(());
             }
-            progress.show(since.elapsed().as_secs(), "waiting for clients to move to the other nodes");
+            progress
+                .show(since.elapsed().as_secs(), "waiting for clients to move to the other nodes");
             // Renew quickly after a transfer: the new leader may not have received the heartbeat
             // that removes this node from the routes.
-            let pause = if leader_id == Some(node_id) { ASK_INTERVAL } else { RENEW_INTERVAL };
-            tokio::time::sleep(left.min(pause)).await;
+            let pause = if leader_id == Some(node_id) { POLL_INTERVAL } else { RENEW_INTERVAL };
+            tokio::time::sleep(remaining.min(pause)).await;
             continue;
         }
-        let missing = missing.join(", ");
+        let blockers = blockers.join(", ");
         // A group that has been leaderless this long is unavailable with or without this node, so
         // waiting longer does not help.
-        if is_late(allowed) || led.elapsed() >= SILENCE_MAX {
-            let text = format!("node {node_id} cannot be stopped safely: {missing}");
+        if is_timed_out(permitted) || leader_seen_at.elapsed() >= UNAVAILABLE_TIMEOUT {
+            let text = format!("node {node_id} cannot be stopped safely: {blockers}");
             return Err(Failure::new(Exit::Unavailable, text).hint(
                 "restore the other nodes first. For a permanently lost node, run raftmq cluster \
                  remove-node or replace-node",
             ));
         }
-        progress.show(0, &missing);
-        tokio::time::sleep(ASK_INTERVAL).await;
+        progress.show(0, &blockers);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns whether a node is a voter. A node whose status is unknown counts as a voter.
 fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
-    let own = statuses(broker_group).find(|status| status.node_id == node_id);
-    own.is_none_or(|own| own.membership == "voter")
+    let node_status = statuses(broker_group).find(|status| status.node_id == node_id);
+    node_status.is_none_or(|status| status.membership == "voter")
 }
 
 /// Returns the reasons why a node cannot stop safely: one for each other member that is unreachable
 /// or not ready.
-fn missing_without(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
+fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
     if !is_voter(broker_group, node_id) {
         return Vec::new();
     }
     let others = broker_group.members.iter().filter(|member| member.node_id != node_id);
-    let missing = others.filter_map(|member| match &member.status {
+    let blockers = others.filter_map(|member| match &member.status {
         None => Some(format!("node {} is unreachable", member.node_id)),
         Some(status) if status.not_ready.is_empty() => None,
         Some(status) => {
             Some(format!("node {} is not ready ({})", member.node_id, status.not_ready))
         }
     });
-    missing.collect()
+    blockers.collect()
 }
 
 /// Adds a node, waits until it is a voter, and returns its id.
@@ -329,21 +334,22 @@ async fn add(
 ) -> Result<u64, Failure> {
     let mut request = AddNodeRequest { peer_address, replaced_node_id, has_begun: false };
     let mut progress = Progress::new(output, 100);
-    let mut answered = None;
+    let mut last_response_at = None;
     loop {
         let added = admin.call(request.clone(), AdminClient::add_node).await;
         match added {
             Ok(added) if added.done => return Ok(added.node_id),
             Ok(added) => {
-                answered = Some(Instant::now());
+                last_response_at = Some(Instant::now());
                 let lag_percent = 100 * added.lag_entries / added.log_entries.max(1);
-                let text = format!("node {} is {} entries behind", added.node_id, added.lag_entries);
+                let text =
+                    format!("node {} is {} entries behind", added.node_id, added.lag_entries);
                 progress.show(100_u64.saturating_sub(lag_percent), &text);
             }
-            Err(error) => wait_out(error, &mut answered)?,
+            Err(error) => tolerate_transient(error, &mut last_response_at)?,
         }
-        request.has_begun = answered.is_some();
-        tokio::time::sleep(ASK_INTERVAL).await;
+        request.has_begun = last_response_at.is_some();
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -358,40 +364,49 @@ async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), F
     }
     let request = RemoveNodeRequest { node_id };
     let mut progress = Progress::new(output, 1);
-    let mut answered = None;
+    let mut last_response_at = None;
     loop {
         let removed = admin.call(request, AdminClient::remove_node).await;
         match removed {
-            Ok(_) => answered = Some(Instant::now()),
-            Err(AdminError::Refused { code: tonic::Code::NotFound, .. }) if answered.is_some() => {
+            Ok(_) => last_response_at = Some(Instant::now()),
+            Err(AdminError::Rejected { code: tonic::Code::NotFound, .. })
+                if last_response_at.is_some() =>
+            {
                 return Ok(());
             }
-            Err(error) => wait_out(error, &mut answered)?,
+            Err(error) => tolerate_transient(error, &mut last_response_at)?,
         }
         progress.show(0, &format!("waiting for node {node_id} to leave"));
-        tokio::time::sleep(ASK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns whether a retry of the failed request may succeed.
-fn may_pass(error: &AdminError) -> bool {
+fn is_transient(error: &AdminError) -> bool {
     match error {
-        AdminError::Unreachable(_) | AdminError::Unserved(_) | AdminError::Unknown { .. } => true,
-        AdminError::Refused { code, .. } => *code == tonic::Code::ResourceExhausted,
-        AdminError::Address(_) | AdminError::BrokerGroup(_) => false,
+        AdminError::Unreachable(_) | AdminError::Unavailable(_) | AdminError::Unknown { .. } => {
+            true
+        }
+        AdminError::Rejected { code, .. } => *code == tonic::Code::ResourceExhausted,
+        AdminError::InvalidAddress(_) | AdminError::InvalidBrokerGroup(_) => false,
     }
 }
 
 /// Returns `Ok` if the caller should retry after `error`.
 ///
 /// A leader can fail in the middle of a change, which its successor then completes. Once the change
-/// may have started, transient errors are therefore tolerated for `SILENCE_MAX`.
-fn wait_out(error: AdminError, answered: &mut Option<Instant>) -> Result<(), Failure> {
+/// may have started, transient errors are therefore tolerated for `UNAVAILABLE_TIMEOUT`.
+fn tolerate_transient(
+    error: AdminError,
+    last_response_at: &mut Option<Instant>,
+) -> Result<(), Failure> {
     if matches!(error, AdminError::Unknown { .. }) {
         // The outcome is unknown, so the change may have started.
-        answered.get_or_insert_with(Instant::now);
+        last_response_at.get_or_insert_with(Instant::now);
     }
-    if may_pass(&error) && answered.is_some_and(|answered| answered.elapsed() < SILENCE_MAX) {
+    if is_transient(&error)
+        && last_response_at.is_some_and(|time| time.elapsed() < UNAVAILABLE_TIMEOUT)
+    {
         return Ok(());
     }
     Err(error.into())
@@ -400,25 +415,25 @@ fn wait_out(error: AdminError, answered: &mut Option<Instant>) -> Result<(), Fai
 /// Queries every admin address and returns one status per broker group, taken from the node that
 /// reaches the most members.
 pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
-    let ask = |address: &String| {
+    let query = |address: &String| {
         let node = Admin::new(vec![address.clone()]);
         async move {
             let request = ClusterStatusRequest {};
             node.call(request, AdminClient::cluster_status).await
         }
     };
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     let mut causes = Vec::new();
     let mut failure = None;
-    for answer in join_all(admin.addresses().iter().map(ask)).await {
-        match answer {
-            Ok(status) => answers.push(status),
+    for response in join_all(admin.addresses().iter().map(query)).await {
+        match response {
+            Ok(status) => responses.push(status),
             Err(AdminError::Unreachable(tried)) => causes.extend(tried),
             Err(error) => failure = Some(error),
         }
     }
-    match (answers.is_empty(), failure) {
-        (false, _) => Ok(by_broker_group(answers)),
+    match (responses.is_empty(), failure) {
+        (false, _) => Ok(by_broker_group(responses)),
         (true, Some(error)) => Err(error.into()),
         (true, None) => Err(AdminError::Unreachable(causes).into()),
     }
@@ -426,12 +441,12 @@ pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure
 
 /// Keeps, for each broker group, the status from the node that reaches the most members. Groups
 /// that share a name by mistake are kept apart by their ids.
-fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
+fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let reached = |status: &ClusterStatusResponse| {
         status.members.iter().filter(|member| member.unreachable.is_empty()).count()
     };
     let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
-    for status in answers {
+    for status in responses {
         let key = (status.cluster.clone(), status.group.clone(), status.group_id);
         if broker_groups.get(&key).is_none_or(|known| reached(known) < reached(&status)) {
             broker_groups.insert(key, status);
@@ -453,16 +468,16 @@ fn by_broker_group(answers: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResp
 
 /// Returns the status of every reachable broker group, including groups known only through name
 /// servers, and the name servers' list of broker groups.
-pub async fn of_all(
+pub async fn status_of_all_groups(
     admin: &Admin,
 ) -> Result<(Vec<ClusterStatusResponse>, Vec<BrokerGroup>), Failure> {
     let mut broker_groups = status(admin).await?;
     let listed = admin.broker_groups().await;
     let is_new = |name: &String| !broker_groups.iter().any(|known| known.group == *name);
-    let names = listed.iter().map(|it| it.name.clone()).filter(is_new);
+    let names = listed.iter().map(|group| group.name.clone()).filter(is_new);
     let others = names.collect::<Vec<_>>().into_iter().map(async |name| {
         let request = ClusterStatusRequest {};
-        let broker_group = admin.of_broker_group(name.as_str());
+        let broker_group = admin.for_broker_group(name.as_str());
         let status = broker_group.call(request, AdminClient::cluster_status).await;
         status.inspect_err(|error| {
             warn!(broker_group = name, %error, "failed to query a broker group; omitting it");
@@ -473,40 +488,41 @@ pub async fn of_all(
 }
 
 /// Returns a view of every selected broker group, including the metadata that it is missing.
-async fn whole_cluster(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
-    let (broker_groups, listed) = of_all(admin).await?;
-    let is_asked = |broker_group: &ClusterStatusResponse| {
-        admin.broker_group().is_none_or(|it| it == broker_group.group)
+async fn cluster_view(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
+    let (broker_groups, listed) = status_of_all_groups(admin).await?;
+    let is_selected = |broker_group: &ClusterStatusResponse| {
+        admin.broker_group().is_none_or(|name| name == broker_group.group)
     };
     let mut broker_groups: Vec<_> =
-        broker_groups.into_iter().filter(is_asked).map(BrokerGroupView::from).collect();
+        broker_groups.into_iter().filter(is_selected).map(BrokerGroupView::from).collect();
     if let (Some(name), []) = (admin.broker_group(), &broker_groups[..]) {
         let text = format!("broker group {name} is unreachable or unknown to the name servers");
-        return Err(Failure::new(Exit::NotFound, text).hint("list all broker groups with `raftmq cluster status`"));
+        return Err(Failure::new(Exit::NotFound, text)
+            .hint("list all broker groups with `raftmq cluster status`"));
     }
     for broker_group in &mut broker_groups {
         broker_group.is_draining =
-            listed.iter().any(|it| it.name == broker_group.name && it.is_draining);
+            listed.iter().any(|group| group.name == broker_group.name && group.is_draining);
     }
-    let versions = listed.iter().filter_map(|it| it.definitions);
+    let versions = listed.iter().filter_map(|group| group.definitions);
     let versions: BTreeSet<u64> = versions.map(|version| version.hash).collect();
     if versions.len() > 1 {
-        note_missing(admin, &mut broker_groups).await;
+        record_missing_metadata(admin, &mut broker_groups).await;
     }
     Ok(broker_groups)
 }
 
 /// Records, for each reachable broker group, the topics and consumer groups that it lacks but other
 /// broker groups have.
-async fn note_missing(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
+async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
     let request = ListTopicsRequest::default();
-    let topics = admin.each(request, AdminClient::list_topics).await;
+    let topics = admin.query_all(request, AdminClient::list_topics).await;
     let request = ListGroupsRequest::default();
-    let consumers = admin.each(request, AdminClient::list_groups).await;
+    let consumers = admin.query_all(request, AdminClient::list_groups).await;
     let mut known: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, part) in topics.unwrap_or_default() {
         let shared = part.topics.into_iter().filter(|topic| {
-            names::new_topic(&topic.name).is_ok()
+            names::validate_new_topic(&topic.name).is_ok()
                 && !route::is_ordered(&topic.message_types, topic.compacted)
         });
         let shared = shared.map(|topic| format!("topic {}", topic.name));
@@ -527,14 +543,14 @@ async fn note_missing(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
 /// Returns the leader's status, or `None` if no reachable node is the leader or a quorum is
 /// unreachable.
 pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
-    if !has_majority(broker_group) {
+    if !has_quorum(broker_group) {
         return None;
     }
     statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
 /// Returns whether enough nodes are reachable to elect a leader.
-fn has_majority(broker_group: &ClusterStatusResponse) -> bool {
+fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
     statuses(broker_group).count() * 2 > broker_group.voter_count as usize
 }
 
@@ -544,22 +560,24 @@ pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &N
 }
 
 /// Returns a sentence that describes a leaderless broker group and names its unreachable nodes.
-pub fn without_leader(broker_group: &ClusterStatusResponse) -> String {
+pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
     let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
     let name = &broker_group.group;
-    let why = match (missing.is_empty(), has_majority(broker_group)) {
+    let reason = match (missing.is_empty(), has_quorum(broker_group)) {
         (true, _) => {
-            return format!("broker group {name} has no leader, although all its nodes are reachable");
+            return format!(
+                "broker group {name} has no leader, although all its nodes are reachable"
+            );
         }
         (false, true) => "the others have not elected one yet, which takes two seconds".to_owned(),
         (false, false) => format!("a majority of {} voters is needed", broker_group.voter_count),
     };
-    let silent = match &*missing {
+    let unreachable_nodes = match &*missing {
         [one] => format!("node {one} is unreachable"),
         all => format!("nodes {} are unreachable", all.join(", ")),
     };
-    format!("broker group {name} has no leader: {silent}, and {why}")
+    format!("broker group {name} has no leader: {unreachable_nodes}, and {reason}")
 }
 
 #[derive(Serialize)]
@@ -624,9 +642,9 @@ impl From<ClusterStatusResponse> for BrokerGroupView {
     fn from(status: ClusterStatusResponse) -> Self {
         // A leader without a reachable quorum cannot make progress. If nodes disagree about the
         // leader, the one with the higher term is more recent.
-        let has_majority = has_majority(&status);
+        let has_quorum = has_quorum(&status);
         let leader_id = statuses(&status)
-            .filter(|status| has_majority && status.leader_id != 0)
+            .filter(|status| has_quorum && status.leader_id != 0)
             .max_by_key(|status| status.term)
             .map_or(0, |status| status.leader_id);
         let mut members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
@@ -650,7 +668,7 @@ impl From<ClusterStatusResponse> for BrokerGroupView {
 
 impl From<MemberStatus> for MemberView {
     fn from(member: MemberStatus) -> Self {
-        let answered = member.unreachable.is_empty();
+        let is_reachable = member.unreachable.is_empty();
         let mut status = member.status.unwrap_or_default();
         // A removed node may still be marked as leaving.
         let leaving = member.leaving && status.membership != "none";
@@ -660,12 +678,12 @@ impl From<MemberStatus> for MemberView {
                 "disk nearly full, less than {} free: the leader rejects sends",
                 output::bytes(reserve)
             );
-            add_trouble(&mut status.trouble, text);
+            prepend_problem(&mut status.trouble, text);
         }
         Self {
             node_id: member.node_id,
             broker_name: member.broker_name,
-            role: if answered { status.role } else { "unreachable".to_owned() },
+            role: if is_reachable { status.role } else { "unreachable".to_owned() },
             membership: status.membership,
             leaving,
             replaces_node_id: member.replaces,
@@ -687,13 +705,13 @@ impl From<MemberStatus> for MemberView {
             feature_level: status.feature_level,
             fetched_bytes: status.fetched_bytes,
             fetch_total_bytes: status.fetch_total_bytes,
-            trouble: if answered { status.trouble } else { member.unreachable },
+            trouble: if is_reachable { status.trouble } else { member.unreachable },
         }
     }
 }
 
 impl MemberView {
-    fn answered(&self) -> bool {
+    fn is_reachable(&self) -> bool {
         self.role != "unreachable"
     }
 
@@ -707,10 +725,10 @@ impl MemberView {
 }
 
 /// Prepends `text` to a node's list of problems.
-fn add_trouble(trouble: &mut String, text: String) {
-    *trouble = match trouble.is_empty() {
+fn prepend_problem(problems: &mut String, text: String) {
+    *problems = match problems.is_empty() {
         true => text,
-        false => format!("{text}; {trouble}"),
+        false => format!("{text}; {problems}"),
     };
 }
 
@@ -718,11 +736,11 @@ fn add_trouble(trouble: &mut String, text: String) {
 /// serious problem, so it is listed first.
 fn mark_divergence(members: &mut [MemberView]) {
     let mut hashes: BTreeMap<u64, String> = BTreeMap::new();
-    for member in members.iter_mut().filter(|member| member.answered()) {
+    for member in members.iter_mut().filter(|member| member.is_reachable()) {
         let first = hashes.entry(member.applied_index).or_insert_with(|| member.state_hash.clone());
         if *first != member.state_hash {
             let text = format!("STATE DIFFERS at index {}", member.applied_index);
-            add_trouble(&mut member.trouble, text);
+            prepend_problem(&mut member.trouble, text);
         }
     }
 }
@@ -750,26 +768,26 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
         "TROUBLE",
     ]);
     for member in &broker_group.members {
-        let known = |text: String| if member.answered() { text } else { "-".to_owned() };
+        let if_reachable = |text: String| if member.is_reachable() { text } else { "-".to_owned() };
         table.row([
             member.node_id.to_string(),
             member.role.clone(),
-            known(match (member.leaving, member.replaces_node_id) {
+            if_reachable(match (member.leaving, member.replaces_node_id) {
                 (true, _) => format!("{}, leaving", member.membership),
                 (false, 0) => member.membership.clone(),
                 (false, old) => format!("{}, replaces {old}", member.membership),
             }),
-            known(member.version.clone()),
-            known(member.term.to_string()),
-            known(member.last_log_index.to_string()),
-            known(member.commit_index.to_string()),
-            known(member.applied_index.to_string()),
+            if_reachable(member.version.clone()),
+            if_reachable(member.term.to_string()),
+            if_reachable(member.last_log_index.to_string()),
+            if_reachable(member.commit_index.to_string()),
+            if_reachable(member.applied_index.to_string()),
             member.lag_entries.to_string(),
-            known(member.state_hash.clone()),
-            known(member.flush.clone()),
-            known(output::bytes(member.log_bytes)),
-            known(member.disk_free()),
-            known(member.client_address.clone()),
+            if_reachable(member.state_hash.clone()),
+            if_reachable(member.flush.clone()),
+            if_reachable(output::bytes(member.log_bytes)),
+            if_reachable(member.disk_free()),
+            if_reachable(member.client_address.clone()),
             member.trouble.clone(),
         ]);
     }
@@ -783,12 +801,12 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
         broker_group.cluster,
         broker_group.name,
         broker_group.voter_count,
-        feature_level(broker_group)
+        feature_level_text(broker_group)
     )
 }
 
 /// Describes the broker group's feature level and names the nodes that block the next level.
-fn feature_level(broker_group: &BrokerGroupView) -> String {
+fn feature_level_text(broker_group: &BrokerGroupView) -> String {
     let levels = broker_group.members.iter().map(|member| member.feature_level);
     let next = levels.filter(|level| *level > broker_group.feature_level).min().unwrap_or(0);
     let behind = broker_group.members.iter().filter(|member| member.feature_level < next);
@@ -823,10 +841,10 @@ mod tests {
     }
 
     #[test]
-    fn different_state_at_the_same_index_is_trouble() {
+    fn state_divergence_at_the_same_index_is_reported() {
         let broker_group = view(vec![member(1, 10, 7), member(2, 10, 8), member(3, 9, 6)]);
-        let trouble: Vec<_> = broker_group.members.iter().map(|member| &*member.trouble).collect();
-        assert_eq!(trouble, ["", "STATE DIFFERS at index 10", ""]);
+        let problems: Vec<_> = broker_group.members.iter().map(|member| &*member.trouble).collect();
+        assert_eq!(problems, ["", "STATE DIFFERS at index 10", ""]);
         assert_eq!(broker_group.leader_id, 1);
 
         let members = vec![member(1, 10, 7)];
@@ -836,7 +854,7 @@ mod tests {
 
     #[test]
     fn two_groups_with_one_name_are_both_shown() {
-        let answer = |broker_group_id, count| ClusterStatusResponse {
+        let response = |broker_group_id, count| ClusterStatusResponse {
             group: "broker-a".to_owned(),
             group_id: broker_group_id,
             members: (1..=count).map(|node_id| member(node_id, 10, 7)).collect(),
@@ -844,28 +862,36 @@ mod tests {
         };
         // The first node has not joined a group yet.
         let broker_groups =
-            by_broker_group(vec![answer(0, 1), answer(5, 2), answer(5, 3), answer(6, 1)]);
-        let broker_groups = broker_groups.iter().map(|it| (it.group_id, it.members.len()));
+            by_broker_group(vec![response(0, 1), response(5, 2), response(5, 3), response(6, 1)]);
+        let broker_groups = broker_groups.iter().map(|group| (group.group_id, group.members.len()));
         assert_eq!(broker_groups.collect::<Vec<_>>(), [(5, 3), (6, 1)]);
     }
 
     #[test]
-    fn a_majority_without_a_leader_is_not_told_to_be_missing() {
-        let gone = |node_id| MemberStatus {
+    fn pending_election_is_distinguished_from_lost_quorum() {
+        let unreachable_member = |node_id| MemberStatus {
             node_id,
             unreachable: "timed out".to_owned(),
             ..MemberStatus::default()
         };
         let broker_group =
             |members| ClusterStatusResponse { members, voter_count: 3, ..Default::default() };
-        let told = without_leader(&broker_group(vec![gone(1), member(2, 10, 7), member(3, 10, 7)]));
-        assert!(told.contains("node 1 is unreachable, and the others have not elected one yet"));
-        let told = without_leader(&broker_group(vec![gone(1), gone(2), member(3, 10, 7)]));
-        assert!(told.ends_with("nodes 1, 2 are unreachable, and a majority of 3 voters is needed"));
+        let text = no_leader_text(&broker_group(vec![
+            unreachable_member(1),
+            member(2, 10, 7),
+            member(3, 10, 7),
+        ]));
+        assert!(text.contains("node 1 is unreachable, and the others have not elected one yet"));
+        let text = no_leader_text(&broker_group(vec![
+            unreachable_member(1),
+            unreachable_member(2),
+            member(3, 10, 7),
+        ]));
+        assert!(text.ends_with("nodes 1, 2 are unreachable, and a majority of 3 voters is needed"));
     }
 
     #[test]
-    fn an_upgrade_that_is_not_finished_shows_who_is_behind() {
+    fn unfinished_upgrade_shows_the_outdated_nodes() {
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
         let levels = |members: &[MemberStatus]| {
             broker_group_text(&BrokerGroupView { feature_level: 1, ..view(members.to_vec()) })
@@ -882,18 +908,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_spared_when_all_others_are_ready() {
+    fn node_can_stop_only_when_all_others_are_ready() {
         let broker_group = |members| ClusterStatusResponse { members, ..Default::default() };
         let mut members = vec![member(1, 10, 7), member(2, 10, 7), member(3, 10, 7)];
-        assert!(missing_without(&broker_group(members.clone()), 1).is_empty());
-        assert!(missing_without(&broker_group(members[..1].to_vec()), 1).is_empty(), "the only node can stop");
+        assert!(stop_blockers(&broker_group(members.clone()), 1).is_empty());
+        assert!(
+            stop_blockers(&broker_group(members[..1].to_vec()), 1).is_empty(),
+            "the only node can stop"
+        );
 
         members[1].status = None;
         members[2].status.as_mut().unwrap().not_ready = "it lags".to_owned();
-        let missing = ["node 2 is unreachable", "node 3 is not ready (it lags)"];
-        assert_eq!(missing_without(&broker_group(members.clone()), 1), missing);
+        let blockers = ["node 2 is unreachable", "node 3 is not ready (it lags)"];
+        assert_eq!(stop_blockers(&broker_group(members.clone()), 1), blockers);
         members[0].status.as_mut().unwrap().membership = "none".to_owned();
-        assert!(missing_without(&broker_group(members), 1).is_empty(), "a removed node can stop");
+        assert!(stop_blockers(&broker_group(members), 1).is_empty(), "a removed node can stop");
     }
 
     #[test]
@@ -905,7 +934,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_trouble() {
+    fn nearly_full_disk_is_reported() {
         let mut member = member(1, 10, 7);
         let status = member.status.as_mut().unwrap();
         (status.disk_free_bytes, status.disk_total_bytes) = (70 << 20, 300 << 20);
@@ -917,13 +946,13 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_does_not_answer_shows_why() {
-        let gone = MemberStatus {
+    fn unreachable_member_shows_the_error() {
+        let unreachable_member = MemberStatus {
             node_id: 2,
             unreachable: "connection refused".to_owned(),
             ..MemberStatus::default()
         };
-        let text = broker_group_text(&view(vec![member(1, 10, 7), gone]));
+        let text = broker_group_text(&view(vec![member(1, 10, 7), unreachable_member]));
         let line = text.lines().last().unwrap();
         assert!(line.contains("unreachable") && line.ends_with("connection refused"), "{text}");
     }

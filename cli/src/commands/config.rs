@@ -38,7 +38,7 @@ Topics and consumer groups have separate settings: see `raftmq topic update --he
 #[command(after_help = AFTER_HELP)]
 pub struct ConfigArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: ConfigCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub struct ConfigArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum ConfigCommand {
     /// Show the effective settings of each node, their sources, and what a restart would change
     ///
     /// Assumes that a restart uses the same flags and environment variables, and the current
@@ -71,13 +71,13 @@ enum Verb {
 
 pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::Show { node } => {
+    match args.command {
+        ConfigCommand::Show { node } => {
             let members = members(&admin, node).await?;
             let nodes = join_all(members.iter().map(|member| settings(&admin, member))).await;
             output.print(&nodes, |nodes| list_text(nodes))
         }
-        Verb::Set { key, value, node } => {
+        ConfigCommand::Set { key, value, node } => {
             let mut nodes = Vec::new();
             for MemberStatus { node_id, unreachable, .. } in members(&admin, node).await? {
                 if !unreachable.is_empty() {
@@ -120,16 +120,16 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
 
 async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     let node_id = member.node_id;
-    let silent = |why: String| format!("node {node_id} is unreachable: {why}");
-    let answer = match member.unreachable.is_empty() {
+    let unreachable_text = |reason: String| format!("node {node_id} is unreachable: {reason}");
+    let response = match member.unreachable.is_empty() {
         true => {
             let request = ListSettingsRequest { node_id };
-            let answer = admin.call(request, AdminClient::list_settings).await;
-            answer.map_err(|error| silent(error.to_string()))
+            let response = admin.call(request, AdminClient::list_settings).await;
+            response.map_err(|error| unreachable_text(error.to_string()))
         }
-        false => Err(silent(member.unreachable.clone())),
+        false => Err(unreachable_text(member.unreachable.clone())),
     };
-    let (settings, problem) = match answer {
+    let (settings, problem) = match response {
         Ok(ListSettingsResponse { settings, restart_problem }) => {
             let problem = format!("node {node_id} would fail to restart: {restart_problem}");
             (settings, Some(problem).filter(|_| !restart_problem.is_empty()))

@@ -16,7 +16,7 @@ use raftmq_broker::Config;
 use raftmq_broker::Member;
 use raftmq_namesrv::NameServer;
 
-use crate::config::Running;
+use crate::config::RuntimeSettings;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
 use crate::output;
@@ -28,8 +28,8 @@ const HOST: &str = "127.0.0.1";
 /// The default client port of the name server. With this port, remoting clients are served on
 /// RocketMQ's standard ports, 9876 and 10911.
 const PORT_DEFAULT: u16 = 8081;
-const CLASSIC_NAME_SERVER: u16 = 9876;
-const CLASSIC_BROKER: u16 = 10_911;
+const REMOTING_NAME_SERVER_PORT: u16 = 9876;
+const REMOTING_BROKER_PORT: u16 = 10_911;
 
 const AFTER_HELP: &str = "\
 Ports, with --port 8081:
@@ -77,15 +77,15 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     let descriptors = raise_limit(args.nodes as usize + 1);
     let config = raftmq_namesrv::Config {
         listen: address(args.port),
-        remoting_listen: (args.port == PORT_DEFAULT).then(|| address(CLASSIC_NAME_SERVER)),
+        remoting_listen: (args.port == PORT_DEFAULT).then(|| address(REMOTING_NAME_SERVER_PORT)),
         http_listen: address(args.port - 1),
         descriptors,
         ..raftmq_namesrv::Config::default()
     };
     let name_server = NameServer::start(config, metrics.clone()).await?;
     let start = |node_id| {
-        let mut config = Config { descriptors, ..node(&args, node_id) };
-        config.settings = Some(Arc::new(Running::of_dev(&config)));
+        let mut config = Config { descriptors, ..node_config(&args, node_id) };
+        config.settings = Some(Arc::new(RuntimeSettings::for_dev(&config)));
         let metrics = metrics.clone();
         async move {
             Broker::start(config, metrics).await.map_err(|error| {
@@ -98,15 +98,15 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
         () = &mut stop => return Ok(()),
     };
 
-    let ended = tokio::select! {
+    let result = tokio::select! {
         () = stop => Ok(()),
-        ended = serve(&args, &name_server, &brokers) => ended,
+        result = serve(&args, &name_server, &brokers) => result,
     };
     // Stop all brokers concurrently. A leadership transfer to a node that is also stopping loses no
     // data.
     join_all(brokers.into_iter().map(Broker::stop)).await;
     name_server.shutdown().await;
-    ended
+    result
 }
 
 /// Prints the startup banner once clients can find a leader, then exits the process if a node
@@ -117,16 +117,16 @@ async fn serve(
     brokers: &[Broker],
 ) -> Result<(), Failure> {
     let failed = select_all(brokers.iter().map(|broker| Box::pin(broker.failed())));
-    let greeted = async {
+    let announce = async {
         join_all(brokers.iter().map(Broker::ready)).await;
         name_server.ready().await;
-        output::print(&greeting(args))?;
+        output::print(&banner(args))?;
         std::future::pending().await
     };
     tokio::select! {
-        greeted = greeted => greeted,
+        result = announce => result,
         (error, index, _) = failed => {
-            raftmq_broker::end_process(&format!("node {} failed: {error}", index + 1))
+            raftmq_broker::fatal_exit(&format!("node {} failed: {error}", index + 1))
         }
     }
 }
@@ -165,13 +165,13 @@ fn directory(data_dir: &Path, node_id: u64) -> PathBuf {
     data_dir.join(format!("node-{node_id}"))
 }
 
-fn node(args: &DevArgs, node_id: u64) -> Config {
+fn node_config(args: &DevArgs, node_id: u64) -> Config {
     let port = |node_id: u64| args.port + 100 * node_id as u16;
     let member = |node_id| Member { node_id, peer_address: address(port(node_id) + 1) };
     let client = port(node_id);
     // Each node uses three remoting ports, plus three VIP channel ports below them.
     let remoting = match args.port {
-        PORT_DEFAULT => CLASSIC_BROKER + 10 * (node_id as u16 - 1),
+        PORT_DEFAULT => REMOTING_BROKER_PORT + 10 * (node_id as u16 - 1),
         _ => client + 10,
     };
     Config {
@@ -194,7 +194,7 @@ fn address(port: u16) -> String {
     format!("{HOST}:{port}")
 }
 
-fn greeting(args: &DevArgs) -> String {
+fn banner(args: &DevArgs) -> String {
     let nodes = match args.nodes {
         1 => "1 node".to_owned(),
         nodes => format!("{nodes} nodes"),
@@ -220,7 +220,7 @@ Press Ctrl-C to stop; all data is kept.
 ",
         data_dir = args.data_dir.display(),
         port = args.port,
-        classic = if args.port == PORT_DEFAULT { CLASSIC_NAME_SERVER } else { args.port },
+        classic = if args.port == PORT_DEFAULT { REMOTING_NAME_SERVER_PORT } else { args.port },
         http = args.port + 103,
     )
 }
@@ -240,8 +240,8 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_those_of_the_documentation() {
-        let second = node(&args(3, 8081), 2);
+    fn ports_match_the_documentation() {
+        let second = node_config(&args(3, 8081), 2);
         assert_eq!(second.client_listen, "127.0.0.1:8281");
         assert_eq!(second.peer_listen, "127.0.0.1:8282");
         assert_eq!(second.admin_listen, "127.0.0.1:8283");
@@ -250,21 +250,24 @@ mod tests {
         assert_eq!(second.members[1].peer_address, second.peer_listen);
         assert_eq!(second.data_dir, Path::new("data/node-2"));
         assert!(second.auto_create_topics && !second.auto_create_groups);
-        node(&args(9, 64_000), 9);
-        assert_eq!(node(&args(3, 8081), 1).remoting_listen.as_deref(), Some("127.0.0.1:10911"));
-        assert!(greeting(&args(3, 8081)).contains("127.0.0.1:9876"));
+        node_config(&args(9, 64_000), 9);
+        assert_eq!(
+            node_config(&args(3, 8081), 1).remoting_listen.as_deref(),
+            Some("127.0.0.1:10911")
+        );
+        assert!(banner(&args(3, 8081)).contains("127.0.0.1:9876"));
     }
 
     #[test]
-    fn commands_name_the_ports_when_they_are_unusual() {
-        assert!(greeting(&args(3, 8081)).contains("raftmq topic create demo\n"));
-        let greeting = greeting(&args(3, 9081));
-        assert!(greeting.contains("topic create demo --admin 127.0.0.1:9183\n"), "{greeting}");
-        assert!(greeting.contains("--endpoint 127.0.0.1:9081\n"), "{greeting}");
+    fn banner_adds_address_flags_for_non_default_ports() {
+        assert!(banner(&args(3, 8081)).contains("raftmq topic create demo\n"));
+        let text = banner(&args(3, 9081));
+        assert!(text.contains("topic create demo --admin 127.0.0.1:9183\n"), "{text}");
+        assert!(text.contains("--endpoint 127.0.0.1:9081\n"), "{text}");
     }
 
     #[test]
-    fn a_directory_of_another_group_size_is_refused() {
+    fn data_dir_with_a_different_node_count_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("new");
         prepare(&data, 3).unwrap();

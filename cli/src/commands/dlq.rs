@@ -37,7 +37,7 @@ Consumers can receive dead letters like any other message, from the topic %DLQ%<
 #[command(after_help = AFTER_HELP)]
 pub struct DlqArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: DlqCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub struct DlqArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum DlqCommand {
     /// List the consumer groups that have dead letters
     List,
     /// Show the dead letters of a consumer group
@@ -59,17 +59,21 @@ enum Verb {
 
 pub async fn run(args: DlqArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::List => {
+    match args.command {
+        DlqCommand::List => {
             let request = ListDeadLettersRequest {};
-            let parts = admin.each(request, AdminClient::list_dead_letters).await?;
+            let parts = admin.query_all(request, AdminClient::list_dead_letters).await?;
             let queues = merge(parts.into_iter().flat_map(|(_, part)| part.queues));
             let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
             output.print(&queues, |queues| list_text(queues))
         }
-        Verb::Peek(peek) => peek::run(peek, &admin, output).await,
-        Verb::Redrive(redrive) => sweep::run(sweep::Verb::Redrive, redrive, &admin, output).await,
-        Verb::Purge(purge) => sweep::run(sweep::Verb::Purge, purge, &admin, output).await,
+        DlqCommand::Peek(peek) => peek::run(peek, &admin, output).await,
+        DlqCommand::Redrive(redrive) => {
+            sweep::run(sweep::SweepAction::Redrive, redrive, &admin, output).await
+        }
+        DlqCommand::Purge(purge) => {
+            sweep::run(sweep::SweepAction::Purge, purge, &admin, output).await
+        }
     }
 }
 
@@ -78,7 +82,7 @@ pub async fn run(args: DlqArgs) -> Result<(), Failure> {
 async fn check_group(admin: &Admin, group: &str) -> Result<(), AdminError> {
     let request =
         DeadLettersRequest { group: group.to_owned(), dry_run: true, ..Default::default() };
-    admin.anywhere(request, AdminClient::purge_dead_letters).await.map(drop)
+    admin.query_any(request, AdminClient::purge_dead_letters).await.map(drop)
 }
 
 /// Merges each consumer group's dead-letter queues across broker groups.

@@ -45,7 +45,7 @@ Examples:
 #[command(after_help = AFTER_HELP)]
 pub struct GroupArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: GroupCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -53,7 +53,7 @@ pub struct GroupArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum GroupCommand {
     /// Create a consumer group
     Create(create::CreateArgs),
     /// Update a consumer group; omitted settings keep their values
@@ -76,7 +76,7 @@ enum Verb {
         /// Delay before each retry: a list such as 1s,5s,30s,
         /// exponential:initial=5s,max=2h,multiplier=2, or the word default for the client API's
         /// backoff
-        #[arg(long, value_parser = create::changed_backoff, value_name = "DELAYS")]
+        #[arg(long, value_parser = create::parse_backoff_update, value_name = "DELAYS")]
         backoff: Option<Backoff>,
         /// Maximum lite topic subscriptions per client and topic, up to 100000
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -106,9 +106,9 @@ enum Verb {
 
 pub async fn run(args: GroupArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::Create(create) => create::run(create, &admin, output).await,
-        Verb::Update { name, receive_rate, max_attempts, backoff, lite_subscriptions } => {
+    match args.command {
+        GroupCommand::Create(create) => create::run(create, &admin, output).await,
+        GroupCommand::Update { name, receive_rate, max_attempts, backoff, lite_subscriptions } => {
             let request = UpdateGroupRequest {
                 name,
                 receive_rate_max: receive_rate,
@@ -116,7 +116,7 @@ pub async fn run(args: GroupArgs) -> Result<(), Failure> {
                 backoff,
                 lite_subscriptions_max: lite_subscriptions,
             };
-            let group = admin.anywhere(request, AdminClient::update_group).await?;
+            let group = admin.query_any(request, AdminClient::update_group).await?;
             output.print(&GroupView::from(group), |group| {
                 let (name, attempts) = (&group.name, group.max_attempts);
                 format!(
@@ -127,21 +127,21 @@ pub async fn run(args: GroupArgs) -> Result<(), Failure> {
                 )
             })
         }
-        Verb::List { read } => {
+        GroupCommand::List { read } => {
             let request = ListGroupsRequest { this_node: read.this_node };
-            let admin = read.of(&admin);
-            let parts = admin.each(request, AdminClient::list_groups).await?;
+            let admin = read.scoped_admin(&admin);
+            let parts = admin.query_all(request, AdminClient::list_groups).await?;
             let groups = parts.into_iter().flat_map(|(_, part)| part.groups);
             let groups = groups.map(|group| (group.name.clone(), group));
             let groups = BTreeMap::from_iter(groups).into_values();
             let groups: Vec<_> = groups.map(GroupView::from).collect();
             output.print(&groups, |groups| list_text(groups))
         }
-        Verb::Describe { name, read } => describe::run(name, read, &admin, output).await,
-        Verb::ResetOffset(reset) => reset::run(reset, &admin, output).await,
-        Verb::Delete { name } => {
+        GroupCommand::Describe { name, read } => describe::run(name, read, &admin, output).await,
+        GroupCommand::ResetOffset(reset) => reset::run(reset, &admin, output).await,
+        GroupCommand::Delete { name } => {
             let request = DeleteGroupRequest { name: name.clone() };
-            admin.anywhere(request, AdminClient::delete_group).await?;
+            admin.query_any(request, AdminClient::delete_group).await?;
             output
                 .print(&json!({ "deleted": name }), |_| format!("consumer group {name} is deleted"))
         }
@@ -171,7 +171,7 @@ impl From<ConsumerGroup> for GroupView {
             name: group.name,
             max_attempts: group.max_attempts,
             fifo: group.fifo,
-            start: place(group.start.unwrap_or_default()),
+            start: position_text(group.start.unwrap_or_default()),
             backoff: group.backoff.map(BackoffView::from),
             receive_rate_max: group.receive_rate_max,
             lite_subscriptions_max: group.lite_subscriptions_max,
@@ -192,7 +192,7 @@ impl GroupView {
 }
 
 /// Formats a start position in the syntax of `--start`.
-fn place(start: Start) -> String {
+fn position_text(start: Start) -> String {
     match start.kind() {
         Kind::First => "first".to_owned(),
         Kind::Last => "last".to_owned(),

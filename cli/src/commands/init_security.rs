@@ -12,11 +12,11 @@ use std::path::PathBuf;
 
 use clap::Args;
 use raftmq_listener::Authority;
-use raftmq_listener::Issued;
+use raftmq_listener::IssuedCertificate;
 use raftmq_proto::names;
 use serde::Serialize;
 
-use super::user::make_secret_key;
+use super::user::generate_secret_key;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 
@@ -52,7 +52,7 @@ pub struct InitSecurityArgs {
 }
 
 #[derive(Serialize)]
-struct Written {
+struct GeneratedFiles {
     directory: PathBuf,
     /// The servers' host names, which are also the stems of their files.
     servers: Vec<String>,
@@ -61,34 +61,37 @@ struct Written {
 pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
     let InitSecurityArgs { servers, directory, output } = args;
     fs::create_dir_all(&directory)?;
-    let authority = authority(&directory)?;
-    let mut written = Written { directory, servers: Vec::new() };
+    let authority = load_or_create_ca(&directory)?;
+    let mut written = GeneratedFiles { directory, servers: Vec::new() };
     for server in servers {
         let names = Vec::from_iter(server.split(',').map(|name| name.trim().to_owned()));
         let name = names[0].clone();
         if name.is_empty() || name.contains('/') {
-            return Err(Failure::usage(format!("{server:?} does not start with a valid host name")));
+            return Err(Failure::usage(format!(
+                "{server:?} does not start with a valid host name"
+            )));
         }
         if [CA, OPERATOR].contains(&&*name) {
-            let text = format!("the file name {name}.crt is reserved; list another name of {name} first");
+            let text =
+                format!("the file name {name}.crt is reserved; list another name of {name} first");
             return Err(Failure::usage(text).hint(format!("for example {name}.example.com,{name}")));
         }
-        write_pair(&written.directory, &name, &authority.node(&names)?)?;
+        write_pair(&written.directory, &name, &authority.issue_node(&names)?)?;
         written.servers.push(name);
     }
-    write_pair(&written.directory, OPERATOR, &authority.operator(OPERATOR)?)?;
+    write_pair(&written.directory, OPERATOR, &authority.issue_operator(OPERATOR)?)?;
     let first_user = written.directory.join("first-user");
     if !is_written(&first_user) {
-        write_secret(&first_user, &format!("admin:{}\n", make_secret_key()))?;
+        write_secret(&first_user, &format!("admin:{}\n", generate_secret_key()))?;
     }
     output.print(&written, text)
 }
 
 /// Loads the CA from an earlier run, or creates one. Reissues the CA certificate if it is missing.
-fn authority(directory: &Path) -> Result<Authority, Failure> {
+fn load_or_create_ca(directory: &Path) -> Result<Authority, Failure> {
     let (certificate, key) = (directory.join("ca.crt"), directory.join("ca.key"));
-    let unusable = |why: &dyn Display| {
-        let text = format!("failed to use the CA key {}: {why}", key.display());
+    let unusable = |reason: &dyn Display| {
+        let text = format!("failed to use the CA key {}: {reason}", key.display());
         Failure::failed(text).hint("restore the key, or choose another --directory for a new CA")
     };
     let authority = match is_written(&key) || is_written(&certificate) {
@@ -99,8 +102,8 @@ fn authority(directory: &Path) -> Result<Authority, Failure> {
         false => Authority::new()?,
     };
     if !is_written(&certificate) {
-        write_pair(directory, CA, &authority.own()?)?;
-    } else if !authority.is_in(&fs::read_to_string(&certificate)?) {
+        write_pair(directory, CA, &authority.root_certificate()?)?;
+    } else if !authority.is_in_bundle(&fs::read_to_string(&certificate)?) {
         // Servers that trust `ca.crt` would reject every certificate signed with this key.
         return Err(unusable(&"ca.crt does not match the key"));
     }
@@ -113,7 +116,7 @@ fn is_written(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.len() > 0)
 }
 
-fn write_pair(directory: &Path, name: &str, issued: &Issued) -> io::Result<()> {
+fn write_pair(directory: &Path, name: &str, issued: &IssuedCertificate) -> io::Result<()> {
     write_secret(&directory.join(format!("{name}.key")), &issued.key)?;
     fs::write(directory.join(format!("{name}.crt")), &issued.certificate)
 }
@@ -125,12 +128,12 @@ fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     file.write_all(text.as_bytes())
 }
 
-fn text(written: &Written) -> String {
+fn text(written: &GeneratedFiles) -> String {
     let (directory, name) = (written.directory.display(), &written.servers[0]);
     let path = |file: &str| written.directory.join(file).display().to_string();
     let [ca, certificate, key, first_user] =
         ["ca.crt", "operator.crt", "operator.key", "first-user"]
-            .map(|file| names::quoted(&path(file)).into_owned());
+            .map(|file| names::shell_quote(&path(file)).into_owned());
     format!(
         "\
 {directory} now contains a CA, certificates for {servers} and for operators, and the first user.
@@ -172,15 +175,15 @@ mod tests {
     use crate::output::Format;
 
     #[test]
-    fn what_is_printed_can_be_typed_whatever_the_directory_is_called() {
+    fn printed_paths_are_shell_quoted() {
         let servers = vec!["broker-1".to_owned()];
-        let written = text(&Written { directory: "my files".into(), servers });
+        let written = text(&GeneratedFiles { directory: "my files".into(), servers });
         assert!(written.contains("RAFTMQ_TLS_CA='my files/ca.crt'\n"), "{written}");
         assert!(written.contains("$(cut -d: -f2 'my files/first-user')\n"), "{written}");
     }
 
     #[test]
-    fn a_second_call_renews_certificates_and_keeps_the_ca_and_the_first_user() {
+    fn rerun_renews_certificates_and_keeps_the_ca_and_first_user() {
         let dir = tempfile::tempdir().unwrap();
         let read = |name: &str| fs::read_to_string(dir.path().join(name)).unwrap();
         let all = || ["ca.crt", "ca.key", "first-user", "broker-1.crt", "operator.key"].map(read);
@@ -205,7 +208,11 @@ mod tests {
         init().unwrap();
         assert!(read("ca.crt").contains("CERTIFICATE"));
         // Replace the CA key with the key of another cluster.
-        fs::write(dir.path().join("ca.key"), Authority::new().unwrap().own().unwrap().key).unwrap();
+        fs::write(
+            dir.path().join("ca.key"),
+            Authority::new().unwrap().root_certificate().unwrap().key,
+        )
+        .unwrap();
         let before = all();
         assert!(init().is_err());
         assert_eq!(all(), before);
@@ -229,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_a_full_disk_left_empty_are_made_again() {
+    fn empty_files_are_regenerated() {
         let dir = tempfile::tempdir().unwrap();
         let names = ["ca.key", "ca.crt", "first-user"];
         names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());

@@ -28,7 +28,7 @@ Examples:
 #[command(after_help = AFTER_HELP)]
 pub struct LiteArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: LiteCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub struct LiteArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum LiteCommand {
     /// List lite topics in name order, with the lag and the subscribers of each consumer group
     List {
         /// Parent topic, of type lite
@@ -54,7 +54,7 @@ enum Verb {
 
 pub async fn run(args: LiteArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    let Verb::List { topic, from, limit, read } = args.verb;
+    let LiteCommand::List { topic, from, limit, read } = args.command;
     let request = ListLiteTopicsRequest {
         topic: topic.clone(),
         from_name: from,
@@ -166,8 +166,8 @@ fn text(page: &PageView) -> String {
             let none = || "-".to_owned();
             table.row([name, messages, used, none(), none(), none(), none()]);
         }
-        for (at, group) in lite.groups.iter().enumerate() {
-            let [name, messages, used] = match at {
+        for (index, group) in lite.groups.iter().enumerate() {
+            let [name, messages, used] = match index {
                 0 => head.clone(),
                 _ => Default::default(),
             };
@@ -184,7 +184,7 @@ fn text(page: &PageView) -> String {
     }
     let more = match page.next_name.is_empty() {
         true => String::new(),
-        false => format!("\ncontinue with --from {}", names::quoted(&page.next_name)),
+        false => format!("\ncontinue with --from {}", names::shell_quote(&page.next_name)),
     };
     format!(
         "{table}\n{} of {} lite topics of topic {}{more}",
@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_has_a_line_and_the_name_stands_once() {
+    fn each_group_has_a_row_and_the_name_appears_once() {
         let group = |name: &str, next_offset, subscriber_count| LiteTopicGroup {
             group: name.to_owned(),
             next_offset,

@@ -9,7 +9,7 @@ use clap::Args;
 use clap::Subcommand;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::inspect;
-use raftmq_raft_store::commit_log::inspect::Inspected;
+use raftmq_raft_store::commit_log::inspect::InspectedEntry;
 use serde::Serialize;
 
 use crate::exit::Exit;
@@ -31,7 +31,7 @@ other nodes of its broker group. The command fails while the node is running.";
 
 /// The size of the output buffer. Output is streamed, because a log can have more entries than fit
 /// in memory.
-const PART_BYTES: usize = 64 << 10;
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 const JSON_BEGIN: &str = "{\"entries\":[";
 const HEADINGS: &str = "       INDEX    TERM  KIND            BYTES  CRC32C        OFFSET  FILE\n";
 
@@ -40,13 +40,13 @@ const HEADINGS: &str = "       INDEX    TERM  KIND            BYTES  CRC32C     
 #[command(after_help = AFTER_HELP)]
 pub struct LogArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: LogCommand,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum LogCommand {
     /// List every log entry with its file location and checksum; read-only
     Inspect {
         /// The node's data directory
@@ -65,7 +65,7 @@ enum Verb {
 struct VerifiedView {
     entries: u64,
     body_bytes: u64,
-    damages: Vec<DamageView>,
+    damages: Vec<CorruptionView>,
 }
 
 #[derive(Serialize)]
@@ -80,15 +80,15 @@ struct EntryView {
 }
 
 #[derive(Serialize)]
-struct DamageView {
+struct CorruptionView {
     file: String,
     offset: u64,
     corrupt_bytes: u64,
     what: String,
 }
 
-impl From<Inspected> for EntryView {
-    fn from(entry: Inspected) -> Self {
+impl From<InspectedEntry> for EntryView {
+    fn from(entry: InspectedEntry) -> Self {
         Self {
             index: entry.index,
             term: entry.term,
@@ -107,17 +107,17 @@ impl From<Inspected> for EntryView {
 }
 
 pub fn run(args: LogArgs) -> Result<(), Failure> {
-    match args.verb {
-        Verb::Inspect { data_dir } => {
+    match args.command {
+        LogCommand::Inspect { data_dir } => {
             let format = args.output.output;
             let (mut is_empty, mut text, mut printed) = (true, String::new(), Ok(()));
-            let damages = read(&data_dir, |entry| {
+            let corruptions = read(&data_dir, |entry| {
                 if printed.is_err() {
                     return;
                 }
                 printed = entry_text(format, is_empty, &entry.into()).and_then(|entry| {
                     text.push_str(&entry);
-                    match text.len() < PART_BYTES {
+                    match text.len() < OUTPUT_BUFFER_BYTES {
                         true => Ok(()),
                         false => output::print(&std::mem::take(&mut text)),
                     }
@@ -125,11 +125,11 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
                 is_empty = false;
             })?;
             printed?;
-            text.push_str(&end_text(format, is_empty, &damages)?);
+            text.push_str(&end_text(format, is_empty, &corruptions)?);
             output::print(&text)?;
-            damaged(&damages)
+            fail_if_corrupt(&corruptions)
         }
-        Verb::Verify { data_dir } => {
+        LogCommand::Verify { data_dir } => {
             let mut view = VerifiedView::default();
             let mut progress = LogProgress::new(args.output, &data_dir);
             view.damages = read(&data_dir, |entry| {
@@ -141,12 +141,15 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
             args.output.print(&view, |view| {
                 format!("{} entries, {}", view.entries, output::bytes(view.body_bytes))
             })?;
-            damaged(&view.damages)
+            fail_if_corrupt(&view.damages)
         }
     }
 }
 
-fn read(data_dir: &Path, visit: impl FnMut(Inspected)) -> Result<Vec<DamageView>, Failure> {
+fn read(
+    data_dir: &Path,
+    visit: impl FnMut(InspectedEntry),
+) -> Result<Vec<CorruptionView>, Failure> {
     let unreadable = |error: io::Error| {
         let text = format!("failed to read the log in {}: {error}", data_dir.display());
         match error.kind() {
@@ -164,25 +167,25 @@ fn read(data_dir: &Path, visit: impl FnMut(Inspected)) -> Result<Vec<DamageView>
         let text = format!("a node is running in {}", data_dir.display());
         return Err(Failure::new(Exit::Unavailable, text).hint("stop the node first"));
     }
-    let damages = inspect::inspect(&data_dir.join("log"), visit).map_err(unreadable)?;
-    let view = |damage: inspect::Damage| DamageView {
-        file: damage.path.display().to_string(),
-        offset: damage.offset,
-        corrupt_bytes: damage.corrupt_bytes,
-        what: damage.what,
+    let corruptions = inspect::inspect(&data_dir.join("log"), visit).map_err(unreadable)?;
+    let view = |corruption: inspect::Corruption| CorruptionView {
+        file: corruption.path.display().to_string(),
+        offset: corruption.offset,
+        corrupt_bytes: corruption.corrupt_bytes,
+        what: corruption.reason,
     };
-    Ok(damages.into_iter().map(view).collect())
+    Ok(corruptions.into_iter().map(view).collect())
 }
 
-fn damaged(damages: &[DamageView]) -> Result<(), Failure> {
-    if damages.is_empty() {
+fn fail_if_corrupt(corruptions: &[CorruptionView]) -> Result<(), Failure> {
+    if corruptions.is_empty() {
         return Ok(());
     }
-    let lines = damages.iter().map(|damage| match damage.corrupt_bytes {
-        0 => format!("{}: {}", damage.file, damage.what),
+    let lines = corruptions.iter().map(|corruption| match corruption.corrupt_bytes {
+        0 => format!("{}: {}", corruption.file, corruption.what),
         bytes => format!(
             "{} has {bytes} corrupt bytes from offset {}: {}",
-            damage.file, damage.offset, damage.what
+            corruption.file, corruption.offset, corruption.what
         ),
     });
     Err(Failure::failed(lines.collect::<Vec<_>>().join("\n")))
@@ -190,7 +193,7 @@ fn damaged(damages: &[DamageView]) -> Result<(), Failure> {
 
 /// Formats an entry, preceded by the header (for the first entry) or the separator.
 fn entry_text(format: Format, is_first: bool, entry: &EntryView) -> Result<String, Failure> {
-    let begin = match (format, is_first) {
+    let prefix = match (format, is_first) {
         (Format::Json, true) => JSON_BEGIN,
         (Format::Json, false) => ",",
         (Format::Text, true) => HEADINGS,
@@ -205,14 +208,18 @@ fn entry_text(format: Format, is_first: bool, entry: &EntryView) -> Result<Strin
             )
         }
     };
-    Ok(format!("{begin}{text}"))
+    Ok(format!("{prefix}{text}"))
 }
 
 /// Returns the output that follows the last entry.
-fn end_text(format: Format, is_empty: bool, damages: &[DamageView]) -> Result<String, Failure> {
+fn end_text(
+    format: Format,
+    is_empty: bool,
+    corruptions: &[CorruptionView],
+) -> Result<String, Failure> {
     Ok(match format {
         Format::Json => {
-            let damages = serde_json::to_string(damages).map_err(Failure::failed)?;
+            let damages = serde_json::to_string(corruptions).map_err(Failure::failed)?;
             format!("{}],\"damages\":{damages}}}\n", if is_empty { JSON_BEGIN } else { "" })
         }
         Format::Text if is_empty => "the log is empty\n".to_owned(),
@@ -225,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_that_are_printed_one_by_one_make_one_document() {
+    fn streamed_entries_form_one_json_document() {
         let entry = |index| EntryView {
             index,
             term: 1,
@@ -236,7 +243,8 @@ mod tests {
             offset: 64,
         };
         let printed = |count: u64| {
-            let entries = (0..count).map(|at| entry_text(Format::Json, at == 0, &entry(at)));
+            let entries =
+                (0..count).map(|index| entry_text(Format::Json, index == 0, &entry(index)));
             let entries: String = entries.map(Result::unwrap).collect();
             let text = entries + &end_text(Format::Json, count == 0, &[]).unwrap();
             serde_json::from_str::<serde_json::Value>(&text).unwrap()

@@ -37,13 +37,13 @@ Examples:
 #[command(after_help = AFTER_HELP)]
 pub struct MessageArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: MessageCommand,
     #[command(flatten)]
     output: OutputArgs,
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum MessageCommand {
     /// Send a message and show where it was stored
     Send(send::SendArgs),
     /// Recall a delayed message before it is delivered
@@ -59,12 +59,12 @@ enum Verb {
 }
 
 pub async fn run(args: MessageArgs) -> Result<(), Failure> {
-    match args.verb {
-        Verb::Send(send) => send::run(send, args.output).await,
-        Verb::Recall(recall) => recall::run(recall, args.output).await,
-        Verb::Receive(receive) => receive::run(receive, args.output).await,
-        Verb::Pull(pull) => pull::run(pull, args.output).await,
-        Verb::Peek(peek) => peek::run(peek, args.output).await,
-        Verb::Find(find) => find::run(find, args.output).await,
+    match args.command {
+        MessageCommand::Send(send) => send::run(send, args.output).await,
+        MessageCommand::Recall(recall) => recall::run(recall, args.output).await,
+        MessageCommand::Receive(receive) => receive::run(receive, args.output).await,
+        MessageCommand::Pull(pull) => pull::run(pull, args.output).await,
+        MessageCommand::Peek(peek) => peek::run(peek, args.output).await,
+        MessageCommand::Find(find) => find::run(find, args.output).await,
     }
 }

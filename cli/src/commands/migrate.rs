@@ -7,11 +7,11 @@
 
 #[cfg(test)]
 pub(super) mod fake;
+pub(super) mod metadata;
 pub(super) mod offsets;
+mod pending;
 pub(super) mod queue;
 pub(super) mod retries;
-pub(super) mod settings;
-mod waiting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use std::time::Instant;
 use clap::Args;
 use futures::future::join_all;
 use futures::future::try_join_all;
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::RemotingError;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use self::queue::QueueCopy;
+use self::queue::QueueCopier;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::stop;
@@ -86,7 +86,7 @@ struct Report<'a> {
 struct TopicCopy {
     name: String,
     /// The queue copiers, or the error that prevents copying the topic.
-    queues: Result<Vec<Arc<QueueCopy>>, CallError>,
+    queues: Result<Vec<Arc<QueueCopier>>, RemotingError>,
     /// The earliest time to retry after an error.
     retry_at: Instant,
 }
@@ -96,20 +96,21 @@ struct Migration {
     from: Arc<Cluster>,
     to: Arc<Cluster>,
     /// The topics to copy. Empty means all topics.
-    chosen: Vec<String>,
+    selected_topics: Vec<String>,
     topics: Vec<TopicCopy>,
-    copying: JoinSet<()>,
+    tasks: JoinSet<()>,
 }
 
 pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
     let (from, to) = (Arc::new(Cluster::new(args.from)), Arc::new(Cluster::new(args.to)));
     check_distinct(&from, &to).await?;
-    try_join_all([&from, &to].map(|cluster| settings::create_own_group(cluster))).await?;
+    try_join_all([&from, &to].map(|cluster| metadata::create_tools_group(cluster))).await?;
     let (topics, copying) = Default::default();
-    let mut migration = Migration { from, to, chosen: args.topics, topics, copying };
-    migration.look().await?;
-    if !migration.chosen.is_empty() {
+    let mut migration =
+        Migration { from, to, selected_topics: args.topics, topics, tasks: copying };
+    migration.discover().await?;
+    if !migration.selected_topics.is_empty() {
         migration.check()?;
     }
     tokio::select! {
@@ -121,67 +122,71 @@ pub async fn run(args: MigrateArgs) -> Result<(), Failure> {
 impl Migration {
     /// Starts copying new topics, consumer groups and dead-letter topics, and retries the topics
     /// that failed earlier.
-    async fn look(&mut self) -> Result<(), CallError> {
+    async fn discover(&mut self) -> Result<(), RemotingError> {
         self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
         let (from, to) = (&self.from, &self.to);
-        let mut names = match self.chosen.is_empty() {
-            true => settings::topics(from).await?,
-            false => self.chosen.clone(),
+        let mut names = match self.selected_topics.is_empty() {
+            true => metadata::topics(from).await?,
+            false => self.selected_topics.clone(),
         };
         names.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
         let (dead_letters, names) =
-            names.into_iter().partition(|name| settings::holds_dead_letters(name));
+            names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
         let mut new = prepare_all(from, to, names).await;
         // Create groups after topics, because a group that is older than a topic reads the topic
         // from the beginning.
-        settings::copy_groups(from, to).await?;
+        metadata::copy_groups(from, to).await?;
         // A dead-letter topic can exist only after its group exists.
         new.extend(prepare_all(from, to, dead_letters).await);
         for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
-            self.copying.spawn(queue.clone().run());
+            self.tasks.spawn(queue.clone().run());
         }
         self.topics.extend(new);
         Ok(())
     }
 
     /// Fails if any topic cannot be copied.
-    fn check(&mut self) -> Result<(), CallError> {
-        let refused = self.topics.iter().position(|topic| topic.queues.is_err());
-        refused.map_or(Ok(()), |at| self.topics.swap_remove(at).queues.map(drop))
+    fn check(&mut self) -> Result<(), RemotingError> {
+        let failed = self.topics.iter().position(|topic| topic.queues.is_err());
+        failed.map_or(Ok(()), |index| self.topics.swap_remove(index).queues.map(drop))
     }
 
     async fn report(&mut self, once: bool, output: OutputArgs) -> Result<(), Failure> {
         let (mut copied_before, mut stuck_count) = (0, 0);
         loop {
             tokio::time::sleep(REPORT_INTERVAL).await;
-            let looked = self.look().await;
-            if let Err(error) = &looked {
+            let discovered = self.discover().await;
+            if let Err(error) = &discovered {
                 tracing::warn!(%error, "failed to copy new topics and groups");
             }
             let (from, to) = (&self.from, &self.to);
-            let mut is_done = looked.is_ok();
-            let (mut copied, mut trouble) = (0, looked.err().map(|error| error.to_string()));
+            let mut is_done = discovered.is_ok();
+            let (mut copied, mut error_text) = (0, discovered.err().map(|error| error.to_string()));
             for topic in &self.topics {
                 let report = topic.report(from, to).await;
                 is_done &=
                     topic.queues.is_err() || report.left == Some(0) && report.trouble.is_none();
                 output.report(&report, text)?;
                 copied += report.copied;
-                trouble = trouble.or(report.trouble.map(|text| format!("{}: {text}", topic.name)));
+                error_text =
+                    error_text.or(report.trouble.map(|text| format!("{}: {text}", topic.name)));
             }
             // The count is informational, so errors are ignored.
-            if let Ok(Some(waiting)) = waiting::count(from).await {
-                output.report(&waiting, waiting::text)?;
+            if let Ok(Some(waiting)) = pending::count(from).await {
+                output.report(&waiting, pending::text)?;
             }
             if is_done && once {
                 return Ok(self.check()?);
             }
-            let is_stuck = trouble.is_some() && copied == copied_before;
+            let is_stuck = error_text.is_some() && copied == copied_before;
             (copied_before, stuck_count) = (copied, if is_stuck { stuck_count + 1 } else { 0 });
-            if let Some(trouble) = trouble.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
-                return Err(
-                    CallError::Impossible(format!("the copy is not making progress: {trouble}")).into()
-                );
+            if let Some(error_text) =
+                error_text.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX)
+            {
+                return Err(RemotingError::Permanent(format!(
+                    "the copy is not making progress: {error_text}"
+                ))
+                .into());
             }
         }
     }
@@ -189,11 +194,11 @@ impl Migration {
 
 async fn prepare_all(from: &Arc<Cluster>, to: &Arc<Cluster>, names: Vec<String>) -> Vec<TopicCopy> {
     let prepared = names.into_iter().map(|name| async move {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let queues = prepare(from, to, &name).await;
         // Back off in proportion to the cost: an attempt can scan 100,000 messages per queue for
         // the last copy.
-        let retry_at = Instant::now() + begin.elapsed() * 10;
+        let retry_at = Instant::now() + started_at.elapsed() * 10;
         TopicCopy { name, queues, retry_at }
     });
     join_all(prepared).await
@@ -203,13 +208,13 @@ async fn prepare(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     topic: &str,
-) -> Result<Vec<Arc<QueueCopy>>, CallError> {
-    let pairs = settings::copy_topic(from, to, topic).await?;
+) -> Result<Vec<Arc<QueueCopier>>, RemotingError> {
+    let pairs = metadata::copy_topic(from, to, topic).await?;
     let copy = |(source, target)| {
-        Arc::new(QueueCopy::new(from.clone(), to.clone(), topic.to_owned(), source, target))
+        Arc::new(QueueCopier::new(from.clone(), to.clone(), topic.to_owned(), source, target))
     };
     let queues: Vec<_> = pairs.into_iter().map(copy).collect();
-    try_join_all(queues.iter().map(|queue| queue.begin())).await?;
+    try_join_all(queues.iter().map(|queue| queue.resume())).await?;
     Ok(queues)
 }
 
@@ -225,13 +230,13 @@ impl TopicCopy {
         };
         // Read the backlog before copying offsets, so that at the end both refer to the same
         // messages.
-        let left = queues.iter().map(|queue| queue.left()).sum();
-        let groups = match settings::holds_dead_letters(topic) {
+        let left = queues.iter().map(|queue| queue.remaining()).sum();
+        let groups = match metadata::is_dead_letter_topic(topic) {
             true => Ok(0),
             false => offsets::copy(from, to, topic, queues).await,
         };
-        let trouble = queues.iter().find_map(|queue| queue.trouble());
-        let trouble = trouble.or(added_queues(from, topic, queues.len()).await);
+        let trouble = queues.iter().find_map(|queue| queue.last_error());
+        let trouble = trouble.or(check_added_queues(from, topic, queues.len()).await);
         Report {
             topic,
             copied: queues.iter().map(|queue| queue.copied()).sum(),
@@ -244,7 +249,7 @@ impl TopicCopy {
 
 /// Returns a remedy if the source topic has more queues than are being copied, because queues were
 /// added or a broker came back.
-async fn added_queues(from: &Cluster, topic: &str, copied: usize) -> Option<String> {
+async fn check_added_queues(from: &Cluster, topic: &str, copied: usize) -> Option<String> {
     // Ignore errors here, because the queue copiers report them.
     let count = from.queues(topic).await.ok()??.len();
     (count > copied).then(|| {

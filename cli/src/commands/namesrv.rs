@@ -5,7 +5,7 @@ use raftmq_namesrv::NameServer;
 use raftmq_namesrv::StartError;
 
 use crate::config::ConfigArgs;
-use crate::config::NamesrvKeys;
+use crate::config::NamesrvSettings;
 use crate::config::namesrv_to_file;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
@@ -27,14 +27,14 @@ Flags override variables, which override the file. Show the result with --print-
 #[command(after_long_help = AFTER_HELP)]
 pub struct NamesrvArgs {
     #[command(flatten)]
-    from: ConfigArgs,
+    source: ConfigArgs,
     #[command(flatten)]
-    keys: NamesrvKeys,
+    settings: NamesrvSettings,
 }
 
 pub async fn run(args: NamesrvArgs) -> Result<(), Failure> {
-    let mut config = args.keys.with_file(&args.from)?.into_config()?;
-    if args.from.print_config {
+    let mut config = args.settings.with_file(&args.source)?.into_config()?;
+    if args.source.print_config {
         return output::print(&namesrv_to_file(&config)?);
     }
     if config.is_open() {
@@ -60,7 +60,9 @@ impl From<StartError> for Failure {
         );
         let failure = Failure::failed(error);
         match in_use {
-            true => failure.hint("is another raftmq process running? Stop it, or choose other ports"),
+            true => {
+                failure.hint("is another raftmq process running? Stop it, or choose other ports")
+            }
             false => failure,
         }
     }

@@ -33,7 +33,7 @@ A request is denied unless a policy allows it, and a deny policy overrides every
 #[command(after_help = AFTER_HELP)]
 pub struct PolicyArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: PolicyCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub struct PolicyArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum PolicyCommand {
     /// Allow or deny actions on resources; replaces the user's earlier policy for the same resource
     Create {
         /// User to whom the policy applies
@@ -97,19 +97,20 @@ struct PolicyView {
 
 pub async fn run(args: PolicyArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    let request = match args.verb {
-        Verb::List { user, read } => {
+    let request = match args.command {
+        PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { this_node: read.this_node };
             let listed = admin.call(request, AdminClient::list_users).await?;
-            let is_asked = |it: &User| user.as_ref().is_none_or(|user| *user == it.name);
-            let users: Vec<User> = listed.users.into_iter().filter(is_asked).collect();
+            let is_selected =
+                |candidate: &User| user.as_ref().is_none_or(|user| *user == candidate.name);
+            let users: Vec<User> = listed.users.into_iter().filter(is_selected).collect();
             if let (Some(user), []) = (&user, &users[..]) {
                 return Err(Failure::new(Exit::NotFound, format!("user {user} does not exist")));
             }
             let policies: Vec<_> = users.into_iter().flat_map(views).collect();
             return output.print(&policies, |policies| text(policies));
         }
-        Verb::Create { user, resources, actions, source_ips, decision } => {
+        PolicyCommand::Create { user, resources, actions, source_ips, decision } => {
             let policy = |resource| Policy {
                 resource,
                 actions: actions.clone(),
@@ -119,7 +120,7 @@ pub async fn run(args: PolicyArgs) -> Result<(), Failure> {
             let added = resources.into_iter().map(policy).collect();
             UpdatePoliciesRequest { user, removed: Vec::new(), added }
         }
-        Verb::Delete { user, resources } => {
+        PolicyCommand::Delete { user, resources } => {
             UpdatePoliciesRequest { user, removed: resources, added: Vec::new() }
         }
     };

@@ -51,7 +51,7 @@ pub async fn run(
 
 /// Runs `work` until it completes, or until SIGTERM or Ctrl-C. A signal drops the future, so that
 /// it can delete its temporary files.
-pub async fn unless_stopped<T>(
+pub async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let stop = stop::requested()?;
@@ -62,9 +62,9 @@ pub async fn unless_stopped<T>(
 }
 
 /// A private temporary directory for a dry run. It is deleted when this value is dropped.
-pub struct Scratch(pub PathBuf);
+pub struct ScratchDir(pub PathBuf);
 
-impl Scratch {
+impl ScratchDir {
     /// Creates the directory in `parent`, or in the system's temporary directory.
     pub fn new(parent: Option<PathBuf>) -> Result<Self, Failure> {
         let name = format!("raftmq-verify-{}", std::process::id());
@@ -85,7 +85,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
             tracing::warn!(path = %self.0.display(), %error, "failed to delete a temporary directory");
@@ -108,11 +108,12 @@ impl From<&Range<u64>> for EntriesView {
 
 /// Formats `ranges` as a list, for example `7, 12-19`.
 pub fn entries_text(ranges: &[EntriesView]) -> String {
-    let shown =
-        ranges.iter().take(RANGES_SHOWN_MAX).map(|it| match it.first_index == it.last_index {
-            true => it.first_index.to_string(),
-            false => format!("{}-{}", it.first_index, it.last_index),
-        });
+    let shown = ranges.iter().take(RANGES_SHOWN_MAX).map(|range| {
+        match range.first_index == range.last_index {
+            true => range.first_index.to_string(),
+            false => format!("{}-{}", range.first_index, range.last_index),
+        }
+    });
     let more = (ranges.len() > RANGES_SHOWN_MAX)
         .then(|| format!("and {} more ranges", ranges.len() - RANGES_SHOWN_MAX));
     Vec::from_iter(shown.chain(more)).join(", ")
@@ -134,7 +135,7 @@ impl From<&LossRecord> for LossView {
         let LossRecord { topic, lite_topic, queue_id, first_offset, count, .. } = record.clone();
         Self {
             topic,
-            lite_topic: Some(lite_topic).filter(|it| !it.is_empty()),
+            lite_topic: Some(lite_topic).filter(|name| !name.is_empty()),
             queue_id,
             first_offset,
             count,

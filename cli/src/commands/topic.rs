@@ -30,7 +30,7 @@ use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
 use crate::output::Table;
-use crate::quantity;
+use crate::parse;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -50,7 +50,7 @@ Examples:
 #[command(after_help = AFTER_HELP)]
 pub struct TopicArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: TopicCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -58,7 +58,7 @@ pub struct TopicArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum TopicCommand {
     /// Create a topic
     Create {
         /// Topic name: up to 127 letters, digits and % | - _
@@ -70,19 +70,19 @@ enum Verb {
         /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
         /// messages
         #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
-        kind: Kind,
+        kind: TopicType,
         /// Send rate limit, in messages per second; 0 means no limit
         #[arg(long, default_value_t = 0, value_name = "COUNT")]
         send_rate: u32,
         /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
-        #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         retention: Option<Duration>,
         /// Maximum number of lite topics, for type lite [default: 200000]
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_topics: Option<u32>,
         /// For type lite: delete a lite topic without subscribers this long after its last send,
         /// such as 24h [default: as soon as it is empty]
-        #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         lite_expiration: Option<Duration>,
     },
     /// Update a topic; omitted settings keep their values
@@ -102,14 +102,14 @@ enum Verb {
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         queues: Option<u32>,
         /// Retention time of the topic's messages, such as 30m; 0s uses the broker's retention
-        #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         retention: Option<Duration>,
         /// Maximum number of lite topics, for type lite
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         lite_topics: Option<u32>,
         /// For type lite: delete a lite topic without subscribers this long after its last send,
         /// such as 24h; 0s deletes it as soon as it is empty
-        #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
+        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
         lite_expiration: Option<Duration>,
     },
     /// List all topics
@@ -142,7 +142,7 @@ enum Verb {
 
 /// The topic type, which determines the messages that a topic accepts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Kind {
+enum TopicType {
     /// Ordinary messages
     #[default]
     Normal,
@@ -163,41 +163,57 @@ enum Kind {
     Mixed,
 }
 
-impl Kind {
+impl TopicType {
     const MIXED: [MessageType; 4] =
         [MessageType::Normal, MessageType::Fifo, MessageType::Delay, MessageType::Transaction];
 
     fn message_types(self) -> &'static [MessageType] {
         match self {
-            Kind::Normal | Kind::Compacted => &[MessageType::Normal],
-            Kind::Fifo => &[MessageType::Fifo],
-            Kind::Delay => &[MessageType::Delay],
-            Kind::Transaction => &[MessageType::Transaction],
-            Kind::Priority => &[MessageType::Priority],
-            Kind::Lite => &[MessageType::Lite],
-            Kind::Mixed => &Self::MIXED,
+            TopicType::Normal | TopicType::Compacted => &[MessageType::Normal],
+            TopicType::Fifo => &[MessageType::Fifo],
+            TopicType::Delay => &[MessageType::Delay],
+            TopicType::Transaction => &[MessageType::Transaction],
+            TopicType::Priority => &[MessageType::Priority],
+            TopicType::Lite => &[MessageType::Lite],
+            TopicType::Mixed => &Self::MIXED,
         }
     }
 }
 
 pub async fn run(args: TopicArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::Create { name, queues, kind, send_rate, retention, lite_topics, lite_expiration } => {
+    match args.command {
+        TopicCommand::Create {
+            name,
+            queues,
+            kind,
+            send_rate,
+            retention,
+            lite_topics,
+            lite_expiration,
+        } => {
             let request = CreateTopicRequest {
                 name,
                 queue_count: queues,
                 message_types: kind.message_types().iter().copied().map(i32::from).collect(),
-                retention_ms: retention.map_or(0, |it| it.as_millis() as u64),
+                retention_ms: retention.map_or(0, |duration| duration.as_millis() as u64),
                 send_rate_max: send_rate,
-                compacted: kind == Kind::Compacted,
+                compacted: kind == TopicType::Compacted,
                 lite_topics_max: lite_topics.unwrap_or_default(),
-                lite_expiration_ms: lite_expiration.map_or(0, |it| it.as_millis() as u64),
+                lite_expiration_ms: lite_expiration
+                    .map_or(0, |duration| duration.as_millis() as u64),
             };
             let created = create(&admin, request).await?;
             output.print(&TopicView::from(created), created_text)
         }
-        Verb::Update { name, send_rate, queues, retention, lite_topics, lite_expiration } => {
+        TopicCommand::Update {
+            name,
+            send_rate,
+            queues,
+            retention,
+            lite_topics,
+            lite_expiration,
+        } => {
             let ms = |duration: Duration| duration.as_millis() as u64;
             let request = UpdateTopicRequest {
                 name,
@@ -207,32 +223,32 @@ pub async fn run(args: TopicArgs) -> Result<(), Failure> {
                 lite_topics_max: lite_topics,
                 lite_expiration_ms: lite_expiration.map(ms),
             };
-            let topic = admin.anywhere(request, AdminClient::update_topic).await?;
+            let topic = admin.query_any(request, AdminClient::update_topic).await?;
             output.print(&TopicView::from(topic), updated_text)
         }
-        Verb::List { read } => {
+        TopicCommand::List { read } => {
             let request = ListTopicsRequest { this_node: read.this_node };
-            let admin = read.of(&admin);
-            let parts = admin.each(request, AdminClient::list_topics).await?;
+            let admin = read.scoped_admin(&admin);
+            let parts = admin.query_all(request, AdminClient::list_topics).await?;
             let topics = merge(parts.into_iter().flat_map(|(_, part)| part.topics));
             let topics: Vec<_> = topics.into_iter().map(TopicView::from).collect();
             output.print(&topics, |topics| list_text(topics))
         }
-        Verb::Describe { name, read } => {
+        TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, this_node: read.this_node };
-            let admin = read.of(&admin);
-            let parts = admin.each(request, AdminClient::describe_topic).await?;
-            output.print(&DescriptionView::of(parts), describe_text)
+            let admin = read.scoped_admin(&admin);
+            let parts = admin.query_all(request, AdminClient::describe_topic).await?;
+            output.print(&DescriptionView::from_responses(parts), describe_text)
         }
-        Verb::Delete { name } => {
+        TopicCommand::Delete { name } => {
             let request = DeleteTopicRequest { name: name.clone() };
-            admin.anywhere(request, AdminClient::delete_topic).await?;
+            admin.query_any(request, AdminClient::delete_topic).await?;
             output.print(&json!({ "deleted": name }), |_| format!("topic {name} is deleted"))
         }
-        Verb::Undelete { name: deleted_name, new_name } => {
+        TopicCommand::Undelete { name: deleted_name, new_name } => {
             let name = new_name.unwrap_or_else(|| deleted_name.clone());
             let request = UndeleteTopicRequest { name, deleted_name };
-            let topic = admin.anywhere(request, AdminClient::undelete_topic).await?;
+            let topic = admin.query_any(request, AdminClient::undelete_topic).await?;
             output
                 .print(&TopicView::from(topic), |topic| format!("topic {} is restored", topic.name))
         }
@@ -240,7 +256,7 @@ pub async fn run(args: TopicArgs) -> Result<(), Failure> {
 }
 
 async fn create(admin: &Admin, request: CreateTopicRequest) -> Result<Topic, Failure> {
-    names::new_topic(&request.name).map_err(Failure::usage)?;
+    names::validate_new_topic(&request.name).map_err(Failure::usage)?;
     Ok(admin.call(request, AdminClient::create_topic).await?)
 }
 
@@ -340,7 +356,7 @@ impl TopicView {
 
 impl DescriptionView {
     /// Merges the responses of all broker groups.
-    fn of(parts: Vec<(String, DescribeTopicResponse)>) -> Self {
+    fn from_responses(parts: Vec<(String, DescribeTopicResponse)>) -> Self {
         let topics = parts.iter().filter_map(|(_, part)| part.topic.clone());
         let topic = merge(topics).pop().unwrap_or_default();
         let (mut queues, mut groups) = (Vec::new(), BTreeSet::new());
@@ -363,13 +379,13 @@ impl DescriptionView {
 }
 
 fn created_text(topic: &TopicView) -> String {
-    let (name, word) = (&topic.name, names::quoted(&topic.name));
+    let (name, quoted_name) = (&topic.name, names::shell_quote(&topic.name));
     if topic.lite.is_some() {
         return format!(
             "topic {name} is ready for lite topics\n  \
-             send to one:       raftmq message send {word} --lite-topic s1 'hello'\n  \
+             send to one:       raftmq message send {quoted_name} --lite-topic s1 'hello'\n  \
              receive from it:   raftmq group create readers\n                     \
-             raftmq message receive {word} --lite-topic s1 --group readers"
+             raftmq message receive {quoted_name} --lite-topic s1 --group readers"
         );
     }
     // The example needs this option, because the topic rejects messages of other types.
@@ -382,13 +398,13 @@ fn created_text(topic: &TopicView) -> String {
     };
     let send = match &*topic.message_type {
         "TRANSACTION" => "from a program, in a transaction".to_owned(),
-        _ => format!("raftmq message send {word} 'hello'{option}"),
+        _ => format!("raftmq message send {quoted_name} 'hello'{option}"),
     };
     format!(
         "topic {name} is ready with {count} queues\n  \
          send to it:       {send}\n  \
          receive from it:  raftmq group create readers\n                    \
-         raftmq message receive {word} --group readers",
+         raftmq message receive {quoted_name} --group readers",
         count = topic.queue_count
     )
 }
@@ -466,7 +482,7 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
         lite.topic_count,
         lite.topics_max,
         groups_text(description),
-        names::quoted(&topic.name),
+        names::shell_quote(&topic.name),
         name = topic.name,
     )
 }
@@ -475,23 +491,23 @@ fn lite_text(description: &DescriptionView, lite: &LiteView) -> String {
 mod tests {
     use super::*;
 
-    fn view(kind: Kind) -> TopicView {
+    fn view(kind: TopicType) -> TopicView {
         let message_types = kind.message_types().iter().copied().map(i32::from).collect();
-        let compacted = kind == Kind::Compacted;
+        let compacted = kind == TopicType::Compacted;
         TopicView::from(Topic { message_types, compacted, ..Topic::default() })
     }
 
     #[test]
-    fn a_new_topic_takes_the_message_that_is_proposed() {
+    fn suggested_send_command_matches_the_topic_type() {
         for (kind, option) in [
-            (Kind::Normal, "'hello'\n"),
-            (Kind::Fifo, "'hello' --message-group"),
-            (Kind::Delay, "'hello' --delay"),
-            (Kind::Transaction, "in a transaction"),
-            (Kind::Priority, "'hello' --priority"),
-            (Kind::Lite, "--lite-topic s1 'hello'"),
-            (Kind::Compacted, "'hello' --key"),
-            (Kind::Mixed, "'hello'\n"),
+            (TopicType::Normal, "'hello'\n"),
+            (TopicType::Fifo, "'hello' --message-group"),
+            (TopicType::Delay, "'hello' --delay"),
+            (TopicType::Transaction, "in a transaction"),
+            (TopicType::Priority, "'hello' --priority"),
+            (TopicType::Lite, "--lite-topic s1 'hello'"),
+            (TopicType::Compacted, "'hello' --key"),
+            (TopicType::Mixed, "'hello'\n"),
         ] {
             let text = created_text(&view(kind));
             assert!(text.contains(option), "{text}");
@@ -500,9 +516,9 @@ mod tests {
 
     #[test]
     fn a_topic_of_several_types_is_mixed() {
-        assert_eq!(view(Kind::Fifo).message_type, "FIFO");
-        assert_eq!(view(Kind::Compacted).message_type, "COMPACTED");
-        let mixed = view(Kind::Mixed);
+        assert_eq!(view(TopicType::Fifo).message_type, "FIFO");
+        assert_eq!(view(TopicType::Compacted).message_type, "COMPACTED");
+        let mixed = view(TopicType::Mixed);
         assert_eq!(mixed.message_type, "MIXED");
         assert_eq!(mixed.message_types, ["NORMAL", "FIFO", "DELAY", "TRANSACTION"]);
     }

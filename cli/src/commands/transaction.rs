@@ -27,7 +27,7 @@ after the last check.";
 #[command(after_help = AFTER_HELP)]
 pub struct TransactionArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: TransactionCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -35,7 +35,7 @@ pub struct TransactionArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum TransactionCommand {
     /// List pending transactions, oldest first
     List {
         /// List only the transactions of this topic
@@ -49,10 +49,10 @@ enum Verb {
 
 pub async fn run(args: TransactionArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::List { topic, count } => {
+    match args.command {
+        TransactionCommand::List { topic, count } => {
             let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
-            let parts = admin.each(request, AdminClient::list_transactions).await?;
+            let parts = admin.query_all(request, AdminClient::list_transactions).await?;
             output.print(&ListView::from(merge(parts, count)), text)
         }
     }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_hangs_is_told_with_how_long() {
+    fn pending_transactions_are_listed_with_their_age() {
         let transaction = Transaction { pending_ms: 90_000, checks: 3, ..Transaction::default() };
         let list = |total_count| {
             let transactions = vec![transaction.clone()];

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::AdminArgs;
 use super::ReadArgs;
-use crate::config::Hidden;
+use crate::config::SecretString;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::output::Table;
@@ -42,7 +42,7 @@ Until a super user exists, this command can create one without credentials on a 
 #[command(after_help = AFTER_HELP)]
 pub struct UserArgs {
     #[command(subcommand)]
-    verb: Verb,
+    command: UserCommand,
     #[command(flatten)]
     admin: AdminArgs,
     #[command(flatten)]
@@ -50,7 +50,7 @@ pub struct UserArgs {
 }
 
 #[derive(Subcommand)]
-enum Verb {
+enum UserCommand {
     /// Create a user
     Create {
         /// User name, which is also the access key: up to 64 letters, digits and % | - _
@@ -58,7 +58,7 @@ enum Verb {
         /// Secret key of 6 to 256 bytes, or @FILE to read it from a file [default: generated and
         /// printed]
         #[arg(long, value_name = "KEY")]
-        secret_key: Option<Hidden>,
+        secret_key: Option<SecretString>,
         /// Create a super user, who has all permissions
         #[arg(long = "super")]
         is_super: bool,
@@ -69,7 +69,7 @@ enum Verb {
         name: String,
         /// New secret key, or @FILE to read it from a file; the old key stops working
         #[arg(long, value_name = "KEY")]
-        secret_key: Option<Hidden>,
+        secret_key: Option<SecretString>,
         /// Whether the user is a super user, who has all permissions
         #[arg(long = "super", value_name = "BOOL")]
         is_super: Option<bool>,
@@ -114,30 +114,30 @@ impl From<User> for UserView {
 
 pub async fn run(args: UserArgs) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.verb {
-        Verb::Create { name, secret_key, is_super } => {
-            names::user(&name).map_err(Failure::usage)?;
-            let made = secret_key.is_none().then(make_secret_key);
-            let given = secret_key.as_ref().map(Hidden::read).transpose()?;
-            let secret = made.clone().or(given).map(|key| Secret { key });
+    match args.command {
+        UserCommand::Create { name, secret_key, is_super } => {
+            names::validate_user(&name).map_err(Failure::usage)?;
+            let generated = secret_key.is_none().then(generate_secret_key);
+            let given = secret_key.as_ref().map(SecretString::read).transpose()?;
+            let secret = generated.clone().or(given).map(|key| Secret { key });
             let request = CreateUserRequest { name, secret, is_super, disabled: false };
             let user = admin.call(request, AdminClient::create_user).await?;
-            output.print(&UserView { secret_key: made, ..user.into() }, created_text)
+            output.print(&UserView { secret_key: generated, ..user.into() }, created_text)
         }
-        Verb::Update { name, secret_key, is_super, disabled } => {
-            let secret = secret_key.as_ref().map(Hidden::read).transpose()?;
+        UserCommand::Update { name, secret_key, is_super, disabled } => {
+            let secret = secret_key.as_ref().map(SecretString::read).transpose()?;
             let secret = secret.map(|key| Secret { key });
             let request = UpdateUserRequest { name, secret, is_super, disabled };
             let user = admin.call(request, AdminClient::update_user).await?;
             output.print(&UserView::from(user), |user| format!("user {} is updated", user.name))
         }
-        Verb::List { read } => {
+        UserCommand::List { read } => {
             let request = ListUsersRequest { this_node: read.this_node };
             let listed = admin.call(request, AdminClient::list_users).await?;
             let users: Vec<_> = listed.users.into_iter().map(UserView::from).collect();
             output.print(&users, |users| list_text(users))
         }
-        Verb::Delete { name } => {
+        UserCommand::Delete { name } => {
             let request = DeleteUserRequest { name: name.clone() };
             admin.call(request, AdminClient::delete_user).await?;
             output.print(&json!({ "deleted": name }), |_| {
@@ -147,7 +147,7 @@ pub async fn run(args: UserArgs) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn make_secret_key() -> String {
+pub(super) fn generate_secret_key() -> String {
     rand::rng().sample_iter(Alphanumeric).take(SECRET_KEY_LEN).map(char::from).collect()
 }
 
@@ -158,7 +158,10 @@ fn created_text(user: &UserView) -> String {
     let next = match user.is_super {
         true => "this super user has all permissions".to_owned(),
         false => {
-            format!("grant permissions with: raftmq policy create {} --help", names::quoted(&user.name))
+            format!(
+                "grant permissions with: raftmq policy create {} --help",
+                names::shell_quote(&user.name)
+            )
         }
     };
     format!("user {} is created{key}\n{next}", user.name)

@@ -22,13 +22,13 @@ use serde::Deserialize;
 use serde::Serialize;
 
 use super::ConfigArgs;
-use super::Hidden;
 use super::PlaintextMode;
+use super::SecretString;
 use super::TlsMode;
+use super::bind_address;
 use super::first_set;
 use super::host;
 use super::is_wildcard;
-use super::listenable;
 use super::read_file;
 use super::tls;
 use super::to_toml;
@@ -43,7 +43,7 @@ const REMOTING_PORTS: RangeInclusive<u16> = 3..=u16::MAX - 6;
 /// loopback.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
-pub struct BrokerKeys {
+pub struct BrokerSettings {
     /// Name of the cluster, which is the same for all its broker groups [default: DefaultCluster]
     #[arg(long, env = "RAFTMQ_CLUSTER", value_name = "NAME")]
     pub cluster: Option<String>,
@@ -210,7 +210,7 @@ pub struct BrokerKeys {
     /// Super user to create if none exists; @FILE reads the value from a file [default: none]
     #[arg(long, env = "RAFTMQ_FIRST_USER", value_name = "NAME:SECRET_KEY", hide_env_values = true)]
     #[serde(skip_serializing)]
-    pub first_user: Option<Hidden>,
+    pub first_user: Option<SecretString>,
 
     /// Highest feature level that this node uses; set it to the level of an older version to keep a
     /// downgrade to that version possible [default: 1]
@@ -241,10 +241,10 @@ pub enum Flush {
     Async,
 }
 
-impl BrokerKeys {
+impl BrokerSettings {
     /// Fills the unset settings from the configuration file.
-    pub fn with_file(self, from: &ConfigArgs) -> Result<Self, Failure> {
-        let file: Self = read_file(from.config.as_deref())?;
+    pub fn with_file(self, config_args: &ConfigArgs) -> Result<Self, Failure> {
+        let file: Self = read_file(config_args.config.as_deref())?;
         Ok(first_set!(self, file;
             cluster, broker_group, node_id, data_dir, members,
             client_listen, client_advertise, remoting_listen, remoting_advertise_port,
@@ -262,13 +262,13 @@ impl BrokerKeys {
     pub fn into_config(self) -> Result<Config, Failure> {
         let data_dir = self.data_dir.unwrap_or_else(|| PathBuf::from("./data"));
         let defaults = Config::single(data_dir);
-        let client_listen = listenable(self.client_listen.unwrap_or(defaults.client_listen));
+        let client_listen = bind_address(self.client_listen.unwrap_or(defaults.client_listen));
         let client_advertise = advertised(self.client_advertise, &client_listen)?;
-        let peer_listen = listenable(self.peer_listen.unwrap_or(defaults.peer_listen));
+        let peer_listen = bind_address(self.peer_listen.unwrap_or(defaults.peer_listen));
         let node_id = self.node_id.unwrap_or(defaults.node_id);
         let members = match self.members.map(without_blanks) {
             Some(members) if !members.is_empty() => parse_members(&members, node_id)?,
-            _ => vec![alone(node_id, &client_advertise, &peer_listen)?],
+            _ => vec![single_member(node_id, &client_advertise, &peer_listen)?],
         };
         let config = Config {
             cluster: self.cluster.unwrap_or(defaults.cluster),
@@ -278,11 +278,11 @@ impl BrokerKeys {
             members,
             client_listen,
             client_advertise,
-            remoting_listen: self.remoting_listen.map(listenable),
+            remoting_listen: self.remoting_listen.map(bind_address),
             remoting_advertise_port: self.remoting_advertise_port,
             peer_listen,
-            admin_listen: listenable(self.admin_listen.unwrap_or(defaults.admin_listen)),
-            http_listen: listenable(self.http_listen.unwrap_or(defaults.http_listen)),
+            admin_listen: bind_address(self.admin_listen.unwrap_or(defaults.admin_listen)),
+            http_listen: bind_address(self.http_listen.unwrap_or(defaults.http_listen)),
             name_servers: self.name_servers.map_or(defaults.name_servers, without_blanks),
             tls: tls(self.tls, [self.tls_certificate, self.tls_key, self.tls_ca], self.plaintext)?,
             plaintext: self.plaintext.map(PlaintextMode::plaintext),
@@ -295,7 +295,7 @@ impl BrokerKeys {
                 .transfer_bytes_per_second
                 .map_or(defaults.transfer_bytes_per_second, |rate| Arc::new(rate.into())),
             scrub_interval: ms(self.scrub_interval_ms, defaults.scrub_interval),
-            tier_to: self.tier_to.filter(|place| !place.is_empty()),
+            tier_to: self.tier_to.filter(|location| !location.is_empty()),
             tier_after: ms(self.tier_after_ms, defaults.tier_after),
             tier_cache_bytes: self.tier_cache_bytes.unwrap_or(defaults.tier_cache_bytes),
             transaction_timeout: ms(self.transaction_timeout_ms, defaults.transaction_timeout),
@@ -320,13 +320,13 @@ impl BrokerKeys {
             },
             settings: defaults.settings,
         };
-        check(&config)?;
+        validate(&config)?;
         Ok(config)
     }
 
     /// Converts `config` back to settings. Omits `first_user`, which contains a secret key.
-    pub fn of(config: &Config) -> Self {
-        let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_keys(&config.tls);
+    pub fn from_config(config: &Config) -> Self {
+        let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
         let ms = |duration: Duration| Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         Self {
@@ -347,7 +347,7 @@ impl BrokerKeys {
             tls_certificate,
             tls_key,
             tls_ca,
-            plaintext: config.plaintext.map(PlaintextMode::of),
+            plaintext: config.plaintext.map(PlaintextMode::from_plaintext),
             flush: Some(match config.flush {
                 FlushMode::Sync => Flush::Sync,
                 FlushMode::Async => Flush::Async,
@@ -388,7 +388,7 @@ impl Flush {
 
 /// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
-    to_toml(&BrokerKeys::of(config))
+    to_toml(&BrokerSettings::from_config(config))
 }
 
 /// Converts optional milliseconds to a duration, capped at `i64::MAX`, the largest TOML integer. A
@@ -397,13 +397,14 @@ fn ms(value: Option<u64>, default: Duration) -> Duration {
     value.map_or(default, |ms| Duration::from_millis(ms.min(i64::MAX as u64)))
 }
 
-fn first_user(text: &Hidden) -> Result<Credentials, Failure> {
-    let wrong = |problem: String| Failure::usage(format!("invalid first_user: {problem}"));
-    let user: Credentials = text.read()?.parse().map_err(|it: &str| wrong(it.to_owned()))?;
-    names::user(&user.access_key).map_err(|error| wrong(error.to_string()))?;
+fn first_user(text: &SecretString) -> Result<Credentials, Failure> {
+    let invalid = |problem: String| Failure::usage(format!("invalid first_user: {problem}"));
+    let user: Credentials =
+        text.read()?.parse().map_err(|reason: &str| invalid(reason.to_owned()))?;
+    names::validate_user(&user.access_key).map_err(|error| invalid(error.to_string()))?;
     match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
         true => Ok(user),
-        false => Err(wrong(format!(
+        false => Err(invalid(format!(
             "the secret key must be {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
         ))),
     }
@@ -425,11 +426,11 @@ fn advertised(configured: Option<String>, listen: &str) -> Result<String, Failur
 fn parse_members(members: &[String], node_id: u64) -> Result<Vec<Member>, Failure> {
     let mut parsed: Vec<Member> = Vec::new();
     for text in members {
-        let wrong =
+        let invalid =
             || Failure::usage(format!("invalid members entry {text:?}: expected ID=HOST:PORT"));
-        let (id, address) = text.split_once('=').ok_or_else(wrong)?;
+        let (id, address) = text.split_once('=').ok_or_else(invalid)?;
         let member = Member {
-            node_id: id.trim().parse().map_err(|_| wrong())?,
+            node_id: id.trim().parse().map_err(|_| invalid())?,
             peer_address: address.trim().to_owned(),
         };
         if is_wildcard(host("members", &member.peer_address)?) {
@@ -451,7 +452,11 @@ fn parse_members(members: &[String], node_id: u64) -> Result<Vec<Member>, Failur
 
 /// Returns the only member of a single-node broker group. A wildcard peer host is replaced with the
 /// advertised client host, so that other nodes can join later.
-fn alone(node_id: u64, client_advertise: &str, peer_listen: &str) -> Result<Member, Failure> {
+fn single_member(
+    node_id: u64,
+    client_advertise: &str,
+    peer_listen: &str,
+) -> Result<Member, Failure> {
     let peer_host = host("peer_listen", peer_listen)?;
     let peer_address = match is_wildcard(peer_host) {
         false => peer_listen.to_owned(),
@@ -463,7 +468,7 @@ fn alone(node_id: u64, client_advertise: &str, peer_listen: &str) -> Result<Memb
     Ok(Member { node_id, peer_address })
 }
 
-fn check(config: &Config) -> Result<(), Failure> {
+fn validate(config: &Config) -> Result<(), Failure> {
     if config.node_id == 0 {
         return Err(Failure::usage("node_id is 0; it must be 1 or greater"));
     }
@@ -503,7 +508,7 @@ fn check(config: &Config) -> Result<(), Failure> {
     if config.remoting_advertise_port.is_some() && config.remoting_listen.is_none() {
         return Err(Failure::usage("remoting_advertise_port requires remoting_listen"));
     }
-    let open_ports = config.open_ports();
+    let open_ports = config.open_port_warnings();
     if config.require_auth && config.plaintext.is_none() && !open_ports.is_empty() {
         let text = format!("require_auth can be bypassed: {}", open_ports.join("; "));
         return Err(Failure::usage(text).hint(
@@ -559,9 +564,9 @@ mod tests {
     #[derive(Parser)]
     struct Flags {
         #[command(flatten)]
-        from: ConfigArgs,
+        config_args: ConfigArgs,
         #[command(flatten)]
-        keys: BrokerKeys,
+        settings: BrokerSettings,
     }
 
     fn parse(flags: &[&str]) -> Flags {
@@ -569,12 +574,12 @@ mod tests {
     }
 
     fn config(flags: &[&str]) -> Result<Config, String> {
-        parse(flags).keys.into_config().map_err(|failure| failure.to_string())
+        parse(flags).settings.into_config().map_err(|failure| failure.to_string())
     }
 
     #[test]
-    fn no_keys_give_the_documented_defaults() {
-        let config = BrokerKeys::default().into_config().unwrap();
+    fn defaults_match_the_help_text() {
+        let config = BrokerSettings::default().into_config().unwrap();
         let printed = to_file(&config).unwrap();
         assert_eq!(printed, to_file(&Config::single("./data".into())).unwrap());
         // The help text describes this default in words.
@@ -582,27 +587,27 @@ mod tests {
             "client_advertise = \"127.0.0.1:8081\"",
             "client_advertise = \"same as client_listen\"",
         );
-        super::super::assert_documented::<BrokerKeys>(&documented);
+        super::super::assert_documented::<BrokerSettings>(&documented);
     }
 
     #[test]
-    fn what_nodes_have_in_common_is_named_as_in_the_file() {
+    fn common_settings_use_the_keys_of_the_config_file() {
         let config = config(&["--name-servers=n1:1"]).unwrap();
         let file: toml::Table = toml::from_str(&to_file(&config).unwrap()).unwrap();
-        for (key, value) in config.common() {
+        for (key, value) in config.group_wide_settings() {
             let written = file[key].to_string().replace(['"', '[', ']'], "");
             assert_eq!(written, value, "{key}");
         }
     }
 
     #[test]
-    fn a_flag_wins_over_the_file_and_the_file_over_the_default() {
+    fn flag_overrides_file_and_file_overrides_default() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "node_id = 2\nsegment_bytes = 1024\nname_servers = [\"a:1\"]").unwrap();
         writeln!(file, "members = [\"2=b:8082\"]").unwrap();
         let path = file.path().to_str().unwrap().to_owned();
         let flags = parse(&["--config", &path, "--segment-bytes", "2048"]);
-        let config = flags.keys.with_file(&flags.from).unwrap().into_config().unwrap();
+        let config = flags.settings.with_file(&flags.config_args).unwrap().into_config().unwrap();
         assert_eq!(config.node_id, 2);
         assert_eq!(config.segment_bytes, 2048);
         assert_eq!(config.name_servers, ["a:1"]);
@@ -613,14 +618,14 @@ mod tests {
     fn an_unknown_key_is_an_error_that_names_it() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "segment_byte = 1").unwrap();
-        let from = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
-        let error = BrokerKeys::default().with_file(&from).unwrap_err().to_string();
+        let config_args = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
+        let error = BrokerSettings::default().with_file(&config_args).unwrap_err().to_string();
         assert!(error.contains("unknown field `segment_byte`"), "{error}");
         assert!(error.contains("segment_bytes"), "{error}");
     }
 
     #[test]
-    fn what_is_printed_gives_the_same_configuration() {
+    fn printed_config_round_trips() {
         let flags = [
             "--members=1=a:1,2=b:2,3=c:3",
             "--node-id=2",
@@ -633,15 +638,15 @@ mod tests {
             "--election-max-ms=30",
         ];
         let printed = to_file(&config(&flags).unwrap()).unwrap();
-        let again: BrokerKeys = toml::from_str(&printed).unwrap();
-        assert_eq!(to_file(&again.into_config().unwrap()).unwrap(), printed);
+        let reparsed: BrokerSettings = toml::from_str(&printed).unwrap();
+        assert_eq!(to_file(&reparsed.into_config().unwrap()).unwrap(), printed);
         assert!(printed.contains("members = [\"1=a:1\", \"2=b:2\", \"3=c:3\"]"), "{printed}");
     }
 
     /// On overflow, a transaction that should never be checked again would be checked and rolled
     /// back immediately.
     #[test]
-    fn the_longest_interval_ends_after_all_times() {
+    fn maximum_interval_does_not_overflow_timestamps() {
         let config = config(&["--transaction-check-interval-ms=18446744073709551615"]).unwrap();
         let interval_ms = config.transaction_check_interval.as_millis() as u64;
         assert!(interval_ms.checked_add(raftmq_proto::limits::TIME_MS_MAX).is_some());
@@ -649,23 +654,23 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_listens_everywhere_must_say_where_it_is() {
+    fn wildcard_listen_address_requires_client_advertise() {
         let error = config(&["--client-listen=0.0.0.0:8081"]).unwrap_err();
         assert!(error.contains("set client_advertise"), "{error}");
-        for wrong in ["http://host:9", "host:9/path", "user@host:9", "a:1,b:2", "host:0"] {
-            assert!(config(&[&format!("--client-advertise={wrong}")]).is_err(), "{wrong}");
+        for invalid in ["http://host:9", "host:9/path", "user@host:9", "a:1,b:2", "host:0"] {
+            assert!(config(&[&format!("--client-advertise={invalid}")]).is_err(), "{invalid}");
         }
         let flags = [
             "--client-listen=0.0.0.0:8081",
             "--client-advertise=host:9",
             "--peer-listen=0.0.0.0:8082",
         ];
-        let alone = config(&flags).unwrap();
-        assert_eq!(alone.members[0].peer_address, "host:8082");
+        let single_node = config(&flags).unwrap();
+        assert_eq!(single_node.members[0].peer_address, "host:8082");
     }
 
     #[test]
-    fn an_advertised_port_leads_to_one_that_is_open() {
+    fn remoting_advertise_port_requires_listener_and_valid_range() {
         let (listen, advertise) = ("--remoting-listen=0.0.0.0:10911", "--remoting-advertise-port");
         let forwarded = config(&[listen, &format!("{advertise}=30111")]).unwrap();
         assert_eq!(forwarded.remoting_advertise_port, Some(30_111));
@@ -690,7 +695,7 @@ mod tests {
 
     /// An empty environment variable would create a broker group that no client can find.
     #[test]
-    fn clusters_and_groups_have_names() {
+    fn empty_cluster_or_group_name_is_rejected() {
         for key in ["cluster", "group"] {
             let error = config(&[&format!("--{key}=")]).unwrap_err();
             assert!(error.contains(&format!("{key} is empty")), "{error}");
@@ -710,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_and_delays_have_limits() {
+    fn transaction_and_delay_limits_are_configurable() {
         let config_of = |flags: &[&str]| config(flags).unwrap();
         let set = config_of(&["--transaction-check-max=0", "--delay-max-ms=1000"]);
         assert_eq!(set.transaction_check_max, 0);
@@ -718,7 +723,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_no_bound_or_refused() {
+    fn zero_means_unlimited_or_is_rejected() {
         let unbounded =
             ["--retention-ms=0", "--retention-bytes=0", "--transfer-bytes-per-second=0"];
         assert!(config(&unbounded).unwrap().retention.is_zero());
@@ -729,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_made_unasked_is_said_with_or_without_a_value() {
+    fn auto_create_flags_take_an_optional_value() {
         let both = |flags: &[&str]| {
             let config = config(flags).unwrap();
             (config.auto_create_topics, config.auto_create_groups)
@@ -745,56 +750,57 @@ mod tests {
         writeln!(file, "admin:secret:key").unwrap();
         let from_file = format!("--first-user=@{}", file.path().display());
         for flag in [from_file.as_str(), "--first-user=admin:secret:key"] {
-            let keys = parse(&[flag]).keys;
-            assert!(!format!("{keys:?}").contains("secret:key"));
-            let config = keys.into_config().unwrap();
+            let settings = parse(&[flag]).settings;
+            assert!(!format!("{settings:?}").contains("secret:key"));
+            let config = settings.into_config().unwrap();
             assert_eq!(config.first_user.as_ref().unwrap().secret_key, "secret:key");
             let printed = to_file(&config).unwrap();
             assert!(!format!("{printed}{config:?}").contains("secret:key"), "{printed}");
         }
-        for wrong in ["admin", "admin:", "admin:short", "a b:secret", "@/no/such/file"] {
-            assert!(config(&[&format!("--first-user={wrong}")]).is_err(), "{wrong}");
+        for invalid in ["admin", "admin:", "admin:short", "a b:secret", "@/no/such/file"] {
+            assert!(config(&[&format!("--first-user={invalid}")]).is_err(), "{invalid}");
         }
         // The first line is invalid TOML (no quotes). The second uses the flag's hyphenated name.
         for line in ["first_user = x:secret:key", "first-user = 'x:secret:key'"] {
             std::fs::write(file.path(), format!("node_id = 1\n{line}")).unwrap();
-            let from = ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
-            let error = BrokerKeys::default().with_file(&from).unwrap_err().to_string();
+            let config_args =
+                ConfigArgs { config: Some(file.path().to_owned()), print_config: false };
+            let error = BrokerSettings::default().with_file(&config_args).unwrap_err().to_string();
             assert!(error.contains("is invalid at line 2: "), "{error}");
             assert!(!error.contains("secret:key"), "{error}");
         }
     }
 
     #[test]
-    fn nobody_must_sign_in_beside_an_open_port() {
+    fn require_auth_is_rejected_with_an_unprotected_port() {
         let flags = ["--require-auth", "--peer-listen=0.0.0.0:8082"];
         let error = config(&flags).unwrap_err();
         let open = "anybody who can connect to 0.0.0.0:8082 (peer_listen) is taken for a node";
         assert!(error.contains(open), "{error}");
         let with = |more: &[&str]| config(&[&flags[..], more].concat()).unwrap();
-        assert_eq!(with(&["--plaintext=everybody"]).open_ports().len(), 1);
+        assert_eq!(with(&["--plaintext=everybody"]).open_port_warnings().len(), 1);
         let files = ["--tls-certificate=a", "--tls-key=b", "--tls-ca=c"];
-        assert!(with(&files).open_ports().is_empty());
+        assert!(with(&files).open_port_warnings().is_empty());
         // Without authentication, exposed client and admin ports count as open too.
         let open = ["--admin-listen=10.0.0.1:1", "--peer-listen=[::1]:1"];
         assert_eq!(
-            config(&open).unwrap().open_ports(),
+            config(&open).unwrap().open_port_warnings(),
             ["anybody who can connect to 10.0.0.1:1 (admin_listen) can do what operators do"]
         );
     }
 
     #[test]
-    fn an_open_port_for_classic_clients_is_named_with_what_mqadmin_can_do() {
+    fn open_remoting_port_warning_mentions_admin_access() {
         let mut config = config(&[]).unwrap();
         config.remoting_listen = Some("0.0.0.0:10911".to_owned());
-        let open = config.open_ports().concat();
+        let open = config.open_port_warnings().concat();
         assert!(open.contains("(remoting_listen)") && open.contains("super users"), "{open}");
         config.require_auth = true;
-        assert!(config.open_ports().is_empty());
+        assert!(config.open_port_warnings().is_empty());
     }
 
     #[test]
-    fn times_must_grow() {
+    fn raft_timeouts_must_be_increasing() {
         let error = config(&["--heartbeat-ms=450"]).unwrap_err();
         assert!(error.contains("strictly increasing"), "{error}");
         assert!(config(&["--node-id=0", "--members=0=a:1"]).is_err());

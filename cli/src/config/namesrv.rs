@@ -10,10 +10,10 @@ use serde::Serialize;
 use super::ConfigArgs;
 use super::PlaintextMode;
 use super::TlsMode;
+use super::bind_address;
 use super::first_set;
 use super::host;
 use super::is_wildcard;
-use super::listenable;
 use super::read_file;
 use super::tls;
 use super::to_toml;
@@ -23,7 +23,7 @@ use crate::exit::Failure;
 /// The settings of a name server. With all of them unset, it listens on loopback.
 #[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
-pub struct NamesrvKeys {
+pub struct NamesrvSettings {
     /// Listen address for route queries from clients and for broker registration [default:
     /// 127.0.0.1:8081]
     #[arg(long, env = "RAFTMQ_LISTEN", value_name = "HOST:PORT")]
@@ -66,10 +66,10 @@ pub struct NamesrvKeys {
     pub tls_names: Option<Vec<String>>,
 }
 
-impl NamesrvKeys {
+impl NamesrvSettings {
     /// Fills the unset settings from the configuration file.
-    pub fn with_file(self, from: &ConfigArgs) -> Result<Self, Failure> {
-        let file: Self = read_file(from.config.as_deref())?;
+    pub fn with_file(self, config_args: &ConfigArgs) -> Result<Self, Failure> {
+        let file: Self = read_file(config_args.config.as_deref())?;
         Ok(
             first_set!(self, file; listen, remoting_listen, http_listen, tls, tls_certificate, tls_key, tls_ca, plaintext, tls_names),
         )
@@ -79,8 +79,8 @@ impl NamesrvKeys {
     /// server.
     pub fn into_config(self) -> Result<Config, Failure> {
         let defaults = Config::default();
-        let listen = listenable(self.listen.unwrap_or(defaults.listen));
-        let http_listen = listenable(self.http_listen.unwrap_or(defaults.http_listen));
+        let listen = bind_address(self.listen.unwrap_or(defaults.listen));
+        let http_listen = bind_address(self.http_listen.unwrap_or(defaults.http_listen));
         host("http_listen", &http_listen)?;
         let own_host = host("listen", &listen)?;
         let mut own_names = vec!["localhost".to_owned()];
@@ -91,7 +91,7 @@ impl NamesrvKeys {
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
         let tls = tls(self.tls, files, self.plaintext)?;
         let plaintext = self.plaintext.map(PlaintextMode::plaintext);
-        let remoting_listen = self.remoting_listen.map(listenable);
+        let remoting_listen = self.remoting_listen.map(bind_address);
         if let Some(address) = &remoting_listen {
             host("remoting_listen", address)?;
         }
@@ -101,8 +101,8 @@ impl NamesrvKeys {
 
 /// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
-    let (mode, [certificate, key, ca]) = super::tls_keys(&config.tls);
-    to_toml(&NamesrvKeys {
+    let (mode, [certificate, key, ca]) = super::tls_settings(&config.tls);
+    to_toml(&NamesrvSettings {
         listen: Some(config.listen.clone()),
         remoting_listen: config.remoting_listen.clone(),
         http_listen: Some(config.http_listen.clone()),
@@ -110,7 +110,7 @@ pub fn to_file(config: &Config) -> Result<String, Failure> {
         tls_certificate: certificate,
         tls_key: key,
         tls_ca: ca,
-        plaintext: config.plaintext.map(PlaintextMode::of),
+        plaintext: config.plaintext.map(PlaintextMode::from_plaintext),
         tls_names: Some(config.tls_names.clone()),
     })
 }
@@ -120,25 +120,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_keys_give_the_documented_defaults() {
-        let config = NamesrvKeys::default().into_config().unwrap();
+    fn defaults_match_the_help_text() {
+        let config = NamesrvSettings::default().into_config().unwrap();
         assert_eq!(config, Config::default());
-        super::super::assert_documented::<NamesrvKeys>(&to_file(&config).unwrap());
+        super::super::assert_documented::<NamesrvSettings>(&to_file(&config).unwrap());
     }
 
     #[test]
-    fn what_is_printed_gives_the_same_configuration() {
-        let keys = NamesrvKeys {
+    fn printed_config_round_trips() {
+        let settings = NamesrvSettings {
             listen: Some("0.0.0.0:9876".to_owned()),
             tls: Some(TlsMode::Files),
             tls_certificate: Some("cert.pem".into()),
             tls_key: Some("key.pem".into()),
             tls_ca: Some("ca.pem".into()),
             plaintext: Some(PlaintextMode::Nobody),
-            ..NamesrvKeys::default()
+            ..NamesrvSettings::default()
         };
-        let config = keys.into_config().unwrap();
-        let printed: NamesrvKeys = toml::from_str(&to_file(&config).unwrap()).unwrap();
+        let config = settings.into_config().unwrap();
+        let printed: NamesrvSettings = toml::from_str(&to_file(&config).unwrap()).unwrap();
         assert_eq!(printed.into_config().unwrap(), config);
     }
 
@@ -146,15 +146,15 @@ mod tests {
     fn without_a_ca_other_machines_can_register() {
         let is_open = |listen: &str, ca: Option<&str>, plaintext| {
             let file = |name: &str| ca.map(|_| name.into());
-            let keys = NamesrvKeys {
+            let settings = NamesrvSettings {
                 listen: Some(listen.to_owned()),
                 tls_certificate: file("cert.pem"),
                 tls_key: file("key.pem"),
                 tls_ca: ca.map(Into::into),
                 plaintext,
-                ..NamesrvKeys::default()
+                ..NamesrvSettings::default()
             };
-            keys.into_config().unwrap().is_open()
+            settings.into_config().unwrap().is_open()
         };
         let (everywhere, ca) = ("0.0.0.0:8081", Some("ca.pem"));
         assert!(is_open(everywhere, None, None) && !is_open("127.0.0.1:8081", None, None));

@@ -25,16 +25,16 @@ use raftmq_proto::raftmq::setting::Source;
 use serde_json::Map;
 use serde_json::Value;
 
-use super::BrokerKeys;
+use super::BrokerSettings;
 use super::ConfigArgs;
 use crate::logging;
 
 /// The ids of the arguments whose values come from environment variables. Flatten it before the
 /// settings struct, because clap removes values from the matches as it parses them.
 #[derive(Clone, Debug, Default)]
-pub struct FromVariables(BTreeSet<String>);
+pub struct EnvArgIds(BTreeSet<String>);
 
-impl FromArgMatches for FromVariables {
+impl FromArgMatches for EnvArgIds {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let is_variable = |id: &&str| matches.value_source(id) == Some(ValueSource::EnvVariable);
         let ids = matches.ids().map(|id| id.as_str()).filter(is_variable);
@@ -47,7 +47,7 @@ impl FromArgMatches for FromVariables {
     }
 }
 
-impl Args for FromVariables {
+impl Args for EnvArgIds {
     fn augment_args(command: Command) -> Command {
         command
     }
@@ -62,90 +62,96 @@ const TRANSFER_RATE: &str = "transfer_bytes_per_second";
 
 /// The settings of one broker in this process, with the source of each value.
 #[derive(Debug)]
-pub struct Running {
+pub struct RuntimeSettings {
     /// The values from flags and environment variables.
-    given: BrokerKeys,
-    from: ConfigArgs,
+    overrides: BrokerSettings,
+    config_args: ConfigArgs,
     /// The settings at startup.
     settings: Vec<Setting>,
     transfer_rate: Arc<AtomicU64>,
 }
 
-impl Running {
+impl RuntimeSettings {
     pub fn new(
-        given: BrokerKeys,
-        variables: &FromVariables,
-        from: ConfigArgs,
+        overrides: BrokerSettings,
+        env_args: &EnvArgIds,
+        config_args: ConfigArgs,
         config: &Config,
     ) -> Self {
-        let in_file = BrokerKeys::default().with_file(&from).unwrap_or_default();
-        let (set, in_file) = (fields(&given), fields(&in_file));
-        let has = |fields: &Fields, key: &str| fields.get(key).is_some_and(|it| !it.is_null());
+        let in_file = BrokerSettings::default().with_file(&config_args).unwrap_or_default();
+        let (set, in_file) = (fields(&overrides), fields(&in_file));
+        let has =
+            |fields: &Fields, key: &str| fields.get(key).is_some_and(|value| !value.is_null());
         let source = |key: &str| match (has(&set, key), has(&in_file, key)) {
-            (true, _) if variables.0.contains(key) => Source::Variable,
+            (true, _) if env_args.0.contains(key) => Source::Variable,
             (true, _) => Source::Flag,
             (false, true) => Source::File,
             (false, false) => Source::Default,
         };
         let setting = |(key, value): (&String, &Value)| Setting {
             key: key.clone(),
-            value: text(value),
+            value: format_value(value),
             source: source(key).into(),
             after_restart: None,
         };
-        let settings = fields(&BrokerKeys::of(config)).iter().map(setting).collect();
-        Self { given, from, settings, transfer_rate: config.transfer_bytes_per_second.clone() }
+        let settings = fields(&BrokerSettings::from_config(config)).iter().map(setting).collect();
+        Self {
+            overrides,
+            config_args,
+            settings,
+            transfer_rate: config.transfer_bytes_per_second.clone(),
+        }
     }
 
     /// Creates the settings of a `raftmq dev` broker. Every non-default value is attributed to a
     /// flag, because `dev` derives the configuration from its own flags.
-    pub fn of_dev(config: &Config) -> Self {
-        let defaults = fields(&BrokerKeys::of(&Config::single("./data".into())));
-        let mut given = fields(&BrokerKeys::of(config));
-        given.retain(|key, value| defaults.get(key) != Some(&*value));
-        let given = serde_json::from_value(Value::Object(given)).unwrap_or_default();
-        Self::new(given, &FromVariables::default(), ConfigArgs::default(), config)
+    pub fn for_dev(config: &Config) -> Self {
+        let defaults = fields(&BrokerSettings::from_config(&Config::single("./data".into())));
+        let mut overrides = fields(&BrokerSettings::from_config(config));
+        overrides.retain(|key, value| defaults.get(key) != Some(&*value));
+        let overrides = serde_json::from_value(Value::Object(overrides)).unwrap_or_default();
+        Self::new(overrides, &EnvArgIds::default(), ConfigArgs::default(), config)
     }
 
     /// Returns the current state of a setting, given its state at startup.
-    fn now(&self, first: &Setting) -> Setting {
+    fn current(&self, initial: &Setting) -> Setting {
         let rate = self.transfer_rate.load(Relaxed).to_string();
-        match first.key == TRANSFER_RATE && first.value != rate {
-            true => Setting { value: rate, source: Source::RunTime.into(), ..first.clone() },
-            false => first.clone(),
+        match initial.key == TRANSFER_RATE && initial.value != rate {
+            true => Setting { value: rate, source: Source::RunTime.into(), ..initial.clone() },
+            false => initial.clone(),
         }
     }
 
     /// Returns the values that a restart would load, or the reason why it would fail.
     fn after_restart(&self) -> Result<Fields, String> {
-        let file = self.from.config.as_ref().map(|file| file.display().to_string());
-        let keys = self.given.clone().with_file(&self.from).map_err(|_| {
+        let file = self.config_args.config.as_ref().map(|file| file.display().to_string());
+        let settings = self.overrides.clone().with_file(&self.config_args).map_err(|_| {
             let file = file.unwrap_or_default();
-            let word = names::quoted(&file);
+            let quoted_file = names::shell_quote(&file);
             format!(
-                "{file} is invalid; for details, run `raftmq broker --config {word} \
+                "{file} is invalid; for details, run `raftmq broker --config {quoted_file} \
                  --print-config` on that machine"
             )
         });
-        let config = keys?.into_config().map_err(|failure| failure.to_string())?;
+        let config = settings?.into_config().map_err(|failure| failure.to_string())?;
         config.tls.check().map_err(|error| error.to_string())?;
-        Ok(fields(&BrokerKeys::of(&config)))
+        Ok(fields(&BrokerSettings::from_config(&config)))
     }
 }
 
-impl Settings for Running {
+impl Settings for RuntimeSettings {
     fn list(&self) -> ListSettingsResponse {
         let (after, restart_problem) = match self.after_restart() {
             Ok(after) => (after, String::new()),
             Err(problem) => (Fields::new(), problem),
         };
-        let now = |first: &Setting| {
-            let mut setting = self.now(first);
-            let after = after.get(&first.key).map_or_else(|| first.value.clone(), text);
+        let current = |initial: &Setting| {
+            let mut setting = self.current(initial);
+            let after = after.get(&initial.key).map_or_else(|| initial.value.clone(), format_value);
             setting.after_restart = Some(after).filter(|after| *after != setting.value);
             setting
         };
-        let settings = self.settings.iter().map(now).chain(logging::level()).collect();
+        let settings = self.settings.iter().map(current).chain(logging::level()).collect();
         ListSettingsResponse { settings, restart_problem }
     }
 
@@ -153,9 +159,9 @@ impl Settings for Running {
         match key {
             logging::LOG_LEVEL => logging::set_level(value)?,
             TRANSFER_RATE => {
-                let wrong =
+                let invalid =
                     |_| format!("invalid rate {value:?}: expected bytes per second (0: unlimited)");
-                let rate: u64 = value.parse().map_err(wrong)?;
+                let rate: u64 = value.parse().map_err(invalid)?;
                 self.transfer_rate.store(rate, Relaxed);
             }
             _ => {
@@ -175,20 +181,20 @@ impl Settings for Running {
 /// Setting values by name. An unset setting is null.
 type Fields = Map<String, Value>;
 
-fn fields(keys: &BrokerKeys) -> Fields {
-    match serde_json::to_value(keys) {
+fn fields(settings: &BrokerSettings) -> Fields {
+    match serde_json::to_value(settings) {
         Ok(Value::Object(fields)) => fields,
         // Serialization fails if a path is not valid UTF-8.
         _ => Fields::new(),
     }
 }
 
-fn text(value: &Value) -> String {
+fn format_value(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => "none".to_owned(),
-        Value::Array(items) => items.iter().map(text).collect::<Vec<_>>().join(","),
+        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(","),
         other => other.to_string(),
     }
 }

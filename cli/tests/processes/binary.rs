@@ -42,12 +42,12 @@ use tonic::transport::Endpoint;
 
 use crate::cluster;
 use crate::cluster::Cluster;
-use crate::cluster::Outcome;
+use crate::cluster::OutputExt;
 use crate::cluster::command;
-use crate::fake::Fake;
+use crate::fake::FakeServer;
 
 #[test]
-fn help_teaches() {
+fn help_shows_examples_and_exit_codes() {
     let help = raftmq(&["--help"]);
     assert_eq!(help.code(), 0);
     for part in ["raftmq topic create demo", "Exit codes:", "4  not available", "RAFTMQ_LOG_FORMAT"]
@@ -59,7 +59,7 @@ fn help_teaches() {
 }
 
 #[test]
-fn nobody_there_is_told_with_what_to_do() {
+fn unreachable_server_is_reported_with_a_hint() {
     let listed = raftmq(&["topic", "list", "--admin", "127.0.0.1:1"]);
     assert_eq!(listed.code(), 4);
     assert!(listed.err().contains("Connection refused"), "{}", listed.err());
@@ -72,41 +72,41 @@ fn nobody_there_is_told_with_what_to_do() {
 }
 
 /// Returns a pipe whose reader is closed, like the pipe to `head` after `head` has exited.
-fn nobody_reads() -> Stdio {
+fn closed_pipe() -> Stdio {
     let (_, writer) = std::io::pipe().unwrap();
     writer.into()
 }
 
 #[test]
-fn exit_codes_do_not_depend_on_who_reads() {
-    let mut nobody_there = command(&["topic", "list", "--admin", "127.0.0.1:1"]);
-    assert_eq!(nobody_there.stderr(nobody_reads()).status().unwrap().code(), Some(4));
+fn closed_stderr_does_not_change_the_exit_code() {
+    let mut unreachable_list = command(&["topic", "list", "--admin", "127.0.0.1:1"]);
+    assert_eq!(unreachable_list.stderr(closed_pipe()).status().unwrap().code(), Some(4));
 }
 
 #[tokio::test]
-async fn messages_are_sent_though_nobody_reads_and_acknowledged_once_they_are_printed() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+async fn send_ignores_closed_stdout_and_receive_acks_only_after_printing() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let address = fake.address();
     let run = |line: &str, out: Stdio| {
         command(&words(line)).args(["--endpoint", &address]).stdout(out).output().unwrap()
     };
-    let sent = run("message send demo x --count 3", nobody_reads());
+    let sent = run("message send demo x --count 3", closed_pipe());
     assert_eq!((sent.code(), fake.sent_ids().len()), (0, 3), "{}", sent.err());
-    assert_eq!(fake.farewells(), 1);
+    assert_eq!(fake.terminations(), 1);
 
     let full = File::options().write(true).open("/dev/full").unwrap();
     let received = run("message receive demo --group g", full.into());
     assert_eq!(received.code(), 1);
     assert!(received.err().contains("failed to write to standard output"), "{}", received.err());
     assert!(fake.acked_handles().is_empty(), "an unprinted message must not be acknowledged");
-    assert_eq!(fake.farewells(), 2, "a failed client must still notify its termination");
+    assert_eq!(fake.terminations(), 2, "a failed client must still notify its termination");
     let received = run("message receive demo --group g", Stdio::piped());
     assert_eq!((received.code(), fake.acked_handles().len()), (0, 1), "{}", received.err());
 }
 
 #[test]
-fn a_variable_wins_over_the_file_and_a_flag_over_both() {
+fn env_var_overrides_file_and_flag_overrides_both() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     writeln!(file, "group = 'file'\ncluster = 'file'\nsegment_bytes = 1").unwrap();
     let path = file.path().to_str().unwrap();
@@ -122,7 +122,7 @@ fn a_variable_wins_over_the_file_and_a_flag_over_both() {
 }
 
 #[test]
-fn an_unknown_key_is_wrong_usage() {
+fn unknown_config_key_is_a_usage_error() {
     let mut file = tempfile::NamedTempFile::new().unwrap();
     writeln!(file, "listem = '127.0.0.1:1'").unwrap();
     let started = raftmq(&["namesrv", "--config", file.path().to_str().unwrap()]);
@@ -131,7 +131,7 @@ fn an_unknown_key_is_wrong_usage() {
 }
 
 #[test]
-fn a_directory_that_is_not_of_one_node_is_told() {
+fn log_verify_rejects_a_directory_that_is_not_a_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     let verified = raftmq(&["log", "verify", "--data-dir", dir.path().to_str().unwrap()]);
     assert_eq!(verified.code(), 1);
@@ -139,7 +139,7 @@ fn a_directory_that_is_not_of_one_node_is_told() {
 }
 
 #[test]
-fn a_port_in_use_is_told() {
+fn port_in_use_is_reported() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let started = raftmq(&["namesrv", "--http-listen", "127.0.0.1:0", "--listen", &address]);
@@ -194,10 +194,11 @@ fn the_disk_can_be_measured() {
 }
 
 #[test]
-fn small_sends_are_measured_beside_exactly_as_many_messages_as_asked_for() {
+fn bench_scale_creates_exactly_the_requested_backlog() {
     let dir = tempfile::tempdir().unwrap();
     let (_dev, port) = start_dev(dir.path(), &[]);
-    let [broker, admin, http] = [100, 102, 103].map(|more| format!("127.0.0.1:{}", port + more));
+    let [broker, admin, http] =
+        [100, 102, 103].map(|offset| format!("127.0.0.1:{}", port + offset));
     let scale = format!(
         "bench scale backlog --count 1030 --rounds 1 --seconds 0.1 --endpoint {broker} --alone {broker} \
          --admin {admin} --http {http} --output json"
@@ -205,7 +206,7 @@ fn small_sends_are_measured_beside_exactly_as_many_messages_as_asked_for() {
     let row = raftmq(&words(&scale)).json();
     assert_eq!(row["beside"], "1030 messages that a group has not received");
     assert!(row["p99_us"].as_f64().unwrap() > 0.0, "{row}");
-    let (admin, _) = commands_of(port);
+    let (admin, _) = command_runners(port);
     let topic = admin("topic describe scale-backlog").json();
     let queues = topic["queues"].as_array().unwrap().iter();
     let count: u64 = queues.map(|queue| queue["message_count"].as_u64().unwrap()).sum();
@@ -213,11 +214,11 @@ fn small_sends_are_measured_beside_exactly_as_many_messages_as_asked_for() {
 }
 
 #[test]
-fn topics_and_groups_that_come_during_a_migration_are_copied_too() {
+fn topics_and_groups_created_during_a_migration_are_copied() {
     let dir = tempfile::tempdir().unwrap();
     let (_old, old) = start_dev(&dir.path().join("old"), &[]);
     let (_new, new) = start_dev(&dir.path().join("new"), &["--auto-create-groups=false"]);
-    let [(old_admin, old_client), (new_admin, new_client)] = [old, new].map(commands_of);
+    let [(old_admin, old_client), (new_admin, new_client)] = [old, new].map(command_runners);
     old_admin("topic create first").json();
     // This topic has different messages in the target, so it cannot be copied. It must not block
     // the other topics.
@@ -242,11 +243,11 @@ fn topics_and_groups_that_come_during_a_migration_are_copied_too() {
 }
 
 #[test]
-fn the_first_minutes_with_dev() {
+fn quick_start_commands_work_against_dev() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) =
         start_dev(dir.path(), &["--auto-create-topics=false", "--auto-create-groups=false"]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
 
     assert_eq!(client("message send demo x").code(), 3);
     assert_eq!(admin("topic create demo").code(), 0);
@@ -268,9 +269,13 @@ fn the_first_minutes_with_dev() {
     assert_eq!(received["attempt"], 1);
     let nothing = client(&format!("{receive} --wait=1s"));
     assert_eq!(nothing.code(), 3, "{}", nothing.out());
-    let stranger = client("message receive demo --group nobody");
-    assert_eq!(stranger.code(), 3);
-    assert!(stranger.err().contains("consumer group nobody does not exist"), "{}", stranger.err());
+    let unknown_group = client("message receive demo --group nobody");
+    assert_eq!(unknown_group.code(), 3);
+    assert!(
+        unknown_group.err().contains("consumer group nobody does not exist"),
+        "{}",
+        unknown_group.err()
+    );
 
     let status = admin("cluster status").json();
     assert_eq!(status[0]["leader_id"], 1, "{status}");
@@ -278,7 +283,7 @@ fn the_first_minutes_with_dev() {
     assert_eq!(dev.terminate().code(), Some(0));
     drop(dev);
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, _) = commands_of(port);
+    let (admin, _) = command_runners(port);
     let listed = admin("topic list");
     assert!(listed.out().contains("\"name\":\"demo\""), "{}", listed.out());
     assert_eq!(dev.terminate().code(), Some(0));
@@ -313,7 +318,7 @@ fn the_commands_of_the_readme_work() {
 /// The requests omit the client id header. That is a broker's first check, so its error proves that
 /// the request was forwarded.
 #[tokio::test]
-async fn every_call_at_a_name_server_gets_to_a_broker() {
+async fn name_server_forwards_every_rpc_to_a_broker() {
     let dir = tempfile::tempdir().unwrap();
     let (_dev, port) = start_dev(dir.path(), &[]);
     let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
@@ -321,7 +326,8 @@ async fn every_call_at_a_name_server_gets_to_a_broker() {
     let files = FileDescriptorSet::decode(raftmq_proto::DESCRIPTORS).unwrap().file;
     let services = files.iter().flat_map(|file| &file.service);
     let service = services.filter(|service| service.name() == "MessagingService");
-    let calls: Vec<_> = service.flat_map(|service| &service.method).map(|it| it.name()).collect();
+    let calls: Vec<_> =
+        service.flat_map(|service| &service.method).map(|method| method.name()).collect();
     assert!(calls.len() >= 17, "{calls:?}");
     for call in calls {
         client.ready().await.unwrap();
@@ -330,8 +336,9 @@ async fn every_call_at_a_name_server_gets_to_a_broker() {
         // field of every response.
         let request = Request::new(HeartbeatRequest::default());
         let codec = Codec::<HeartbeatRequest, HeartbeatResponse>::default();
-        let mut answer = client.server_streaming(request, path, codec).await.unwrap().into_inner();
-        let status = answer.message().await.unwrap().unwrap().status.unwrap();
+        let mut response =
+            client.server_streaming(request, path, codec).await.unwrap().into_inner();
+        let status = response.message().await.unwrap().unwrap().status.unwrap();
         let expected = match call {
             "QueryRoute" | "QueryAssignment" => Code::IllegalTopic,
             _ => Code::ClientIdRequired,
@@ -344,20 +351,20 @@ async fn every_call_at_a_name_server_gets_to_a_broker() {
 fn dev_serves_both_protocols() {
     let dir = tempfile::tempdir().unwrap();
     let (_dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
     admin("topic create demo --queues 1").json();
     let send = Frame::request(SEND_MESSAGE).with("topic", "demo").with("queueId", 0);
     let send = send.with("properties", "TAGS\u{1}greeting\u{2}").with_body("hello");
     // This is the `remoting_listen` port of the only node.
-    let classic = TcpStream::connect(("127.0.0.1", port + 110)).unwrap();
+    let remoting = TcpStream::connect(("127.0.0.1", port + 110)).unwrap();
     let started = Instant::now();
     loop {
-        let sent = ask(&classic, &send);
+        let sent = remoting_request(&remoting, &send);
         if sent.code == SUCCESS {
             break;
         }
-        let is_late = sent.code == SERVICE_NOT_AVAILABLE;
-        assert!(is_late && started.elapsed() < cluster::PATIENCE, "{sent:?}");
+        let is_unavailable = sent.code == SERVICE_NOT_AVAILABLE;
+        assert!(is_unavailable && started.elapsed() < cluster::TEST_TIMEOUT, "{sent:?}");
     }
     let received = retry(|| client("message receive demo --group readers")).json();
     assert_eq!(received["body"], "hello", "{received}");
@@ -365,10 +372,10 @@ fn dev_serves_both_protocols() {
 }
 
 #[test]
-fn dev_makes_what_is_asked_for_and_limits_can_be_set() {
+fn dev_auto_creates_resources_and_limits_can_be_updated() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
 
     let sent = client("message send never-made hello").json();
     let received = client("message receive never-made --group nobody").json();
@@ -414,14 +421,14 @@ fn dev_makes_what_is_asked_for_and_limits_can_be_set() {
 }
 
 #[test]
-fn a_running_broker_tells_its_settings_and_what_a_restart_changes() {
+fn config_show_reports_sources_and_values_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
     std::fs::write(&file, "retention_ms = 1000\nfirst_user = 'admin:secret-key'").unwrap();
     let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
     let host = cluster::new_host();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
-    broker.args(listen(&host)).arg("--flush=async").env_remove("RUST_LOG");
+    broker.args(listen_args(&host)).arg("--flush=async").env_remove("RUST_LOG");
     let _broker = Server::start(broker.env("RAFTMQ_DELAY_MAX_MS", "5000"));
     let config = |line: &str| {
         let line = format!("config {line} --admin {host}:{} --output json", PORT + 2);
@@ -454,30 +461,33 @@ fn a_running_broker_tells_its_settings_and_what_a_restart_changes() {
     assert!(!shown.to_string().contains("secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
-    let first = Some("openraft=warn,audit=info,info");
-    let debug = expected(["openraft=warn,audit=info,debug", "run time"], first);
+    let initial = Some("openraft=warn,audit=info,info");
+    let debug = expected(["openraft=warn,audit=info,debug", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), debug);
     // No log level disables the audit log.
     let changed = config("set log_level warn,audit=error").json();
-    let warn = expected(["openraft=warn,audit=info,warn", "run time"], first);
+    let warn = expected(["openraft=warn,audit=info,warn", "run time"], initial);
     assert_eq!(setting(&changed, "log_level"), warn);
     assert_eq!(config("set log_level info,audit[{user}]=error").code(), 1);
     assert_eq!(config("set log_level loud").code(), 1);
-    let refused = config("set retention_ms 5");
-    assert_eq!(refused.code(), 1);
-    assert!(refused.err().contains("`raftmq config show` lists the others"), "{}", refused.err());
+    let rejected = config("set retention_ms 5");
+    assert_eq!(rejected.code(), 1);
+    assert!(rejected.err().contains("`raftmq config show` lists the others"), "{}", rejected.err());
     assert_eq!(config("show --node 7").code(), 3);
 }
 
 #[test]
-fn a_lite_topic_is_made_by_sending_to_it() {
+fn lite_topic_is_created_by_the_first_send() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
 
     assert!(admin("topic create plain --lite-topics 5").err().contains("of type LITE"));
-    let made = admin("topic create sessions --type lite --lite-topics 2").json();
-    assert_eq!((&made["message_type"], &made["lite"]["topics_max"]), (&"LITE".into(), &2.into()));
+    let created = admin("topic create sessions --type lite --lite-topics 2").json();
+    assert_eq!(
+        (&created["message_type"], &created["lite"]["topics_max"]),
+        (&"LITE".into(), &2.into())
+    );
     admin("group create readers --lite-subscriptions 1").json();
     for name in ["s1", "s2"] {
         retry(|| client(&format!("message send sessions to-{name} --lite-topic {name}")));
@@ -501,16 +511,16 @@ fn a_lite_topic_is_made_by_sending_to_it() {
 }
 
 #[test]
-fn operators_steer_groups_and_dead_letters() {
+fn admin_commands_manage_groups_and_dead_letters() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
 
-    let made = admin("topic create orders --queues 1 --type mixed").json();
-    assert_eq!(made["message_type"], "MIXED");
-    let made = admin("group create readers --fifo --max-attempts 1 --backoff 1s,5s").json();
-    assert_eq!((&made["fifo"], &made["start"]), (&Value::from(true), &Value::from("first")));
-    assert_eq!(made["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
+    let created = admin("topic create orders --queues 1 --type mixed").json();
+    assert_eq!(created["message_type"], "MIXED");
+    let created = admin("group create readers --fifo --max-attempts 1 --backoff 1s,5s").json();
+    assert_eq!((&created["fifo"], &created["start"]), (&Value::from(true), &Value::from("first")));
+    assert_eq!(created["backoff"]["delays_ms"], serde_json::json!([1000, 5000]));
     assert_eq!(admin("topic create other --type round").code(), 2);
     assert_eq!(admin("group create other --backoff soon").code(), 2);
     assert_eq!(admin("transaction list").json()["total_count"], 0);
@@ -573,7 +583,7 @@ fn operators_steer_groups_and_dead_letters() {
 fn a_message_is_found_with_its_history() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
 
     assert_eq!(admin("topic create orders").code(), 0);
     assert_eq!(admin("group create readers").code(), 0);
@@ -591,10 +601,10 @@ fn a_message_is_found_with_its_history() {
         assert_eq!(found[0]["message"]["message_id"], id, "{by}: {found}");
         assert_eq!(found[0]["groups"][0]["state"], "consumed", "{by}: {found}");
     }
-    let told = admin(&format!("message find orders --id {id} --history")).json();
-    let events = told[0]["history"]["events"].as_array().unwrap().clone();
+    let history = admin(&format!("message find orders --id {id} --history")).json();
+    let events = history[0]["history"]["events"].as_array().unwrap().clone();
     let names: Vec<&Value> = events.iter().map(|event| &event["event"]).collect();
-    assert_eq!(names, ["stored", "handed out", "acknowledged"], "{told}");
+    assert_eq!(names, ["stored", "handed out", "acknowledged"], "{history}");
     assert_eq!((&events[1]["group"], &events[1]["attempt"]), (&"readers".into(), &1.into()));
     assert_ne!(events[1]["client_id"].as_str().unwrap(), "");
     let find = format!("message find orders --id {id} --history --admin 127.0.0.1:{}", port + 102);
@@ -615,7 +625,7 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     let (_east, east) = start_dev(&dir.path().join("east"), &options);
     let (_west, west) = start_dev(&dir.path().join("west"), &options);
     let [one, other] = [east, west].map(|port| format!("127.0.0.1:{port}"));
-    let sites = [east, west].map(commands_of);
+    let sites = [east, west].map(command_runners);
     let mirror = || Server::start(&mut command(&["mirror", &one, &other, "--interval=200ms"]));
     for (admin, _) in &sites {
         admin("topic create orders --queues 1").json();
@@ -639,31 +649,33 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
 }
 
 #[test]
-fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
+fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--auto-create-topics=false"];
     let (mut first, one) = start_dev(&dir.path().join("one"), &options);
     let (_other, other) = start_dev(&dir.path().join("other"), &options);
     let addresses = [one, other].map(|port| format!("127.0.0.1:{port}"));
-    let [(admin, client), (other_admin, other_client)] = [one, other].map(commands_of);
+    let [(admin, client), (other_admin, other_client)] = [one, other].map(command_runners);
     let mirror = || {
         let [one, other] = &addresses;
         let topics = ["orders", "chat", "prices", "urgent", "grown"];
         let arguments = [&["mirror", one, other, "--interval=200ms"][..], &topics].concat();
         Server::start(&mut command(&arguments))
     };
-    let numbers =
-        |range: std::ops::RangeInclusive<u32>| Vec::from_iter(range.map(|it| it.to_string()));
+    let numbers = |range: std::ops::RangeInclusive<u32>| {
+        Vec::from_iter(range.map(|number| number.to_string()))
+    };
     let bodies = |printed: &str| {
         let messages = serde_json::Deserializer::from_str(printed).into_iter::<Value>();
-        let messages = messages.flat_map(|it| match it.unwrap() {
+        let messages = messages.flat_map(|document| match document.unwrap() {
             Value::Array(messages) => messages,
             message => vec![message],
         });
         Vec::from_iter(messages.map(|message| message["body"].as_str().unwrap().to_owned()))
     };
-    let wait_for =
-        |has: &dyn Fn() -> bool| cluster::wait_for("the data is mirrored", || has().then_some(()));
+    let wait_for = |condition: &dyn Fn() -> bool| {
+        cluster::wait_for("the data is mirrored", || condition().then_some(()))
+    };
     let peek = "message peek orders --count 100";
     let receive = "message receive orders --group readers --count";
 
@@ -682,16 +694,16 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     for onto_itself in
         [["mirror", same, same].as_slice(), &["migrate", "--from", same, "--to", same]]
     {
-        let refused = raftmq(onto_itself);
-        assert_eq!(refused.code(), 2, "{}", refused.err());
-        assert!(refused.err().contains("lead to the same cluster"), "{}", refused.err());
+        let rejected = raftmq(onto_itself);
+        assert_eq!(rejected.code(), 2, "{}", rejected.err());
+        assert!(rejected.err().contains("lead to the same cluster"), "{}", rejected.err());
     }
     let broker = format!("127.0.0.1:{}", one + 100);
-    let refused = raftmq(&["mirror", &broker, &addresses[1]]);
-    assert!(refused.err().contains("is not a name server"), "{}", refused.err());
+    let rejected = raftmq(&["mirror", &broker, &addresses[1]]);
+    assert!(rejected.err().contains("is not a name server"), "{}", rejected.err());
     let mut killed = mirror();
-    let told = killed.wait_for("not copied: ");
-    assert!(told.contains("topics left out: chat, prices, urgent"), "{told}");
+    let warning = killed.wait_for("not copied: ");
+    assert!(warning.contains("topics left out: chat, prices, urgent"), "{warning}");
     let lag = |described: Output| {
         let described: Value = serde_json::from_str(&described.out()).unwrap_or_default();
         described["total"]["lag_count"].as_u64()
@@ -703,9 +715,9 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     // Restart the first cluster. Otherwise the group would count as active there for two more
     // minutes, and its offsets would not be mirrored back.
     assert_eq!(first.terminate().code(), Some(0));
-    let mut again = command(&["dev", "--nodes", "1", "--port", &one.to_string()]);
-    again.arg("--data-dir").arg(dir.path().join("one")).args(options);
-    let mut first = Server::start(&mut again);
+    let mut restart = command(&["dev", "--nodes", "1", "--port", &one.to_string()]);
+    restart.arg("--data-dir").arg(dir.path().join("one")).args(options);
+    let mut first = Server::start(&mut restart);
     first.wait_for("RaftMQ is ready");
 
     retry(|| client("message send orders 7")).json();
@@ -748,8 +760,8 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
     }
     assert_eq!(client("message send orders x --count 12").code(), 0);
     wait_for(&|| bodies(&other_admin(peek).out()).len() == 54);
-    for of_another_type in ["chat", "prices", "urgent"] {
-        assert_eq!(other_admin(&format!("topic describe {of_another_type}")).code(), 3);
+    for unsupported_topic in ["chat", "prices", "urgent"] {
+        assert_eq!(other_admin(&format!("topic describe {unsupported_topic}")).code(), 3);
     }
 
     // Message groups stay in the single queue that the source topic was created with.
@@ -764,12 +776,12 @@ fn consumers_go_on_in_the_other_cluster_of_a_mirror_that_was_killed() {
 }
 
 #[test]
-fn a_migration_names_queues_that_it_does_not_copy() {
+fn migration_reports_queues_that_it_does_not_copy() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--auto-create-topics=false"];
     let (_from, from) = start_dev(&dir.path().join("from"), &options);
     let (_to, to) = start_dev(&dir.path().join("to"), &options);
-    let ((admin, client), (new_admin, _)) = (commands_of(from), commands_of(to));
+    let ((admin, client), (new_admin, _)) = (command_runners(from), command_runners(to));
     admin("topic create orders --queues 1").json();
     retry(|| client("message send orders x"));
     let [from, to] = [from, to].map(|port| format!("127.0.0.1:{port}"));
@@ -789,7 +801,7 @@ fn connections_leave_descriptors_for_the_log() {
     let mut limited = Command::new("prlimit");
     limited.args(["--nofile=100:150", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
     limited.args(["--segment-bytes=65536", "--auto-create-topics", "--data-dir", data_dir]);
-    limited.args(listen(&host)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
+    limited.args(listen_args(&host)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
     let mut server = Server::start(&mut limited);
     let send = format!("message send t x --endpoint {host}:{PORT}");
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
@@ -800,7 +812,7 @@ fn connections_leave_descriptors_for_the_log() {
     let connect = |offset| TcpStream::connect((host.as_str(), PORT + offset)).unwrap();
     // The last six are remoting ports.
     let ports = [0, 1, 2, 3, 4, 6, 7, 9, 10, 12];
-    let strangers: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
+    let idle_connections: Vec<_> = ports.iter().flat_map(|port| [*port; 80]).map(connect).collect();
     let bench = format!(
         "bench send --topic t --endpoint {host}:{PORT} --body-bytes 20000 --rate 500 --seconds 4 \
          --warmup-seconds 0 --concurrency 4 --output json"
@@ -814,27 +826,27 @@ fn connections_leave_descriptors_for_the_log() {
     assert_eq!(raftmq(&words(&admin)).code(), 0);
     let mut http = connect(3);
     http.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    http.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    let mut response = String::new();
+    http.read_to_string(&mut response).unwrap();
+    assert!(response.starts_with("HTTP/1.0 200"), "{response}");
 
     let verify = format!("log verify --data-dir {data_dir}");
     assert_eq!(raftmq(&words(&verify)).code(), 4, "the node is running");
-    drop(strangers);
+    drop(idle_connections);
     assert_eq!(server.terminate().code(), Some(0));
     assert_eq!(raftmq(&words(&verify)).code(), 0);
     let segment = dir.path().join("log/00000000000000000000.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[100] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    let damaged = raftmq(&words(&verify));
-    assert_eq!(damaged.code(), 1);
-    assert!(damaged.err().contains("in the frame of index 0"), "{}", damaged.err());
+    let corrupt = raftmq(&words(&verify));
+    assert_eq!(corrupt.code(), 1);
+    assert!(corrupt.err().contains("in the frame of index 0"), "{}", corrupt.err());
 }
 
 /// Uses RocketMQ's default ports, which applications have in their configuration, if they are free.
 #[test]
-fn thousands_of_silent_connections_disturb_no_classic_client() {
+fn thousands_of_idle_connections_do_not_affect_remoting_clients() {
     let hard = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
     // Open fewer connections if other tests in this process would run out of descriptors.
@@ -844,7 +856,7 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
     let (port, vip) =
         if (10_909..=10_917).all(is_free) { (10_911, 10_909) } else { (PORT + 6, PORT + 4) };
     let mut broker = command(&["broker", "--auto-create-topics", "--data-dir"]);
-    broker.arg(dir.path()).args(listen(&host)).arg(format!("--remoting-listen={host}:{port}"));
+    broker.arg(dir.path()).args(listen_args(&host)).arg(format!("--remoting-listen={host}:{port}"));
     let _server = Server::start(&mut broker);
     let send = format!("message send t x --endpoint {host}:{PORT}");
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
@@ -852,24 +864,24 @@ fn thousands_of_silent_connections_disturb_no_classic_client() {
     let connect = |port: u16| TcpStream::connect((host.as_str(), port)).unwrap();
     let send = Frame::request(SEND_MESSAGE).with("topic", "t").with("queueId", 0).with_body("b");
     let send_over = |client: &TcpStream| {
-        let answer = ask(client, &send);
-        assert_eq!(answer.code, SUCCESS, "{}", answer.remark);
+        let response = remoting_request(client, &send);
+        assert_eq!(response.code, SUCCESS, "{}", response.remark);
     };
     let early = connect(port);
     send_over(&early);
-    let mut silent = Vec::new();
+    let mut idle_connections = Vec::new();
     for port in [port, vip].into_iter().cycle().take(rounds as usize) {
         // Each burst must fit into the kernel's listen backlog.
-        silent.extend([port; 100].map(connect));
+        idle_connections.extend([port; 100].map(connect));
         send_over(&connect(port));
     }
     send_over(&early);
-    drop(silent);
+    drop(idle_connections);
 }
 
 /// Older Java clients retry their in-flight requests immediately only after a connection reset.
 #[test]
-fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
+fn remoting_connection_is_reset_when_the_broker_exits() {
     for signal in ["KILL", "TERM"] {
         let cluster = Cluster::start(1);
         let mut client = TcpStream::connect(cluster.nodes[0].client()).unwrap();
@@ -878,15 +890,15 @@ fn the_connection_of_a_classic_client_is_reset_when_its_broker_ends() {
         // connection with unread data.
         client.read_exact(&mut [0; 4]).unwrap();
         cluster.nodes[0].signal(signal);
-        let ended = client.read_to_end(&mut Vec::new()).unwrap_err();
-        assert_eq!(ended.kind(), ErrorKind::ConnectionReset, "{signal}");
+        let error = client.read_to_end(&mut Vec::new()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{signal}");
     }
 }
 
 /// When a Java client closes the connection itself, it immediately fails its pending requests. It
 /// does not always do so after a reset.
 #[test]
-fn a_broker_that_stops_sends_a_java_client_an_empty_frame_so_that_it_closes_the_connection() {
+fn stopping_broker_sends_java_clients_an_empty_frame() {
     let cluster = Cluster::start(1);
     let mut client = TcpStream::connect(cluster.nodes[0].client()).unwrap();
     let mut request = Frame::request(GET_BROKER_CLUSTER_INFO);
@@ -904,7 +916,7 @@ fn a_broker_that_stops_sends_a_java_client_an_empty_frame_so_that_it_closes_the_
 
 /// Simulates a stalled log collector.
 #[test]
-fn a_broker_whose_log_nobody_reads_serves_and_stops() {
+fn broker_serves_and_stops_while_stderr_is_blocked() {
     let mut cluster = Cluster::new(1);
     let output = &cluster.nodes[0].output;
     assert!(Command::new("mkfifo").arg(output).status().unwrap().success());
@@ -934,14 +946,14 @@ fn a_broker_whose_log_nobody_reads_serves_and_stops() {
 }
 
 #[test]
-fn the_log_says_why_a_broker_ended_itself() {
+fn fatal_exit_is_logged() {
     let mut cluster = Cluster::new(1);
     let node = &mut cluster.nodes[0];
     // Ignore SIGXFSZ, so that a write beyond the file size limit fails instead of killing the
     // process.
     let mut broker = Command::new("sh");
     broker.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
-    broker.args(listen(&node.host)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
+    broker.args(listen_args(&node.host)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
     node.spawn(broker);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
@@ -958,17 +970,19 @@ fn the_log_says_why_a_broker_ended_itself() {
 }
 
 #[test]
-fn damaged_tables_do_not_end_a_start() {
+fn broker_starts_with_a_corrupt_state_store() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, port) = start_dev(dir.path(), &[]);
-    let (admin, client) = commands_of(port);
+    let (admin, client) = command_runners(port);
     assert_eq!(retry(|| client("message send t kept")).code(), 0);
     assert_eq!(dev.terminate().code(), Some(0));
     let state = std::fs::read_dir(dir.path().join("node-1/state")).unwrap().next().unwrap();
     let files = std::fs::read_dir(state.unwrap().path()).unwrap().map(|file| file.unwrap().path());
-    let mut tables = files.filter(|path| path.extension().is_some_and(|it| it == "sst")).peekable();
-    assert!(tables.peek().is_some());
-    for path in tables {
+    let mut sst_files = files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
+        .peekable();
+    assert!(sst_files.peek().is_some());
+    for path in sst_files {
         let mut bytes = std::fs::read(&path).unwrap();
         // Corrupt the first block, which holds the keys that are read first.
         bytes[20] ^= 1;
@@ -985,7 +999,7 @@ fn damaged_tables_do_not_end_a_start() {
 
 /// Compares the peak memory with a start after a clean shutdown, which replays no entries.
 #[tokio::test]
-async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
+async fn log_replay_after_a_crash_does_not_keep_entries_in_memory() {
     const MESSAGES: usize = 75;
     const BODY_BYTES: usize = 4_000_000;
     let dir = tempfile::tempdir().unwrap();
@@ -1001,10 +1015,10 @@ async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
     drop(killed);
 
     let (mut stopped, _) = start_dev(dir.path(), &[]);
-    let after_crash = stopped.most_memory_bytes();
+    let after_crash = stopped.peak_memory_bytes();
     assert_eq!(stopped.terminate().code(), Some(0));
     let (last, _) = start_dev(dir.path(), &[]);
-    let after_stop = last.most_memory_bytes();
+    let after_stop = last.peak_memory_bytes();
     assert!(
         after_crash < after_stop + MESSAGES * BODY_BYTES / 2,
         "{after_crash} bytes after a crash, {after_stop} after a clean stop"
@@ -1012,14 +1026,14 @@ async fn a_start_after_a_crash_does_not_hold_in_memory_what_was_written() {
 }
 
 /// Sends a remoting request and returns the response.
-fn ask(mut client: &TcpStream, request: &Frame) -> Frame {
-    client.set_read_timeout(Some(cluster::PATIENCE)).unwrap();
+fn remoting_request(mut client: &TcpStream, request: &Frame) -> Frame {
+    client.set_read_timeout(Some(cluster::TEST_TIMEOUT)).unwrap();
     client.write_all(&request.encode()).unwrap();
     let mut length = [0; 4];
     client.read_exact(&mut length).unwrap();
-    let mut answer = vec![0_u8; u32::from_be_bytes(length) as usize];
-    client.read_exact(&mut answer).unwrap();
-    Frame::decode(answer.into()).unwrap()
+    let mut response = vec![0_u8; u32::from_be_bytes(length) as usize];
+    client.read_exact(&mut response).unwrap();
+    Frame::decode(response.into()).unwrap()
 }
 
 fn words(line: &str) -> Vec<&str> {
@@ -1028,7 +1042,7 @@ fn words(line: &str) -> Vec<&str> {
 
 /// Returns functions that run an admin command and a client command, with JSON output, against the
 /// cluster that `start_dev` started on `port`.
-fn commands_of(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Output) {
+fn command_runners(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Output) {
     let with = |option: &'static str, port: u16| {
         let address = format!("127.0.0.1:{port}");
         move |line: &str| {
@@ -1042,9 +1056,9 @@ fn commands_of(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Output) 
 /// ports follow it.
 const PORT: u16 = 28601;
 
-fn listen(host: &str) -> [String; 4] {
+fn listen_args(host: &str) -> [String; 4] {
     [("client", 0), ("peer", 1), ("admin", 2), ("http", 3)]
-        .map(|(name, more)| format!("--{name}-listen={host}:{}", PORT + more))
+        .map(|(name, offset)| format!("--{name}-listen={host}:{}", PORT + offset))
 }
 
 /// Returns a port below the ephemeral range. It depends on the process id, because tests run in
@@ -1056,7 +1070,7 @@ fn next_port() -> u16 {
 }
 
 /// Starts `raftmq dev` with one node on free ports. Returns the process and its base port.
-fn start_dev(data_dir: &Path, more: &[&str]) -> (Server, u16) {
+fn start_dev(data_dir: &Path, extra_args: &[&str]) -> (Server, u16) {
     let is_new = !data_dir.exists() || std::fs::read_dir(data_dir).unwrap().next().is_none();
     for _ in 0..20 {
         let port = next_port();
@@ -1067,7 +1081,7 @@ fn start_dev(data_dir: &Path, more: &[&str]) -> (Server, u16) {
         let data_dir = data_dir.to_str().unwrap();
         let port_text = port.to_string();
         let args = ["dev", "--nodes", "1", "--port", &port_text, "--data-dir", data_dir];
-        let mut dev = Server::start(&mut command(&[&args, more].concat()));
+        let mut dev = Server::start(&mut command(&[&args, extra_args].concat()));
         if dev.next_line_with("RaftMQ is ready").is_some() {
             return (dev, port);
         }
@@ -1081,7 +1095,7 @@ fn retry(mut attempt: impl FnMut() -> Output) -> Output {
     let started = Instant::now();
     loop {
         let output = attempt();
-        if output.code() == 0 || started.elapsed() > cluster::PATIENCE {
+        if output.code() == 0 || started.elapsed() > cluster::TEST_TIMEOUT {
             return output;
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -1116,11 +1130,11 @@ impl Server {
     }
 
     /// Returns the peak resident memory of the process (`VmHWM`).
-    fn most_memory_bytes(&self) -> usize {
+    fn peak_memory_bytes(&self) -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
         let status = status.unwrap();
-        let most = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        most.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
     }
 
     /// Sends SIGTERM, as a supervisor would, and waits for the process to exit.
@@ -1135,6 +1149,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         // Errors mean that the process has already exited.
         let _killed = self.process.kill();
-        let _ended = self.process.wait();
+        let _exited = self.process.wait();
     }
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use raftmq_client::Admin;
-use raftmq_client::CallError;
 use raftmq_client::Consumer;
 use raftmq_client::ConsumerOptions;
 use raftmq_client::Outcome;
@@ -12,26 +11,27 @@ use raftmq_client::Producer;
 use raftmq_client::ProducerOptions;
 use raftmq_client::PullOptions;
 use raftmq_client::ReceiveOptions;
+use raftmq_client::RpcError;
 use raftmq_proto::raftmq::ListTopicsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Code;
 
 use crate::cluster::Cluster;
-use crate::fake::Fake;
+use crate::fake::FakeServer;
 
-async fn producer(endpoint: &Fake) -> Producer {
+async fn producer(endpoint: &FakeServer) -> Producer {
     Producer::start(ProducerOptions::new(vec![endpoint.address()], "demo")).await.unwrap()
 }
 
-async fn consumer(endpoint: &Fake) -> Consumer {
+async fn consumer(endpoint: &FakeServer) -> Consumer {
     Consumer::start(ConsumerOptions::new(vec![endpoint.address()], "demo", "g")).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_failed_send_goes_to_the_next_broker_under_the_same_id() {
-    let (one, other) = (Fake::start().await, Fake::start().await);
-    one.route(&[("a-1", &one.address()), ("a-2", &other.address())]);
-    one.answer_sends(Code::InternalServerError);
+    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    one.set_route(&[("a-1", &one.address()), ("a-2", &other.address())]);
+    one.set_send_code(Code::InternalServerError);
 
     let message = OutgoingMessage::new("hello");
     let sent = producer(&one).await.send(&message).await.unwrap();
@@ -44,9 +44,9 @@ async fn a_failed_send_goes_to_the_next_broker_under_the_same_id() {
 }
 
 #[tokio::test]
-async fn a_broker_that_is_gone_is_passed_over_from_then_on() {
-    let alive = Fake::start().await;
-    alive.route(&[("a-1", "127.0.0.1:1"), ("a-2", &alive.address())]);
+async fn unreachable_broker_is_skipped() {
+    let alive = FakeServer::start().await;
+    alive.set_route(&[("a-1", "127.0.0.1:1"), ("a-2", &alive.address())]);
     let producer = producer(&alive).await;
     let mut failed = Vec::new();
     for _ in 0..4 {
@@ -58,50 +58,50 @@ async fn a_broker_that_is_gone_is_passed_over_from_then_on() {
 }
 
 #[tokio::test]
-async fn when_nobody_is_there_every_attempt_is_told() {
-    let endpoint = Fake::start().await;
-    endpoint.route(&[("a-1", &endpoint.address())]);
+async fn send_error_lists_every_attempt_when_no_broker_is_reachable() {
+    let endpoint = FakeServer::start().await;
+    endpoint.set_route(&[("a-1", &endpoint.address())]);
     let producer = producer(&endpoint).await;
     endpoint.stop().await;
     let error = producer.send(&OutgoingMessage::new("x")).await.unwrap_err();
     assert_eq!(error.attempts.len(), 3);
-    assert!(matches!(error.last, CallError::Connect { .. }), "{error}");
+    assert!(matches!(error.last, RpcError::Connect { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn a_request_that_no_server_would_take_is_not_repeated() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address()), ("a-2", &fake.address())]);
-    fake.answer_sends(Code::MessageBodyTooLarge);
+async fn non_retryable_error_is_not_retried() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address()), ("a-2", &fake.address())]);
+    fake.set_send_code(Code::MessageBodyTooLarge);
     let error = producer(&fake).await.send(&OutgoingMessage::new("x")).await.unwrap_err();
     assert_eq!(error.attempts.len(), 1);
-    assert_eq!(error.outcome(), Outcome::NotDone);
+    assert_eq!(error.outcome(), Outcome::NotApplied);
     assert_eq!(error.last.code(), Some(Code::MessageBodyTooLarge));
 }
 
 #[tokio::test]
 async fn settings_are_exchanged_once_and_again_when_the_stream_has_ended() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let producer = producer(&fake).await;
     for _ in 0..3 {
         producer.send(&OutgoingMessage::new("x")).await.unwrap();
     }
-    assert_eq!(fake.greetings(), 1);
-    fake.end_telemetry();
-    let again = async {
-        while fake.greetings() < 2 {
+    assert_eq!(fake.settings_exchanges(), 1);
+    fake.close_telemetry_streams();
+    let second_exchange = async {
+        while fake.settings_exchanges() < 2 {
             producer.send(&OutgoingMessage::new("x")).await.unwrap();
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), again).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), second_exchange).await.unwrap();
     // Every request has the same client id.
     assert_eq!(fake.client_ids(), [producer.client_id()]);
 }
 
 #[tokio::test]
-async fn an_unknown_topic_is_told_at_the_start() {
-    let fake = Fake::start().await;
+async fn unknown_topic_is_reported_at_startup() {
+    let fake = FakeServer::start().await;
     let options = ProducerOptions::new(vec![fake.address()], "demo");
     let error = Producer::start(options).await.err().unwrap();
     assert_eq!(error.code(), Some(Code::TopicNotFound));
@@ -109,20 +109,20 @@ async fn an_unknown_topic_is_told_at_the_start() {
 
 #[tokio::test]
 async fn endpoints_are_tried_in_order() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let endpoints = vec!["127.0.0.1:1".to_owned(), fake.address()];
     let producer = Producer::start(ProducerOptions::new(endpoints, "demo")).await.unwrap();
     producer.send(&OutgoingMessage::new("x")).await.unwrap();
 
     let error = Producer::start(ProducerOptions::new(Vec::new(), "demo")).await.err().unwrap();
-    assert_eq!(error, CallError::NoAddress);
+    assert_eq!(error, RpcError::NoAddress);
 }
 
 #[tokio::test]
 async fn a_batch_is_one_request() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let messages: Vec<_> = (0..5).map(|_| OutgoingMessage::new("x")).collect();
     let sent = producer(&fake).await.send_batch(&messages).await.unwrap();
     let sent: Vec<_> = sent.into_iter().map(|sent| sent.message_id).collect();
@@ -132,14 +132,14 @@ async fn a_batch_is_one_request() {
 }
 
 #[tokio::test]
-async fn what_was_sent_is_received_and_acknowledged() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+async fn sent_message_is_received_and_acknowledged() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let message = OutgoingMessage::new("hello");
     producer(&fake).await.send(&message).await.unwrap();
 
     let consumer = consumer(&fake).await;
-    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
+    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
     assert_eq!(received.broker_name, "a-1");
     assert_eq!(received.deliveries.len(), 1);
     let delivery = &received.deliveries[0];
@@ -150,15 +150,15 @@ async fn what_was_sent_is_received_and_acknowledged() {
     let results = consumer.ack(&received.deliveries).await.unwrap();
     assert_eq!(results, [Ok(())]);
     assert_eq!(fake.acked_handles(), [&*delivery.receipt_handle]);
-    let nothing = consumer.receive(ReceiveOptions::default()).await.unwrap();
+    let nothing = consumer.options(ReceiveOptions::default()).await.unwrap();
     assert!(nothing.deliveries.is_empty());
     assert_eq!(consumer.ack(&[]).await.unwrap(), []);
 }
 
 #[tokio::test]
-async fn a_pull_says_where_to_go_on() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+async fn pull_returns_the_next_offset() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     let messages: Vec<_> = (0..3).map(|_| OutgoingMessage::new("x")).collect();
     producer(&fake).await.send_batch(&messages).await.unwrap();
     let consumer = consumer(&fake).await;
@@ -173,9 +173,9 @@ async fn a_pull_says_where_to_go_on() {
 }
 
 #[tokio::test]
-async fn a_recall_goes_to_another_node_when_one_is_gone() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", "127.0.0.1:1"), ("a-2", &fake.address())]);
+async fn recall_fails_over_to_another_node() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", "127.0.0.1:1"), ("a-2", &fake.address())]);
     let producer = producer(&fake).await;
     let message = OutgoingMessage::new("x");
     producer.send(&message).await.unwrap();
@@ -187,19 +187,19 @@ async fn a_recall_goes_to_another_node_when_one_is_gone() {
 
 #[tokio::test]
 async fn a_recall_finds_the_broker_group_that_has_the_message() {
-    let (one, other) = (Fake::start().await, Fake::start().await);
-    one.route(&[("b-1", &other.address())]);
+    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    one.set_route(&[("b-1", &other.address())]);
     let message = OutgoingMessage::new("x");
     producer(&one).await.send(&message).await.unwrap();
-    one.route(&[("a-1", &one.address()), ("b-1", &other.address())]);
+    one.set_route(&[("a-1", &one.address()), ("b-1", &other.address())]);
     let recalled = producer(&one).await.recall(&message.id.to_string()).await.unwrap();
     assert_eq!(recalled, message.id.to_string());
 }
 
 #[tokio::test]
-async fn every_broker_group_hears_who_subscribes_to_a_lite_topic() {
-    let (one, other) = (Fake::start().await, Fake::start().await);
-    one.route(&[("a-1", &one.address()), ("b-1", &other.address())]);
+async fn lite_subscription_is_sent_to_every_broker_group() {
+    let (one, other) = (FakeServer::start().await, FakeServer::start().await);
+    one.set_route(&[("a-1", &one.address()), ("b-1", &other.address())]);
     let options = ConsumerOptions::new(vec![one.address()], "demo", "g");
     let options = ConsumerOptions { lite_topics: vec!["s".to_owned()], ..options };
     let _consumer = Consumer::start(options).await.unwrap();
@@ -207,48 +207,49 @@ async fn every_broker_group_hears_who_subscribes_to_a_lite_topic() {
 }
 
 #[tokio::test]
-async fn receipts_go_to_another_node_of_the_same_group_when_one_is_gone() {
-    let (one, other, stranger) = (Fake::start().await, Fake::start().await, Fake::start().await);
-    one.route(&[("a-1", &one.address())]);
+async fn acks_fail_over_to_a_node_of_the_same_broker_group() {
+    let (one, other, other_group) =
+        (FakeServer::start().await, FakeServer::start().await, FakeServer::start().await);
+    one.set_route(&[("a-1", &one.address())]);
     producer(&one).await.send(&OutgoingMessage::new("x")).await.unwrap();
     let consumer = consumer(&one).await;
-    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
+    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
 
     let brokers =
-        [("a-1", &*one.address()), ("b-1", &stranger.address()), ("a-2", &other.address())];
-    one.route(&brokers);
+        [("a-1", &*one.address()), ("b-1", &other_group.address()), ("a-2", &other.address())];
+    one.set_route(&brokers);
     // A failed receive makes the client refresh the route, which now has two more brokers.
-    one.answer_receives(Code::InternalServerError);
-    let learned = async {
+    one.set_receive_code(Code::InternalServerError);
+    let route_refreshed = async {
         while consumer.route().brokers.len() < 3 {
-            let _failed = consumer.receive(ReceiveOptions::default()).await;
+            let _failed = consumer.options(ReceiveOptions::default()).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), learned).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), route_refreshed).await.unwrap();
 
     one.stop().await;
     let results = consumer.ack(&received.deliveries).await.unwrap();
     assert_eq!(results, [Ok(())]);
     assert_eq!(other.acked_handles().len(), 1);
-    assert_eq!(stranger.acked_handles().len(), 0);
+    assert_eq!(other_group.acked_handles().len(), 0);
 }
 
 #[tokio::test]
-async fn a_refused_receipt_is_told_for_each_message() {
-    let fake = Fake::start().await;
-    fake.route(&[("a-1", &fake.address())]);
+async fn rejected_receipt_handle_is_reported_per_message() {
+    let fake = FakeServer::start().await;
+    fake.set_route(&[("a-1", &fake.address())]);
     producer(&fake).await.send(&OutgoingMessage::new("x")).await.unwrap();
     let consumer = consumer(&fake).await;
-    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
-    fake.answer_acks(Code::InvalidReceiptHandle);
+    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
+    fake.set_ack_code(Code::InvalidReceiptHandle);
     let results = consumer.ack(&received.deliveries).await.unwrap();
     let error = results.into_iter().next().unwrap().unwrap_err();
     assert_eq!(error.code(), Some(Code::InvalidReceiptHandle));
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_delays_one_call_of_an_operator_only() {
+async fn hung_node_delays_only_the_first_admin_request() {
     let hung = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     hung.set_nonblocking(true).unwrap();
     let cluster = Cluster::start(1);

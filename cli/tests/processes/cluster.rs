@@ -19,7 +19,7 @@ use serde_json::Value;
 
 /// The timeout for every wait. A node with a new address waits 10 s for its predecessor to return,
 /// and a slow, busy machine takes several times longer than usual.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A set of server processes. Each has an address in 127.0.0.0/8 that no other test uses.
 pub struct Cluster {
@@ -27,9 +27,9 @@ pub struct Cluster {
     /// Extra command-line arguments for each node.
     pub options: Vec<String>,
     /// Environment variables for CLI commands.
-    pub variables: Vec<(&'static str, String)>,
+    pub cli_env: Vec<(&'static str, String)>,
     /// Environment variables for each node.
-    pub node_variables: Vec<(&'static str, String)>,
+    pub node_env: Vec<(&'static str, String)>,
     pub nodes: Vec<Node>,
     pub dir: tempfile::TempDir,
 }
@@ -80,9 +80,9 @@ impl Node {
         let mut stream = TcpStream::connect(self.http()).unwrap();
         let length = body.len();
         write!(stream, "{request} HTTP/1.0\r\nContent-Length: {length}\r\n\r\n{body}").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
     }
 
     pub fn log(&self) -> String {
@@ -136,8 +136,14 @@ impl Cluster {
     pub fn new(count: u64) -> Self {
         let (name_server, dir) = (String::new(), tempfile::tempdir().unwrap());
         let (options, variables, node_variables) = (vec![], vec![], vec![]);
-        let mut cluster =
-            Self { name_server, options, variables, node_variables, nodes: vec![], dir };
+        let mut cluster = Self {
+            name_server,
+            options,
+            cli_env: variables,
+            node_env: node_variables,
+            nodes: vec![],
+            dir,
+        };
         for id in 1..=count {
             cluster.add(id);
         }
@@ -173,7 +179,7 @@ impl Cluster {
     }
 
     /// Adds a stopped node that has the same node id as `node`. Returns its index.
-    pub fn copy_of(&mut self, node: usize) -> usize {
+    pub fn add_with_same_id(&mut self, node: usize) -> usize {
         self.add(self.nodes[node].id)
     }
 
@@ -209,7 +215,7 @@ impl Cluster {
             .args(["--admin-listen", &node.admin(), "--http-listen", &node.http()])
             .args(["--members", &members.join(",")])
             .args(&self.options)
-            .envs(self.node_variables.clone());
+            .envs(self.node_env.clone());
         node.spawn(command);
     }
 
@@ -232,7 +238,7 @@ impl Cluster {
             self.nodes.iter().filter(|node| node.is_up()).map(Node::admin).collect();
         let mut command = command(&line.split_whitespace().collect::<Vec<_>>());
         command.args(["--output", "json", "--admin", &admins.join(",")]);
-        command.envs(self.variables.clone());
+        command.envs(self.cli_env.clone());
         command
     }
 
@@ -248,16 +254,16 @@ impl Cluster {
     }
 
     /// Returns the status of the broker group as reported by `node`.
-    pub fn broker_group_of(&self, node: usize) -> Value {
+    pub fn group_status(&self, node: usize) -> Value {
         let admin = self.nodes[node].admin();
         let mut status = command(&["cluster", "status", "--output", "json", "--admin", &admin]);
-        let output = status.envs(self.variables.clone()).output().unwrap();
+        let output = status.envs(self.cli_env.clone()).output().unwrap();
         let broker_groups: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         broker_groups[0].clone()
     }
 
-    pub fn status_of_member(&self, asked: usize, id: u64) -> Option<Value> {
-        let broker_group = self.broker_group_of(asked);
+    pub fn status_of_member(&self, queried_node: usize, id: u64) -> Option<Value> {
+        let broker_group = self.group_status(queried_node);
         broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == id).cloned()
     }
 
@@ -268,8 +274,8 @@ impl Cluster {
     /// Waits for a leader and returns its index in `nodes`.
     pub fn leader(&self) -> usize {
         wait_for("there is a leader", || {
-            self.nodes.iter().enumerate().filter(|(_, node)| node.is_up()).find_map(|(place, _)| {
-                (self.status_of(place)?["role"] == "leader").then_some(place)
+            self.nodes.iter().enumerate().filter(|(_, node)| node.is_up()).find_map(|(index, _)| {
+                (self.status_of(index)?["role"] == "leader").then_some(index)
             })
         })
     }
@@ -282,7 +288,7 @@ impl Cluster {
 
     /// Returns the ids of the voters as reported by the leader.
     pub fn voters(&self) -> Vec<u64> {
-        let members = self.broker_group_of(self.leader())["members"].as_array().cloned();
+        let members = self.group_status(self.leader())["members"].as_array().cloned();
         let voters = members.unwrap_or_default().into_iter().filter(|member| {
             // An unreachable member reports no membership, so it still counts as a voter.
             member["membership"] == "voter" || member["role"] == "unreachable"
@@ -292,7 +298,7 @@ impl Cluster {
 
     pub fn wait_for_voters(&self, expected: &[u64]) {
         wait_for("the voters are as expected", || {
-            let broker_group = self.broker_group_of(self.leader());
+            let broker_group = self.group_status(self.leader());
             let up = broker_group["members"]
                 .as_array()?
                 .iter()
@@ -366,7 +372,7 @@ pub fn spawn(mut command: Command) -> Child {
 }
 
 /// Accessors for the exit code and output of a finished command.
-pub trait Outcome {
+pub trait OutputExt {
     fn code(&self) -> i32;
     fn out(&self) -> String;
     fn err(&self) -> String;
@@ -374,7 +380,7 @@ pub trait Outcome {
     fn json(&self) -> Value;
 }
 
-impl Outcome for Output {
+impl OutputExt for Output {
     fn code(&self) -> i32 {
         self.status.code().unwrap()
     }
@@ -393,13 +399,13 @@ impl Outcome for Output {
     }
 }
 
-pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(started.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }

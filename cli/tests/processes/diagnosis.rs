@@ -21,41 +21,43 @@ use crate::cluster::wait_for;
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {
     let mut cluster = Cluster::start(3);
-    wait_for("there are no findings", || wrong(&cluster).is_empty().then_some(()));
+    wait_for("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
     let victim = cluster.follower();
     let name = format!("broker-a-{}", cluster.nodes[victim].id);
     cluster.nodes[victim].kill();
-    let found =
-        wait_for("there is a finding", || Some(wrong(&cluster)).filter(|it| !it.is_empty()));
+    let found = wait_for("there is a finding", || {
+        Some(doctor_findings(&cluster)).filter(|problems| !problems.is_empty())
+    });
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].starts_with(&format!("{name} does not answer the others")), "{found:?}");
-    let told = wait_for("the outage is logged", || {
+    let log = wait_for("the outage is logged", || {
         let mut logs = cluster.nodes.iter().map(|node| node.log());
         logs.find(|log| log.contains("a node does not answer"))
     });
-    assert!(!told.contains("failed to send a heartbeat"), "{told}");
+    assert!(!log.contains("failed to send a heartbeat"), "{log}");
 
     // Losing a second node loses the quorum.
     let leader = cluster.leader();
     let other = (0..3).find(|node| ![victim, leader].contains(node)).unwrap();
     cluster.nodes[other].kill();
-    let why = cluster.ok("why slow");
-    assert!(why["cause"].as_str().unwrap().contains("has no leader"), "{why}");
+    let diagnosis = cluster.ok("why slow");
+    assert!(diagnosis["cause"].as_str().unwrap().contains("has no leader"), "{diagnosis}");
 }
 
 #[test]
-fn the_doctor_finds_an_address_at_which_no_client_arrives() {
+fn doctor_finds_an_unreachable_advertised_address() {
     let mut cluster = Cluster::new(1);
     cluster.options = vec!["--client-advertise=127.0.0.1:1".to_owned()];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
-    let found = wrong(&cluster);
-    let told = "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers: Connection refused";
-    assert!(found.iter().any(|wrong| wrong.starts_with(told)), "{found:?}");
+    let found = doctor_findings(&cluster);
+    let expected =
+        "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers: Connection refused";
+    assert!(found.iter().any(|finding| finding.starts_with(expected)), "{found:?}");
 }
 
 #[test]
-fn without_name_server_and_admin_port_the_doctor_checks_routes_and_says_what_is_left() {
+fn doctor_without_admin_access_checks_routes_and_lists_skipped_checks() {
     let mut cluster = Cluster::new(1);
     let listen = format!("--remoting-listen={}", cluster.nodes[0].address(28611));
     cluster.options = vec!["--client-advertise=127.0.0.1:1".to_owned(), listen];
@@ -63,24 +65,24 @@ fn without_name_server_and_admin_port_the_doctor_checks_routes_and_says_what_is_
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
     let endpoint = cluster.nodes[0].client();
-    let look = |more: &[&str]| -> (Vec<String>, String) {
+    let run_doctor = |extra_args: &[&str]| -> (Vec<String>, String) {
         let mut doctor = command(&["doctor", "--output", "json", "--admin", "127.0.0.1:1"]);
-        let looked = doctor.args(["--endpoint", &endpoint]).args(more).output().unwrap();
-        let report: Value = serde_json::from_slice(&looked.stdout).unwrap();
+        let output = doctor.args(["--endpoint", &endpoint]).args(extra_args).output().unwrap();
+        let report: Value = serde_json::from_slice(&output.stdout).unwrap();
         (findings(&report), report["unchecked"].to_string())
     };
-    let has = |found: &[String], text: &str| found.iter().any(|wrong| wrong.contains(text));
+    let has = |found: &[String], text: &str| found.iter().any(|finding| finding.contains(text));
 
-    let (found, unchecked) = look(&[]);
+    let (found, unchecked) = run_doctor(&[]);
     assert!(has(&found, "sends clients of RocketMQ 4 to 127.0.0.1:28611"), "{found:?}");
     assert!(unchecked.contains("--admin") && unchecked.contains("add --topic"), "{unchecked}");
-    let (found, unchecked) = look(&["--topic", "t"]);
+    let (found, unchecked) = run_doctor(&["--topic", "t"]);
     assert!(has(&found, "sends clients to 127.0.0.1:1, where nobody answers"), "{found:?}");
     assert!(unchecked.contains("--admin") && !unchecked.contains("--topic"), "{unchecked}");
 }
 
 #[test]
-fn a_node_that_is_alone_counts_damage_in_its_log() {
+fn single_node_counts_corrupt_segments() {
     let mut cluster = Cluster::new(1);
     // Each entry gets its own segment.
     cluster.options = vec!["--segment-bytes=1".to_owned(), "--scrub-interval-ms=1".to_owned()];
@@ -117,7 +119,7 @@ fn a_node_counts_the_segments_that_it_repairs() {
 }
 
 #[test]
-fn a_node_whose_log_is_gone_tells() {
+fn node_reports_the_loss_of_its_commit_log() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
     cluster.nodes[victim].stop();
@@ -135,38 +137,38 @@ fn a_node_whose_log_is_gone_tells() {
 }
 
 #[test]
-fn a_topic_that_does_not_exist_takes_no_messages() {
+fn why_not_writable_reports_a_missing_topic() {
     let cluster = Cluster::start(1);
-    let why = cluster.ok("why not-writable nowhere");
-    assert_eq!(why["next"], "raftmq topic create nowhere");
+    let diagnosis = cluster.ok("why not-writable nowhere");
+    assert_eq!(diagnosis["next"], "raftmq topic create nowhere");
     let client = cluster.nodes[0].client();
-    let why = cluster.ok(&format!("why not-writable t --endpoint {client}"));
-    assert_eq!(why["next"], "raftmq topic describe t", "{why}");
+    let diagnosis = cluster.ok(&format!("why not-writable t --endpoint {client}"));
+    assert_eq!(diagnosis["next"], "raftmq topic describe t", "{diagnosis}");
 }
 
 #[test]
-fn a_group_without_consumers_is_behind() {
+fn why_lag_reports_a_group_without_consumers() {
     let cluster = Cluster::start(1);
     cluster.ok("group create readers");
     cluster.send(0);
     client("message receive t --group readers", &cluster.nodes[0].client());
     cluster.send(0);
-    let why = wait_for("the consumer is no longer registered", || {
-        let why = cluster.ok("why lag readers");
-        (why["cause"] == "no consumer of readers is running: start one").then_some(why)
+    let diagnosis = wait_for("the consumer is no longer registered", || {
+        let diagnosis = cluster.ok("why lag readers");
+        (diagnosis["cause"] == "no consumer of readers is running: start one").then_some(diagnosis)
     });
-    assert_eq!(why["next"], "raftmq group describe readers");
+    assert_eq!(diagnosis["next"], "raftmq group describe readers");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_slow_consumer_is_told_from_a_quick_one() {
+async fn why_lag_identifies_the_slow_consumer() {
     let cluster = Cluster::start(1);
     cluster.ok("group create readers");
     cluster.send(0);
     let address = format!("http://{}", cluster.nodes[0].client());
     let channel = Channel::from_shared(address).unwrap().connect().await.unwrap();
     let mut broker = MessagingServiceClient::new(channel);
-    greet(&mut broker).await;
+    send_heartbeats(&mut broker).await;
     let receive = v2::ReceiveMessageRequest {
         group: Some(resource("readers")),
         message_queue: Some(v2::MessageQueue { topic: Some(resource("t")), ..Default::default() }),
@@ -174,14 +176,15 @@ async fn one_slow_consumer_is_told_from_a_quick_one() {
         auto_renew: true,
         ..Default::default()
     };
-    let mut answer = broker.receive_message(of("slow", receive)).await.unwrap().into_inner();
-    while answer.message().await.unwrap().is_some() {}
+    let mut response =
+        broker.receive_message(request_from("slow", receive)).await.unwrap().into_inner();
+    while response.message().await.unwrap().is_some() {}
 
     // A very recent message does not count as lag yet, so poll until it does.
     let cause = loop {
-        greet(&mut broker).await;
-        let why = cluster.ok("why lag readers");
-        let cause = why["cause"].as_str().unwrap().to_owned();
+        send_heartbeats(&mut broker).await;
+        let diagnosis = cluster.ok("why lag readers");
+        let cause = diagnosis["cause"].as_str().unwrap().to_owned();
         if cause != "readers is not behind" {
             break cause;
         }
@@ -190,12 +193,12 @@ async fn one_slow_consumer_is_told_from_a_quick_one() {
 }
 
 /// Runs `raftmq doctor` against the leader and returns its findings.
-fn wrong(cluster: &Cluster) -> Vec<String> {
+fn doctor_findings(cluster: &Cluster) -> Vec<String> {
     let endpoint = cluster.nodes[cluster.leader()].client();
-    let looked = cluster.cli(&format!("doctor --endpoint {endpoint}"));
-    let report: Value = serde_json::from_slice(&looked.stdout).unwrap();
-    let is_well = report["findings"].as_array().unwrap().is_empty();
-    assert_eq!(looked.status.code(), Some(i32::from(!is_well)), "{report}");
+    let output = cluster.cli(&format!("doctor --endpoint {endpoint}"));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let is_healthy = report["findings"].as_array().unwrap().is_empty();
+    assert_eq!(output.status.code(), Some(i32::from(!is_healthy)), "{report}");
     findings(&report)
 }
 
@@ -203,22 +206,22 @@ fn wrong(cluster: &Cluster) -> Vec<String> {
 /// may be nearly full.
 fn findings(report: &Value) -> Vec<String> {
     let findings = report["findings"].as_array().unwrap();
-    let wrong = findings.iter().map(|finding| finding["wrong"].as_str().unwrap().to_owned());
-    wrong.filter(|problem| !problem.contains("nearly full")).collect()
+    let problems = findings.iter().map(|finding| finding["wrong"].as_str().unwrap().to_owned());
+    problems.filter(|problem| !problem.contains("nearly full")).collect()
 }
 
 /// Sends a heartbeat for each of two push consumers.
-async fn greet(broker: &mut MessagingServiceClient<Channel>) {
+async fn send_heartbeats(broker: &mut MessagingServiceClient<Channel>) {
     for client_id in ["slow", "quick"] {
         let heartbeat = v2::HeartbeatRequest {
             group: Some(resource("readers")),
             client_type: v2::ClientType::PushConsumer.into(),
         };
-        broker.heartbeat(of(client_id, heartbeat)).await.unwrap();
+        broker.heartbeat(request_from(client_id, heartbeat)).await.unwrap();
     }
 }
 
-fn of<T>(client_id: &str, message: T) -> Request<T> {
+fn request_from<T>(client_id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     let headers = request.metadata_mut();
     headers.insert("x-mq-client-id", client_id.parse().unwrap());

@@ -30,7 +30,7 @@ use tonic::Streaming;
 use tonic::metadata::MetadataMap;
 
 /// A handle to a running fake server.
-pub struct Fake {
+pub struct FakeServer {
     address: SocketAddr,
     service: Service,
     /// A dedicated runtime. Shutting it down also stops the connection tasks.
@@ -55,12 +55,12 @@ struct State {
     stored: VecDeque<Message>,
     acked: Vec<String>,
     lite_topics: Vec<String>,
-    greetings: usize,
-    farewells: usize,
+    settings_exchanges: usize,
+    terminations: usize,
     client_ids: BTreeSet<String>,
 }
 
-impl Fake {
+impl FakeServer {
     pub async fn start() -> Self {
         let state = State {
             route: Vec::new(),
@@ -72,8 +72,8 @@ impl Fake {
             stored: VecDeque::new(),
             acked: Vec::new(),
             lite_topics: Vec::new(),
-            greetings: 0,
-            farewells: 0,
+            settings_exchanges: 0,
+            terminations: 0,
             client_ids: BTreeSet::new(),
         };
         let service = Service {
@@ -82,15 +82,15 @@ impl Fake {
         };
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let serving = service.clone();
-        let (tell, told) = oneshot::channel();
+        let (address_tx, address_rx) = oneshot::channel();
         runtime.spawn(async move {
             let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-            tell.send(listener.local_addr().unwrap()).unwrap();
+            address_tx.send(listener.local_addr().unwrap()).unwrap();
             let server = tonic::transport::Server::builder()
                 .add_service(MessagingServiceServer::new(serving));
             server.serve_with_incoming(listener.into_incoming()).await.unwrap();
         });
-        let address = told.await.unwrap();
+        let address = address_rx.await.unwrap();
         Self { address, service, runtime: Mutex::new(Some(runtime)) }
     }
 
@@ -108,34 +108,34 @@ impl Fake {
         self.address.to_string()
     }
 
-    pub fn route(&self, brokers: &[(&str, &str)]) {
+    pub fn set_route(&self, brokers: &[(&str, &str)]) {
         let brokers = brokers.iter().map(|(name, address)| (name.to_string(), address.to_string()));
         self.service.state.lock().route = brokers.collect();
     }
 
-    pub fn answer_sends(&self, code: Code) {
+    pub fn set_send_code(&self, code: Code) {
         self.service.state.lock().send_code = code;
     }
 
-    pub fn answer_receives(&self, code: Code) {
+    pub fn set_receive_code(&self, code: Code) {
         self.service.state.lock().receive_code = code;
     }
 
-    pub fn answer_acks(&self, code: Code) {
+    pub fn set_ack_code(&self, code: Code) {
         self.service.state.lock().ack_code = code;
     }
 
-    pub fn end_telemetry(&self) {
+    pub fn close_telemetry_streams(&self) {
         self.service.telemetry_epoch.send_modify(|epoch| *epoch += 1);
     }
 
-    pub fn greetings(&self) -> usize {
-        self.service.state.lock().greetings
+    pub fn settings_exchanges(&self) -> usize {
+        self.service.state.lock().settings_exchanges
     }
 
     /// Returns the number of `NotifyClientTermination` requests received.
-    pub fn farewells(&self) -> usize {
-        self.service.state.lock().farewells
+    pub fn terminations(&self) -> usize {
+        self.service.state.lock().terminations
     }
 
     pub fn requests(&self) -> usize {
@@ -161,7 +161,7 @@ impl Fake {
     }
 }
 
-impl Drop for Fake {
+impl Drop for FakeServer {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which is not allowed inside the test's runtime.
         if let Some(runtime) = self.runtime.get_mut().take() {
@@ -178,8 +178,8 @@ fn status(code: Code) -> Option<Status> {
     Some(Status { code: code.into(), message: "response from the fake server".to_owned() })
 }
 
-type Frames<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
-type Answer<T> = Result<Response<T>, tonic::Status>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
+type RpcResult<T> = Result<Response<T>, tonic::Status>;
 
 /// Stubs the RPCs that the client never uses, in the form that `async_trait` expands to.
 macro_rules! never_called {
@@ -188,7 +188,7 @@ macro_rules! never_called {
             fn $method<'a, 'b>(
                 &'a self,
                 _request: Request<$request>,
-            ) -> Pin<Box<dyn Future<Output = Answer<$response>> + Send + 'b>>
+            ) -> Pin<Box<dyn Future<Output = RpcResult<$response>> + Send + 'b>>
             where
                 'a: 'b,
                 Self: 'b,
@@ -201,7 +201,10 @@ macro_rules! never_called {
 
 #[tonic::async_trait]
 impl MessagingService for Service {
-    async fn query_route(&self, request: Request<QueryRouteRequest>) -> Answer<QueryRouteResponse> {
+    async fn query_route(
+        &self,
+        request: Request<QueryRouteRequest>,
+    ) -> RpcResult<QueryRouteResponse> {
         let topic = request.into_inner().topic;
         let state = self.state.lock();
         let queue = |(name, address): &(String, String)| MessageQueue {
@@ -218,9 +221,9 @@ impl MessagingService for Service {
     async fn send_message(
         &self,
         request: Request<SendMessageRequest>,
-    ) -> Answer<SendMessageResponse> {
+    ) -> RpcResult<SendMessageResponse> {
         let mut state = self.state.lock();
-        state.saw(request.metadata());
+        state.record_client_id(request.metadata());
         let messages = request.into_inner().messages;
         state.requests += 1;
         state.sent.extend(messages.iter().cloned());
@@ -238,14 +241,14 @@ impl MessagingService for Service {
         Ok(Response::new(SendMessageResponse { status: status(Code::Ok), entries }))
     }
 
-    type ReceiveMessageStream = Frames<ReceiveMessageResponse>;
+    type ReceiveMessageStream = ResponseStream<ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
         request: Request<ReceiveMessageRequest>,
-    ) -> Answer<Self::ReceiveMessageStream> {
+    ) -> RpcResult<Self::ReceiveMessageStream> {
         let mut state = self.state.lock();
-        state.saw(request.metadata());
+        state.record_client_id(request.metadata());
         let mut message = state.stored.pop_front();
         if let Some(system) = message.as_mut().and_then(|m| m.system_properties.as_mut()) {
             system.delivery_attempt = Some(1);
@@ -264,7 +267,10 @@ impl MessagingService for Service {
         Ok(Response::new(Box::pin(futures::stream::iter(frames))))
     }
 
-    async fn ack_message(&self, request: Request<AckMessageRequest>) -> Answer<AckMessageResponse> {
+    async fn ack_message(
+        &self,
+        request: Request<AckMessageRequest>,
+    ) -> RpcResult<AckMessageResponse> {
         let mut state = self.state.lock();
         let entries = request.into_inner().entries;
         if state.ack_code == Code::InternalServerError {
@@ -282,38 +288,38 @@ impl MessagingService for Service {
         Ok(Response::new(AckMessageResponse { status: status(code), entries }))
     }
 
-    type TelemetryStream = Frames<TelemetryCommand>;
+    type TelemetryStream = ResponseStream<TelemetryCommand>;
 
     async fn telemetry(
         &self,
         request: Request<Streaming<TelemetryCommand>>,
-    ) -> Answer<Self::TelemetryStream> {
+    ) -> RpcResult<Self::TelemetryStream> {
         let state = Arc::clone(&self.state);
-        state.lock().saw(request.metadata());
-        let answers = request.into_inner().filter_map(move |command| {
-            state.lock().greetings += 1;
+        state.lock().record_client_id(request.metadata());
+        let responses = request.into_inner().filter_map(move |command| {
+            state.lock().settings_exchanges += 1;
             let settings = command.ok().and_then(|command| command.command);
             let command = Some(settings.unwrap_or(Command::Settings(Settings::default())));
             async { Some(Ok(TelemetryCommand { status: status(Code::Ok), command })) }
         });
         let mut epoch = self.telemetry_epoch.subscribe();
         let ended = async move { drop(epoch.changed().await) };
-        Ok(Response::new(Box::pin(answers.take_until(Box::pin(ended)))))
+        Ok(Response::new(Box::pin(responses.take_until(Box::pin(ended)))))
     }
 
-    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> Answer<HeartbeatResponse> {
+    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> RpcResult<HeartbeatResponse> {
         Ok(Response::new(HeartbeatResponse { status: status(Code::Ok) }))
     }
 
-    type PullMessageStream = Frames<PullMessageResponse>;
+    type PullMessageStream = ResponseStream<PullMessageResponse>;
 
     /// Serves all messages ever sent as a single queue.
     async fn pull_message(
         &self,
         request: Request<PullMessageRequest>,
-    ) -> Answer<Self::PullMessageStream> {
+    ) -> RpcResult<Self::PullMessageStream> {
         let mut state = self.state.lock();
-        state.saw(request.metadata());
+        state.record_client_id(request.metadata());
         let request = request.into_inner();
         let from = usize::try_from(request.offset).unwrap();
         let found = state.sent.iter().skip(from).take(request.batch_size as usize);
@@ -331,9 +337,9 @@ impl MessagingService for Service {
     async fn recall_message(
         &self,
         request: Request<RecallMessageRequest>,
-    ) -> Answer<RecallMessageResponse> {
+    ) -> RpcResult<RecallMessageResponse> {
         let mut state = self.state.lock();
-        state.saw(request.metadata());
+        state.record_client_id(request.metadata());
         let message_id = request.into_inner().recall_handle;
         let known = state.sent.iter().any(|message| id(message) == message_id);
         let code = if known { Code::Ok } else { Code::NotFound };
@@ -343,7 +349,7 @@ impl MessagingService for Service {
     async fn sync_lite_subscription(
         &self,
         request: Request<SyncLiteSubscriptionRequest>,
-    ) -> Answer<SyncLiteSubscriptionResponse> {
+    ) -> RpcResult<SyncLiteSubscriptionResponse> {
         self.state.lock().lite_topics.extend(request.into_inner().lite_topic_set);
         Ok(Response::new(SyncLiteSubscriptionResponse { status: status(Code::Ok) }))
     }
@@ -351,8 +357,8 @@ impl MessagingService for Service {
     async fn notify_client_termination(
         &self,
         _: Request<NotifyClientTerminationRequest>,
-    ) -> Answer<NotifyClientTerminationResponse> {
-        self.state.lock().farewells += 1;
+    ) -> RpcResult<NotifyClientTerminationResponse> {
+        self.state.lock().terminations += 1;
         Ok(Response::new(NotifyClientTerminationResponse { status: status(Code::Ok) }))
     }
 
@@ -370,7 +376,7 @@ impl MessagingService for Service {
 }
 
 impl State {
-    fn saw(&mut self, headers: &MetadataMap) {
+    fn record_client_id(&mut self, headers: &MetadataMap) {
         let client_id = headers.get("x-mq-client-id").and_then(|id| id.to_str().ok());
         self.client_ids.insert(client_id.unwrap_or("none").to_owned());
     }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::cluster::Outcome;
+use crate::cluster::OutputExt;
 use crate::cluster::client;
 use crate::cluster::command;
 use crate::cluster::wait_for;
@@ -14,49 +14,49 @@ use crate::cluster::wait_for;
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.
 struct BrokerGroups {
-    servers: Cluster,
+    name_servers: Cluster,
     a: Cluster,
     b: Cluster,
 }
 
 impl BrokerGroups {
     fn start() -> Self {
-        let mut servers = Cluster::new(1);
-        servers.run_name_server(0);
+        let mut name_servers = Cluster::new(1);
+        name_servers.run_name_server(0);
         let broker_group = |name: &str| {
             let mut broker_group = Cluster::new(1);
-            broker_group.name_server = servers.nodes[0].client();
+            broker_group.name_server = name_servers.nodes[0].client();
             broker_group.options = vec!["--group".to_owned(), name.to_owned()];
             broker_group
         };
         let (mut a, b) = (broker_group("a"), broker_group("b"));
         a.run(0);
         a.wait_for_voters(&[1]);
-        Self { servers, a, b }
+        Self { name_servers, a, b }
     }
 
     /// Starts group `b` and waits until the name server has its routes.
     fn run_b(&mut self) {
         self.b.run(0);
         wait_for("the group is in the cluster", || {
-            let names = names(&self.a.ok("cluster status"), "group");
+            let names = field_values(&self.a.ok("cluster status"), "group");
             names.contains("b").then_some(())
         });
     }
 }
 
 /// Returns the values of `field` in a JSON array of objects.
-fn names(list: &Value, field: &str) -> BTreeSet<String> {
+fn field_values(list: &Value, field: &str) -> BTreeSet<String> {
     let entries = list.as_array().into_iter().flatten();
     entries.filter_map(|entry| Some(entry[field].as_str()?.to_owned())).collect()
 }
 
 fn topics(cluster: &Cluster) -> BTreeSet<String> {
-    names(&cluster.ok("topic list --this-node"), "name")
+    field_values(&cluster.ok("topic list --this-node"), "name")
 }
 
 #[test]
-fn every_broker_group_has_what_is_created_in_one() {
+fn metadata_propagates_to_every_broker_group() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers --max-attempts 5");
@@ -72,28 +72,28 @@ fn every_broker_group_has_what_is_created_in_one() {
     assert_eq!(broker_groups.b.ok("group list --this-node")[0]["max_attempts"], 6);
 
     // A backup must not be taken from a group other than the one named.
-    let place = broker_groups.a.dir.path().join("backups");
-    let refused =
-        broker_groups.a.cli(&format!("backup create {} --broker-group b", place.display()));
-    assert_eq!(refused.code(), 4);
-    assert!(refused.err().contains("ask a node of b"), "{}", refused.err());
+    let backup_dir = broker_groups.a.dir.path().join("backups");
+    let rejected =
+        broker_groups.a.cli(&format!("backup create {} --broker-group b", backup_dir.display()));
+    assert_eq!(rejected.code(), 4);
+    assert!(rejected.err().contains("ask a node of b"), "{}", rejected.err());
 
     // With several groups, removing a node requires naming its group.
-    let refused = broker_groups.a.cli("cluster remove-node 1");
-    assert_eq!(refused.code(), 2);
-    assert!(refused.err().contains("--broker-group"), "{}", refused.err());
+    let rejected = broker_groups.a.cli("cluster remove-node 1");
+    assert_eq!(rejected.code(), 2);
+    assert!(rejected.err().contains("--broker-group"), "{}", rejected.err());
 
     // A consumer receives the messages of all groups.
-    let name_server = broker_groups.servers.nodes[0].client();
+    let name_server = broker_groups.name_servers.nodes[0].client();
     client("message send t x --count 32", &name_server);
     let described = broker_groups.a.ok("topic describe t");
     let queues = described["queues"].as_array().unwrap();
     let has_messages = |queue: &&Value| queue["max_offset"] != 0;
     let with_messages: Value = queues.iter().filter(has_messages).cloned().collect();
-    assert_eq!(names(&with_messages, "broker_group").len(), 2, "{described}");
+    assert_eq!(field_values(&with_messages, "broker_group").len(), 2, "{described}");
     let peeked = broker_groups.a.ok("message peek t --count 32");
     assert_eq!(peeked.as_array().unwrap().len(), 32);
-    assert_eq!(names(&peeked, "broker_group").len(), 2, "{peeked}");
+    assert_eq!(field_values(&peeked, "broker_group").len(), 2, "{peeked}");
     let received = client("message receive t --group readers --count 32", &name_server);
     assert_eq!(received.len(), 32);
     assert_eq!(broker_groups.b.ok("group describe readers")["total"]["lag_count"], 0);
@@ -105,13 +105,13 @@ fn every_broker_group_has_what_is_created_in_one() {
     wait_for("the deletion has propagated", || {
         let output = broker_groups.b.cli("topic list --this-node");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
-        (names(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
+        (field_values(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
     });
     assert!(!topics(&broker_groups.a).contains("u"));
 }
 
 #[test]
-fn what_is_wrong_with_a_group_is_found_from_another_one() {
+fn fault_in_one_group_is_diagnosed_through_another_group() {
     let mut broker_groups = BrokerGroups::start();
     let other = broker_groups.b.add(2);
     broker_groups.b.run(other);
@@ -120,13 +120,13 @@ fn what_is_wrong_with_a_group_is_found_from_another_one() {
     let follower = broker_groups.b.follower();
     broker_groups.b.nodes[follower].kill();
     // Name servers keep listing a leaderless group for several seconds.
-    let why = broker_groups.a.ok("why slow");
-    let cause = why["cause"].as_str().unwrap();
-    assert!(cause.contains("broker group b has no leader"), "{why}");
+    let diagnosis = broker_groups.a.ok("why slow");
+    let cause = diagnosis["cause"].as_str().unwrap();
+    assert!(cause.contains("broker group b has no leader"), "{diagnosis}");
 }
 
 #[test]
-fn a_broker_whose_name_is_taken_deletes_nothing_elsewhere() {
+fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.a.ok("topic create t");
     broker_groups.run_b();
@@ -146,27 +146,28 @@ fn a_broker_whose_name_is_taken_deletes_nothing_elsewhere() {
 }
 
 #[test]
-fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
+fn draining_a_group_moves_its_topics_without_a_failed_send() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.a.ok("topic create orders --type fifo");
     broker_groups.a.ok("topic create t");
     broker_groups.a.ok("group create readers --fifo");
     broker_groups.run_b();
     assert!(!topics(&broker_groups.b).contains("orders"), "a FIFO topic stays in one group");
-    let name_server = broker_groups.servers.nodes[0].client();
-    let why = broker_groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
-    assert_eq!(why["next"], "raftmq topic describe orders", "{why}");
+    let name_server = broker_groups.name_servers.nodes[0].client();
+    let diagnosis =
+        broker_groups.b.ok(&format!("why not-writable orders --endpoint {name_server}"));
+    assert_eq!(diagnosis["next"], "raftmq topic describe orders", "{diagnosis}");
     let broker = broker_groups.a.nodes[0].client();
     let send = "message send orders 1 --message-group k";
     client(send, &broker);
-    let left = broker_groups.a.ok("cluster drain-group a --no-wait");
-    assert_eq!(left["can_be_removed"], false);
+    let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
+    assert_eq!(remaining["can_be_removed"], false);
     client("message receive orders --group readers", &broker);
     // The other group has no consumer offsets for the topic, which must not count as lag.
     assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
     wait_for("the topic moves", || {
-        let left = broker_groups.a.ok("cluster drain-group a --no-wait");
-        (left["fifo_topic_count"] == 0).then_some(())
+        let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
+        (remaining["fifo_topic_count"] == 0).then_some(())
     });
 
     // A producer with a stale route is not rejected.
@@ -184,11 +185,11 @@ fn a_drained_group_gives_its_topics_away_without_a_failed_send() {
     broker_groups.a.ok("cluster drain-group a --cancel");
     wait_for("the topic moves back", || {
         let output = broker_groups.b.cli("cluster drain-group b --no-wait");
-        let left: Value = serde_json::from_slice(&output.stdout).ok()?;
-        (left["fifo_topic_count"] == 0).then_some(())
+        let remaining: Value = serde_json::from_slice(&output.stdout).ok()?;
+        (remaining["fifo_topic_count"] == 0).then_some(())
     });
     let listed = broker_groups.a.ok("topic list --this-node");
-    let orders = listed.as_array().unwrap().iter().find(|it| it["name"] == "orders").unwrap();
+    let orders = listed.as_array().unwrap().iter().find(|topic| topic["name"] == "orders").unwrap();
     assert!(orders["queue_count"] == 32 && orders["send_rate_max"] == 500, "{orders}");
 }
 
@@ -202,11 +203,11 @@ fn send(topic: &str, body: &str, endpoint: &str) -> String {
 
 /// The bodies of the messages of a topic in all broker groups.
 fn bodies(cluster: &Cluster, topic: &str) -> BTreeSet<String> {
-    names(&cluster.ok(&format!("message peek {topic} --count 100")), "body")
+    field_values(&cluster.ok(&format!("message peek {topic} --count 100")), "body")
 }
 
 #[test]
-fn a_returning_group_stores_nothing_in_a_topic_that_was_deleted_meanwhile() {
+fn returning_group_stores_nothing_in_a_topic_deleted_while_down() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
     broker_groups.a.ok("topic create orders");
@@ -223,9 +224,9 @@ fn a_returning_group_stores_nothing_in_a_topic_that_was_deleted_meanwhile() {
 }
 
 #[test]
-fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
+fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     let mut broker_groups = BrokerGroups::start();
-    let name_server = broker_groups.servers.nodes[0].client();
+    let name_server = broker_groups.name_servers.nodes[0].client();
     broker_groups.a.ok("topic create orders");
     broker_groups.a.ok("group create readers");
     let sent = BTreeSet::from([send("orders", "real", &name_server)]);
@@ -249,11 +250,13 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
     wait_for("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
     assert!(topics(&broker_groups.b).contains("orders"));
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
-    assert!(names(&broker_groups.a.ok("group list --this-node"), "name").contains("readers"));
+    assert!(
+        field_values(&broker_groups.a.ok("group list --this-node"), "name").contains("readers")
+    );
 
-    let (mut servers, mut foreign) = (Cluster::new(1), Cluster::new(1));
-    servers.run_name_server(0);
-    foreign.name_server = servers.nodes[0].client();
+    let (mut name_servers, mut foreign) = (Cluster::new(1), Cluster::new(1));
+    name_servers.run_name_server(0);
+    foreign.name_server = name_servers.nodes[0].client();
     foreign.run(0);
     foreign.wait_for_voters(&[1]);
     foreign.ok("topic create foreign");
@@ -272,14 +275,14 @@ fn a_group_that_joins_deletes_nothing_and_one_of_another_cluster_is_rejected() {
 }
 
 #[test]
-fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down() {
+fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
     let mut broker_groups = BrokerGroups::start();
     broker_groups.run_b();
-    let name_server = broker_groups.servers.nodes[0].client();
+    let name_server = broker_groups.name_servers.nodes[0].client();
     let brokers = [broker_groups.a.nodes[0].client(), broker_groups.b.nodes[0].client()];
     let send_to_both = |name: &str| -> BTreeSet<String> {
         let numbered = brokers.iter().enumerate();
-        numbered.map(|(at, broker)| send("orders", &format!("{name}-{at}"), broker)).collect()
+        numbered.map(|(index, broker)| send("orders", &format!("{name}-{index}"), broker)).collect()
     };
     broker_groups.a.ok("topic create orders");
     broker_groups.a.ok("topic create chats --type lite");
@@ -298,8 +301,8 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     broker_groups.b.nodes[0].kill();
     broker_groups.a.ok("topic delete orders");
     broker_groups.a.ok("topic create orders");
-    let refused = broker_groups.a.cli("topic undelete orders");
-    assert!(refused.err().contains("--as NAME"), "{}", refused.err());
+    let rejected = broker_groups.a.cli("topic undelete orders");
+    assert!(rejected.err().contains("--as NAME"), "{}", rejected.err());
     broker_groups.a.ok("topic undelete orders --as archive");
     broker_groups.b.run(0);
     let mut second = send_to_both("second");
@@ -307,8 +310,8 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     // A mirror copies both groups to another cluster, while group `a` crashes too.
     let mut site = BrokerGroups::start();
     site.run_b();
-    let (mirror, other) = (site.servers.add(0), site.servers.nodes[0].client());
-    site.servers.nodes[mirror].spawn(command(&[
+    let (mirror, other) = (site.name_servers.add(0), site.name_servers.nodes[0].client());
+    site.name_servers.nodes[mirror].spawn(command(&[
         "mirror",
         &name_server,
         &other,
@@ -318,7 +321,7 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     let is_mirrored = |sent: &BTreeSet<String>| {
         let peeked =
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
-        (names(&peeked, "body") == *sent).then_some(())
+        (field_values(&peeked, "body") == *sent).then_some(())
     };
     wait_for("the mirror has started", || is_mirrored(&second));
     broker_groups.a.nodes[0].kill();
@@ -329,27 +332,27 @@ fn no_acknowledged_message_is_lost_while_topics_are_deleted_and_groups_go_down()
     drop(site);
     // Delete the mirror's consumer group, because the messages that it has read would count as
     // consumed.
-    let groups = names(&broker_groups.a.ok("group list"), "name");
+    let groups = field_values(&broker_groups.a.ok("group list"), "name");
     for name in groups.iter().filter(|name| name.starts_with("RAFTMQ_MIRROR_")) {
         broker_groups.a.ok(&format!("group delete {name}"));
     }
 
     // A draining group is not empty until all its messages are consumed.
-    let left = || -> Value {
+    let remaining = || -> Value {
         wait_for("the group is being drained", || {
             let output = broker_groups.a.cli("cluster drain-group b --no-wait");
             serde_json::from_slice(&output.stdout).ok()
         })
     };
     wait_for("all messages count as unconsumed", || {
-        (left()["unconsumed_count"] == 6).then_some(())
+        (remaining()["unconsumed_count"] == 6).then_some(())
     });
     for (topic, sent) in [("archive", first), ("orders", second)] {
         let receive =
             format!("message receive {topic} --group readers --wait 30s --count {}", sent.len());
-        assert_eq!(names(&Value::Array(client(&receive, &name_server)), "body"), sent);
+        assert_eq!(field_values(&Value::Array(client(&receive, &name_server)), "body"), sent);
     }
-    assert_eq!(left()["unconsumed_count"], 1, "the message of the lite topic");
+    assert_eq!(remaining()["unconsumed_count"], 1, "the message of the lite topic");
     client("message receive chats --group readers --lite-topic session", &brokers[1]);
-    assert_eq!(left()["unconsumed_count"], 0);
+    assert_eq!(remaining()["unconsumed_count"], 0);
 }

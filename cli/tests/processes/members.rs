@@ -11,26 +11,23 @@ use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::cluster::Node;
-use crate::cluster::Outcome;
+use crate::cluster::OutputExt;
 use crate::cluster::command;
 use crate::cluster::spawn;
 use crate::cluster::wait_for;
 
 #[test]
-fn a_second_process_with_the_id_of_a_living_node_ends() {
+fn second_process_with_the_id_of_a_live_node_exits() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
-    let stray = cluster.copy_of(leader);
+    let stray = cluster.add_with_same_id(leader);
     cluster.run(stray);
     let exit = cluster.nodes[stray].wait_for_exit();
     assert_eq!(exit, Some(2));
-    let told = cluster.nodes[stray].log();
+    let log = cluster.nodes[stray].log();
     let address = cluster.nodes[leader].peer();
     let id = cluster.nodes[leader].id;
-    assert!(
-        told.contains(&format!("node id {id} is taken: that node runs at {address}")),
-        "{told}"
-    );
+    assert!(log.contains(&format!("node id {id} is taken: that node runs at {address}")), "{log}");
     for node in 0..3 {
         cluster.send(node);
     }
@@ -38,19 +35,19 @@ fn a_second_process_with_the_id_of_a_living_node_ends() {
 }
 
 #[test]
-fn a_second_process_with_a_copy_of_the_data_ends() {
-    a_copy_ends(Cluster::start(3), &[1, 2, 3]);
+fn second_process_with_a_copied_data_directory_exits() {
+    assert_copy_exits(Cluster::start(3), &[1, 2, 3]);
 }
 
 #[test]
-fn a_copy_of_the_only_node_ends() {
-    a_copy_ends(Cluster::start(1), &[1]);
+fn copy_of_the_only_node_exits() {
+    assert_copy_exits(Cluster::start(1), &[1]);
 }
 
 /// Starts a copy of a follower, or of the only node, and asserts that the copy exits.
-fn a_copy_ends(mut cluster: Cluster, voters: &[u64]) {
+fn assert_copy_exits(mut cluster: Cluster, voters: &[u64]) {
     let victim = if voters.len() == 1 { 0 } else { cluster.follower() };
-    let copy = cluster.copy_of(victim);
+    let copy = cluster.add_with_same_id(victim);
     cluster.nodes[victim].stop();
     let copied = Command::new("cp")
         .args(["-r", "--"])
@@ -67,11 +64,11 @@ fn a_copy_ends(mut cluster: Cluster, voters: &[u64]) {
 }
 
 #[test]
-fn a_process_that_stands_still_keeps_its_node_id() {
+fn paused_process_keeps_its_node_id() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
     cluster.nodes[victim].signal("STOP");
-    let stray = cluster.copy_of(victim);
+    let stray = cluster.add_with_same_id(victim);
     cluster.run(stray);
     wait_for("the second process logs why it is waiting", || {
         cluster.nodes[stray].log().contains("takes connections").then_some(())
@@ -82,12 +79,12 @@ fn a_process_that_stands_still_keeps_its_node_id() {
 }
 
 #[test]
-fn a_lost_node_comes_back_by_itself_with_another_disk_and_address() {
+fn lost_node_rejoins_automatically_with_a_new_disk_and_address() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
     cluster.send(0);
     cluster.nodes[victim].kill();
-    let successor = cluster.copy_of(victim);
+    let successor = cluster.add_with_same_id(victim);
     cluster.run(successor);
     cluster.wait_for_voters(&[1, 2, 3]);
     cluster.send(successor);
@@ -128,8 +125,8 @@ fn a_group_grows_and_shrinks_under_load() {
         let status = cluster.status_of(1)?;
         (status["membership"] == "none").then_some(())
     });
-    let trouble = cluster.status_of(1).unwrap()["trouble"].as_str().unwrap().to_owned();
-    assert!(trouble.contains("node 2 was removed from the group"), "{trouble}");
+    let problem = cluster.status_of(1).unwrap()["trouble"].as_str().unwrap().to_owned();
+    assert!(problem.contains("node 2 was removed from the group"), "{problem}");
     cluster.send(1);
     let term = |cluster: &Cluster| cluster.status_of(0).unwrap()["term"].clone();
     let before = term(&cluster);
@@ -145,16 +142,16 @@ fn a_group_grows_and_shrinks_under_load() {
 }
 
 #[test]
-fn a_node_whose_loss_would_end_the_group_stays() {
+fn removal_that_would_lose_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3);
     let victim = cluster.follower();
     let (dead, leader) = (cluster.nodes[victim].id, cluster.nodes[cluster.leader()].id);
     let other = 6 - dead - leader;
     cluster.nodes[victim].kill();
-    let refused = cluster.cli(&format!("cluster remove-node {other}"));
-    assert_eq!(refused.code(), 1);
-    let refused = refused.err();
-    assert!(refused.contains(&format!("node {dead} does not answer")), "{refused}");
+    let rejected = cluster.cli(&format!("cluster remove-node {other}"));
+    assert_eq!(rejected.code(), 1);
+    let stderr = rejected.err();
+    assert!(stderr.contains(&format!("node {dead} does not answer")), "{stderr}");
     assert_eq!(cluster.voters(), [1, 2, 3]);
     cluster.ok(&format!("cluster remove-node {dead}"));
     assert_eq!(cluster.cli(&format!("cluster remove-node {dead}")).code(), 3);
@@ -175,7 +172,8 @@ fn a_node_whose_loss_would_end_the_group_stays() {
     cluster.nodes[leader].kill();
     let segments = std::fs::read_dir(cluster.nodes[leader].dir.join("log")).unwrap();
     let segments = segments.map(|file| file.unwrap().path());
-    let newest = segments.filter(|path| path.extension().is_some_and(|it| it == "log")).max();
+    let newest =
+        segments.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max();
     let (newest, bytes) = (newest.as_ref().unwrap(), std::fs::read(newest.as_ref().unwrap()));
     let bytes = bytes.unwrap();
     std::fs::write(newest, &bytes[..bytes.len() - 100]).unwrap();
@@ -187,7 +185,7 @@ fn a_node_whose_loss_would_end_the_group_stays() {
 }
 
 #[test]
-fn a_node_is_spared_only_while_all_others_are_ready() {
+fn node_is_drained_only_while_all_others_are_ready() {
     let mut cluster = Cluster::start(3);
     let first = cluster.leader();
     let first_id = cluster.nodes[first].id;
@@ -195,15 +193,15 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
     let next = cluster.leader();
     assert_ne!(next, first);
     let second_id = 6 - first_id - cluster.nodes[next].id;
-    let assert_refused = |cluster: &Cluster, why: &str| {
-        let refused = cluster.cli(&format!("cluster drain-node {second_id} --wait 1s"));
-        assert_eq!(refused.code(), 4);
-        let refused = refused.err();
-        assert!(refused.contains(&format!("node {first_id} {why}")), "{refused}");
+    let assert_rejected = |cluster: &Cluster, reason: &str| {
+        let rejected = cluster.cli(&format!("cluster drain-node {second_id} --wait 1s"));
+        assert_eq!(rejected.code(), 4);
+        let stderr = rejected.err();
+        assert!(stderr.contains(&format!("node {first_id} {reason}")), "{stderr}");
     };
-    assert_refused(&cluster, "is about to stop");
+    assert_rejected(&cluster, "is about to stop");
     cluster.nodes[first].kill();
-    assert_refused(&cluster, "does not answer");
+    assert_rejected(&cluster, "does not answer");
 
     // A node that restarts alone still remembers the last leader, but must not report ready.
     for node in 0..3 {
@@ -212,74 +210,76 @@ fn a_node_is_spared_only_while_all_others_are_ready() {
     cluster.run(first);
     wait_for("the node responds", || cluster.status_of(first));
     wait_for("the node reports that it is not ready", || {
-        let answer = cluster.nodes[first].http_get("/readyz");
-        let is_silent = answer.contains("has not heard from a leader");
-        (answer.starts_with("HTTP/1.0 503") && is_silent).then_some(())
+        let response = cluster.nodes[first].http_get("/readyz");
+        let has_no_leader = response.contains("has not heard from a leader");
+        (response.starts_with("HTTP/1.0 503") && has_no_leader).then_some(())
     });
 }
 
 #[test]
-fn routes_leave_out_a_node_while_it_is_drained() {
+fn routes_exclude_a_node_while_it_is_drained() {
     let cluster = Cluster::start(3);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let drained = &cluster.nodes[cluster.leader()];
-    let all_routes_have_it = |expected: bool| {
+    let all_routes_include_node = |expected: bool| {
         let agrees = |node: &Node| {
             let route = runtime.block_on(probe::route(&node.client(), "t"));
-            let has_it =
-                |route: Route| route.brokers.iter().any(|it| it.address == drained.client());
-            route.is_ok_and(|route| has_it(route) == expected)
+            let includes_node = |route: Route| {
+                route.brokers.iter().any(|broker| broker.address == drained.client())
+            };
+            route.is_ok_and(|route| includes_node(route) == expected)
         };
         cluster.nodes.iter().all(agrees).then_some(())
     };
-    wait_for("all routes include the node", || all_routes_have_it(true));
+    wait_for("all routes include the node", || all_routes_include_node(true));
 
-    let begun = Instant::now();
+    let started = Instant::now();
     let line = format!("cluster drain-node {} --wait-for-clients 5s", drained.id);
     let drain = spawn(cluster.command(&line));
-    wait_for("no route includes the node", || all_routes_have_it(false));
+    wait_for("no route includes the node", || all_routes_include_node(false));
     let output = drain.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", output.err());
-    assert!(begun.elapsed() >= Duration::from_secs(5));
-    wait_for("no route includes the node after the drain", || all_routes_have_it(false));
-    wait_for("routes include the node again, as it did not stop", || all_routes_have_it(true));
+    assert!(started.elapsed() >= Duration::from_secs(5));
+    wait_for("no route includes the node after the drain", || all_routes_include_node(false));
+    wait_for("routes include the node again, as it did not stop", || all_routes_include_node(true));
 }
 
 #[test]
-fn a_drained_node_takes_the_place_of_a_dead_one_in_routes() {
+fn drained_node_replaces_a_dead_node_in_routes() {
     let mut cluster = Cluster::start(3);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let leader = cluster.leader();
     let (drained, dead) = ((leader + 1) % 3, (leader + 2) % 3);
-    let (asked, dead_address) = (cluster.nodes[leader].client(), cluster.nodes[dead].client());
-    let route = || runtime.block_on(probe::route(&asked, "t")).ok();
-    wait_for("the route has all nodes", || route().filter(|it| it.brokers.len() == 3));
+    let (leader_address, dead_address) =
+        (cluster.nodes[leader].client(), cluster.nodes[dead].client());
+    let route = || runtime.block_on(probe::route(&leader_address, "t")).ok();
+    wait_for("the route has all nodes", || route().filter(|route| route.brokers.len() == 3));
     cluster.ok(&format!("cluster drain-node {} --wait-for-clients 0s", cluster.nodes[drained].id));
 
     cluster.nodes[dead].kill();
     wait_for("the route excludes the dead node", || {
         let brokers = route()?.brokers;
         assert_eq!(brokers.len(), 2);
-        brokers.iter().all(|it| it.address != dead_address).then_some(())
+        brokers.iter().all(|broker| broker.address != dead_address).then_some(())
     });
 }
 
 #[test]
-fn a_node_that_does_not_answer_at_once_is_asked_again_before_it_stops() {
+fn drain_node_retries_when_the_node_does_not_respond() {
     let mut cluster = Cluster::start(1);
     let (drain, admin) = (cluster.command("cluster drain-node 1"), cluster.nodes[0].admin());
     cluster.nodes[0].kill();
-    let silent = std::net::TcpListener::bind(admin).unwrap();
+    let unresponsive = std::net::TcpListener::bind(admin).unwrap();
     let drain = spawn(drain);
-    drop(silent.accept().unwrap());
-    drop(silent);
+    drop(unresponsive.accept().unwrap());
+    drop(unresponsive);
     cluster.run(0);
     let drained = drain.wait_with_output().unwrap();
     assert!(drained.status.success(), "{}", drained.err());
 }
 
 #[test]
-fn the_only_node_is_replaced_by_one_that_has_everything() {
+fn replacement_of_the_only_node_receives_the_whole_log() {
     let mut cluster = Cluster::start(1);
     let bytes = |cluster: &Cluster, node: usize| {
         wait_for("the node responds", || cluster.status_of(node)?["log_bytes"].as_u64())
@@ -287,22 +287,22 @@ fn the_only_node_is_replaced_by_one_that_has_everything() {
     while bytes(&cluster, 0) < 4 << 20 {
         cluster.fill(0);
     }
-    let all = bytes(&cluster, 0);
+    let log_bytes = bytes(&cluster, 0);
     let successor = cluster.run_new(2);
     let peer = cluster.nodes[successor].peer();
     let replaced = cluster.ok(&format!("cluster replace-node 1 {peer}"));
     assert_eq!(replaced["added_node_id"], 2);
-    assert!(bytes(&cluster, successor) >= all, "expected at least {all} bytes");
+    assert!(bytes(&cluster, successor) >= log_bytes, "expected at least {log_bytes} bytes");
     assert_eq!(cluster.voters(), [2]);
     cluster.nodes[0].kill();
     cluster.send(successor);
 
-    let refused = cluster.cli(&format!("cluster replace-node 77 {peer}"));
-    assert!(refused.err().contains("is a member already"), "{}", refused.err());
+    let rejected = cluster.cli(&format!("cluster replace-node 77 {peer}"));
+    assert!(rejected.err().contains("is a member already"), "{}", rejected.err());
 }
 
 #[test]
-fn a_node_that_joins_tells_how_far_it_is() {
+fn joining_node_reports_progress_and_resumes_after_a_crash() {
     let mut cluster = Cluster::new(1);
     // At this transfer rate, sending the retained log would take about 15 s.
     let options = [
@@ -334,11 +334,11 @@ fn a_node_that_joins_tells_how_far_it_is() {
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
             .then_some(status)
     });
-    let trouble = status["trouble"].as_str().unwrap();
-    assert!(trouble.contains("fetching what it lacks: "), "{trouble}");
-    let answer = cluster.nodes[node].http_get("/startupz");
-    assert!(answer.starts_with("HTTP/1.0 503"), "{answer}");
-    assert!(answer.contains("fetching what it lacks: "), "{answer}");
+    let problem = status["trouble"].as_str().unwrap();
+    assert!(problem.contains("fetching what it lacks: "), "{problem}");
+    let response = cluster.nodes[node].http_get("/startupz");
+    assert!(response.starts_with("HTTP/1.0 503"), "{response}");
+    assert!(response.contains("fetching what it lacks: "), "{response}");
 
     let staged = cluster.nodes[node].dir.join("log");
     let kept_bytes = wait_for("a whole segment has arrived", || {
@@ -360,8 +360,8 @@ fn a_node_that_joins_tells_how_far_it_is() {
     let added = add.wait_with_output().unwrap();
     assert_eq!(added.code(), 0, "{}", added.err());
     assert_eq!(cluster.voters(), [1, 2]);
-    let answer = cluster.nodes[node].http_get("/startupz");
-    assert!(answer.starts_with("HTTP/1.0 200"), "{answer}");
+    let response = cluster.nodes[node].http_get("/startupz");
+    assert!(response.starts_with("HTTP/1.0 200"), "{response}");
     // The transfer resumed without fetching the complete segment again.
     let total = status["fetch_total_bytes"].as_u64().unwrap();
     let fetched = cluster.nodes[node].counter(fetched_bytes);
@@ -377,7 +377,7 @@ fn a_node_that_joins_tells_how_far_it_is() {
 }
 
 #[test]
-fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
+fn membership_change_completes_when_the_leader_crashes() {
     let mut cluster = Cluster::start(5);
     let dead = cluster.follower();
     let dead_id = cluster.nodes[dead].id;
@@ -402,9 +402,10 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
     let gone = cluster.nodes[cluster.follower()].id;
     let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
     wait_for("the removal is recorded", || {
-        let broker_group = cluster.broker_group_of(leader);
-        let member = broker_group["members"].as_array()?.iter().find(|it| it["node_id"] == gone);
-        member.is_none_or(|it| it["leaving"] == true).then_some(())
+        let broker_group = cluster.group_status(leader);
+        let member =
+            broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == gone);
+        member.is_none_or(|member| member["leaving"] == true).then_some(())
     });
     cluster.nodes[leader].kill();
     let removed = remove.wait_with_output().unwrap();
@@ -425,7 +426,7 @@ fn a_replaced_node_leaves_no_dead_voter_though_the_leader_dies_meanwhile() {
 }
 
 #[test]
-fn nodes_may_change_their_addresses_one_or_all() {
+fn one_or_all_nodes_can_change_their_addresses() {
     let mut cluster = Cluster::start(3);
     cluster.send(0);
     let mover = cluster.follower();
@@ -464,25 +465,25 @@ fn nodes_may_change_their_addresses_one_or_all() {
 }
 
 #[test]
-fn founders_that_die_while_a_group_is_created_end_up_in_one_group() {
+fn initial_members_that_crash_during_bootstrap_form_one_group() {
     std::thread::scope(|scope| {
-        for moment in [0, 200, 400, 600] {
-            scope.spawn(move || found_while_some_die(moment));
+        for delay_ms in [0, 200, 400, 600] {
+            scope.spawn(move || bootstrap_with_crashes(delay_ms));
         }
     });
 }
 
-/// Bootstraps a group, and crashes two nodes `moment` milliseconds after all initial members have
+/// Bootstraps a group, and crashes two nodes `delay_ms` milliseconds after all initial members have
 /// started.
-fn found_while_some_die(moment: u64) {
+fn bootstrap_with_crashes(delay_ms: u64) {
     let mut cluster = Cluster::new(3);
     for node in 0..3 {
         cluster.run(node);
     }
     wait_for("all initial members have started", || {
-        (0..3).all(|node| cluster.broker_group_of(node).is_object()).then_some(())
+        (0..3).all(|node| cluster.group_status(node).is_object()).then_some(())
     });
-    std::thread::sleep(Duration::from_millis(moment));
+    std::thread::sleep(Duration::from_millis(delay_ms));
     // The node that creates the group loses its disk, and a second node crashes.
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
@@ -490,12 +491,15 @@ fn found_while_some_die(moment: u64) {
     cluster.nodes[1].kill();
     cluster.run(1);
     cluster.wait_for_voters(&[1, 2, 3]);
-    let broker_groups = [0, 1, 2].map(|node| cluster.broker_group_of(node)["group_id"].clone());
-    assert!(broker_groups.iter().all(|it| *it == broker_groups[0]), "{broker_groups:?}");
+    let broker_groups = [0, 1, 2].map(|node| cluster.group_status(node)["group_id"].clone());
+    assert!(
+        broker_groups.iter().all(|group_id| *group_id == broker_groups[0]),
+        "{broker_groups:?}"
+    );
 }
 
 #[test]
-fn a_name_stays_with_the_group_that_had_it_first() {
+fn group_name_stays_with_the_first_group_that_registered_it() {
     let (mut real, mut stray, mut servers) = (Cluster::new(1), Cluster::new(1), Cluster::new(1));
     servers.run_name_server(0);
     let address = servers.nodes[0].client();
@@ -518,17 +522,17 @@ fn a_name_stays_with_the_group_that_had_it_first() {
     // Restart, so that the stray group's term differs from the real group's term.
     stray.nodes[0].stop();
     stray.run(0);
-    let is_refused = |stray: &Cluster| {
-        let trouble = stray.status_of(0)?["trouble"].as_str()?.to_owned();
-        trouble.contains("belongs to another group").then_some(())
+    let is_rejected = |stray: &Cluster| {
+        let problem = stray.status_of(0)?["trouble"].as_str()?.to_owned();
+        problem.contains("belongs to another group").then_some(())
     };
-    wait_for("the second group is rejected", || is_refused(&stray));
+    wait_for("the second group is rejected", || is_rejected(&stray));
     assert_eq!(route(), Some(real.nodes[0].client()));
 
     servers.nodes[0].kill();
-    wait_for("the name server outage is detected", || is_refused(&stray).is_none().then_some(()));
+    wait_for("the name server outage is detected", || is_rejected(&stray).is_none().then_some(()));
     servers.run_name_server(0);
-    wait_for("the second group is rejected again", || is_refused(&stray));
+    wait_for("the second group is rejected again", || is_rejected(&stray));
     assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
 
     // The real group is recreated at the same address. The stray group must not take over the name

@@ -12,7 +12,7 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::cluster::Outcome;
+use crate::cluster::OutputExt;
 use crate::cluster::client;
 use crate::cluster::wait_for;
 
@@ -28,20 +28,20 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
         |cluster: &Cluster| Vec::from_iter(topics.iter().map(|topic| messages(cluster, topic)));
     let expected = read(cluster);
     cluster.nodes.retain(|node| node.is_up());
-    cluster.options.retain(|it| !SMALL_LOG.contains(&it.as_str()));
+    cluster.options.retain(|option| !SMALL_LOG.contains(&option.as_str()));
     let (options, first_id) = (cluster.options.clone(), cluster.nodes[0].id);
     for id in [11, 12] {
         let node = cluster.run_new(id);
         cluster.ok(&format!("cluster add-node {}", cluster.nodes[node].peer()));
     }
     for id in [11, 12, first_id] {
-        lead(cluster, id);
+        make_leader(cluster, id);
         assert!(read(cluster) == expected, "node {id} has different messages");
     }
     wait_for_equal_states(cluster);
-    let place = cluster.dir.path().join("last-backup");
-    cluster.ok(&format!("backup create {}", place.display()));
-    cluster.ok(&format!("backup verify {}", place.display()));
+    let backup_dir = cluster.dir.path().join("last-backup");
+    cluster.ok(&format!("backup create {}", backup_dir.display()));
+    cluster.ok(&format!("backup verify {}", backup_dir.display()));
 
     cluster.ok("topic create filler");
     let applied = cluster.status_of(0).unwrap()["applied_index"].as_u64();
@@ -51,7 +51,9 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     wait_for("the log shrinks on every node", || {
         fill(cluster, "filler");
         let has_shrunk = |node| {
-            cluster.status_of(node).is_some_and(|it| it["message_first_index"].as_u64() > applied)
+            cluster
+                .status_of(node)
+                .is_some_and(|status| status["message_first_index"].as_u64() > applied)
         };
         (0..3).all(has_shrunk).then_some(())
     });
@@ -67,7 +69,7 @@ fn bodies(messages: &[Value]) -> BTreeSet<&str> {
     messages.iter().map(|message| message["body"].as_str().unwrap()).collect()
 }
 
-fn lead(cluster: &Cluster, id: u64) {
+fn make_leader(cluster: &Cluster, id: u64) {
     let transfer = format!("cluster transfer-leader --to {id}");
     wait_for("the node is the leader", || {
         (cluster.nodes[cluster.leader()].id == id || cluster.cli(&transfer).code() == 0)
@@ -77,13 +79,13 @@ fn lead(cluster: &Cluster, id: u64) {
 
 fn wait_for_equal_states(cluster: &Cluster) {
     wait_for("the state hashes are equal", || {
-        let broker_group = cluster.broker_group_of(cluster.leader());
+        let broker_group = cluster.group_status(cluster.leader());
         let members = broker_group["members"].as_array()?;
         let state =
             |member: &Value| (member["applied_index"].clone(), member["state_hash"].clone());
         members
             .iter()
-            .all(|it| !it["state_hash"].is_null() && state(it) == state(&members[0]))
+            .all(|member| !member["state_hash"].is_null() && state(member) == state(&members[0]))
             .then_some(())
     });
 }
@@ -98,7 +100,7 @@ fn fill(cluster: &Cluster, topic: &str) {
 /// its own entry.
 fn start(count: u64, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(count);
-    cluster.options = options.iter().map(|it| it.to_string()).collect();
+    cluster.options = options.iter().map(|option| option.to_string()).collect();
     (0..count as usize).for_each(|node| cluster.run(node));
     cluster.wait_for_voters(&Vec::from_iter(1..=count));
     cluster.ok("topic create orders --queues 1");
@@ -115,7 +117,7 @@ fn start(count: u64, options: &[&str]) -> Cluster {
 fn corrupt(data: &Path, text: &str) -> u64 {
     let mut found = None;
     inspect(&data.join("log"), |entry| {
-        if entry.body.windows(text.len()).any(|it| it == text.as_bytes()) {
+        if entry.body.windows(text.len()).any(|window| window == text.as_bytes()) {
             found.get_or_insert(entry);
         }
     })
@@ -128,7 +130,7 @@ fn corrupt(data: &Path, text: &str) -> u64 {
 }
 
 /// Returns the command that executes the recovery of which `report` is the dry run.
-fn executing(recover: &str, report: &Value) -> String {
+fn execute_command(recover: &str, report: &Value) -> String {
     format!("{recover} --execute --group-id {}", report["group_id"].as_str().unwrap())
 }
 
@@ -149,13 +151,13 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
     assert_eq!(report["missing_entries"], json!([{"first_index": index, "last_index": index}]));
     let lost = json!([{"topic": "orders", "lite_topic": null, "queue_id": 0, "first_offset": 2, "count": 1}]);
     assert_eq!(report["lost_messages"], lost);
-    let rejected = cluster.cli(&executing(&recover, &report));
+    let rejected = cluster.cli(&execute_command(&recover, &report));
     assert!(
         rejected.code() == 1 && rejected.err().contains("--accept-damage"),
         "{}",
         rejected.err()
     );
-    let done = cluster.ok(&format!("{} --accept-damage", executing(&recover, &report)));
+    let done = cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &report)));
     for name in ["log", "state"] {
         let kept = Path::new(done["replaced"].as_str().unwrap()).join(name);
         assert!(
@@ -175,7 +177,7 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
     assert!(
         metrics
             .lines()
-            .any(|it| it.starts_with("raftmq_lost_messages_total{") && it.ends_with(" 1"))
+            .any(|line| line.starts_with("raftmq_lost_messages_total{") && line.ends_with(" 1"))
     );
     let received =
         client("message receive orders --group readers --count 4", &cluster.nodes[0].client());
@@ -184,7 +186,7 @@ fn one_corrupt_entry_loses_one_message_and_the_sources_stay_unchanged() {
 }
 
 #[test]
-fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
+fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
     let mut cluster = start(1, &[]);
     // Kill the node, so that its state store is not flushed.
     cluster.nodes[0].kill();
@@ -192,7 +194,7 @@ fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
     let recover = format!("cluster recover --data-dir {}", cluster.nodes[0].dir.display());
     let report = cluster.ok(&recover);
     assert_eq!(report["unknown_entries"], json!([{"first_index": index, "last_index": index}]));
-    cluster.ok(&format!("{} --accept-damage", executing(&recover, &report)));
+    cluster.ok(&format!("{} --accept-damage", execute_command(&recover, &report)));
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     assert_eq!(
@@ -203,7 +205,7 @@ fn a_corrupt_entry_that_was_never_applied_does_not_take_the_later_ones() {
 }
 
 #[test]
-fn a_shortened_log_without_any_state_needs_a_backup() {
+fn trimmed_log_without_a_state_store_needs_a_backup() {
     let mut cluster = start(1, &SMALL_LOG);
     wait_for("the log shrinks", || {
         fill(&cluster, "orders");
@@ -219,16 +221,16 @@ fn a_shortened_log_without_any_state_needs_a_backup() {
 }
 
 #[test]
-fn corrupt_sources_complete_each_other() {
+fn recovery_merges_intact_entries_from_corrupt_sources() {
     let mut cluster = start(3, &[]);
-    let (sent, place) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));
-    cluster.ok(&format!("backup create {}", place.display()));
+    let (sent, backup_dir) = (messages(&cluster, "orders"), cluster.dir.path().join("backups"));
+    cluster.ok(&format!("backup create {}", backup_dir.display()));
     for body in ["order-5", "order-6", "order-7"] {
         client(&format!("message send orders {body}"), &cluster.nodes[0].client());
     }
     wait_for_equal_states(&cluster);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    let mut recover = format!("cluster recover --backup {}", place.display());
+    let mut recover = format!("cluster recover --backup {}", backup_dir.display());
     for (node, body) in [(0, "order-5"), (1, "order-6")] {
         let data = &cluster.nodes[node].dir;
         corrupt(data, body);
@@ -240,7 +242,7 @@ fn corrupt_sources_complete_each_other() {
     recover += &format!(" --into {}", cluster.nodes[node].dir.display());
     let report = cluster.ok(&recover);
     assert_eq!(report["is_damaged"], false, "{report}");
-    cluster.ok(&executing(&recover, &report));
+    cluster.ok(&execute_command(&recover, &report));
     cluster.run(node);
     cluster.wait_for_voters(&[4]);
     let recovered = messages(&cluster, "orders");
@@ -284,11 +286,11 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
 }
 
 #[test]
-fn a_node_with_a_wrong_state_rebuilds_it() {
+fn node_with_a_diverged_state_store_rebuilds_it() {
     let mut cluster = start(3, &[]);
-    let (sent, wrong) = (messages(&cluster, "orders"), cluster.follower());
-    cluster.nodes[wrong].stop();
-    let store = StateStore::open(&cluster.nodes[wrong].dir.join("state")).unwrap();
+    let (sent, diverged) = (messages(&cluster, "orders"), cluster.follower());
+    cluster.nodes[diverged].stop();
+    let store = StateStore::open(&cluster.nodes[diverged].dir.join("state")).unwrap();
     let mut batch = store.batch(store.applied().state_hash);
     // This key range holds the index entries of all queues.
     batch.delete_range(&[3], &[4]);
@@ -296,11 +298,11 @@ fn a_node_with_a_wrong_state_rebuilds_it() {
     store.flush().unwrap();
     drop(store);
 
-    cluster.run(wrong);
-    wait_for("the node has started", || cluster.status_of(wrong));
+    cluster.run(diverged);
+    wait_for("the node has started", || cluster.status_of(diverged));
     wait_for_equal_states(&cluster);
-    assert_eq!(cluster.nodes[wrong].counter("raftmq_state_rebuilds_total"), 1);
-    lead(&cluster, cluster.nodes[wrong].id);
+    assert_eq!(cluster.nodes[diverged].counter("raftmq_state_rebuilds_total"), 1);
+    make_leader(&cluster, cluster.nodes[diverged].id);
     assert_eq!(messages(&cluster, "orders"), sent);
 }
 
@@ -330,7 +332,7 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
         cluster.nodes[node].log().contains("is an older copy").then_some(())
     });
     let is_replaced =
-        || cluster.nodes.iter().any(|it| it.log().contains("came back with another disk"));
+        || cluster.nodes.iter().any(|node| node.log().contains("came back with another disk"));
     wait_for("the node has a new identity", || is_replaced().then_some(()));
     cluster.wait_for_voters(&[1, 2, 3]);
     wait_for_equal_states(&cluster);

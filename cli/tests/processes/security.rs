@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 
-use raftmq_listener::Caller;
+use raftmq_listener::ConnectionInfo;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::signature::Credentials;
@@ -18,28 +18,28 @@ use serde_json::Value;
 use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
-use crate::cluster::Outcome;
+use crate::cluster::OutputExt;
 use crate::cluster::command;
 use crate::cluster::new_host;
 use crate::cluster::wait_for;
 
 /// Creates or renews the certificate `node`, which all nodes share in these tests.
 fn init_security(directory: &str) {
-    let made = command(&["init-security", "node", "--directory", directory])
+    let output = command(&["init-security", "node", "--directory", directory])
         // The command must work when the CA named in the environment is the one to be recreated.
         .env("RAFTMQ_TLS_CA", "/nonexistent")
         .output()
         .unwrap();
-    assert!(made.status.success(), "{}", made.err());
+    assert!(output.status.success(), "{}", output.err());
 }
 
 #[test]
-fn a_group_is_switched_to_tls_node_by_node_and_renews_its_certificates() {
+fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     let mut cluster = Cluster::start(3);
     let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
     init_security(&directory);
     let file = |name: &str| format!("{directory}/{name}");
-    cluster.variables = vec![
+    cluster.cli_env = vec![
         ("RAFTMQ_TLS_CA", file("ca.crt")),
         ("RAFTMQ_TLS_CERTIFICATE", file("operator.crt")),
         ("RAFTMQ_TLS_KEY", file("operator.key")),
@@ -60,9 +60,9 @@ fn a_group_is_switched_to_tls_node_by_node_and_renews_its_certificates() {
         }
     }
 
-    let variables = std::mem::take(&mut cluster.variables);
+    let variables = std::mem::take(&mut cluster.cli_env);
     assert!(!cluster.cli("cluster status").status.success(), "a certificate must be required");
-    cluster.variables = variables;
+    cluster.cli_env = variables;
     cluster.ok("cluster status");
 
     init_security(&directory);
@@ -79,7 +79,7 @@ fn a_group_is_switched_to_tls_node_by_node_and_renews_its_certificates() {
 }
 
 #[test]
-fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another() {
+fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     let mut cluster = Cluster::new(1);
     let directory = cluster.dir.path().join("security").to_str().unwrap().to_owned();
     init_security(&directory);
@@ -91,16 +91,16 @@ fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another(
         "--plaintext=everybody".to_owned(),
     ];
     let mut name_servers = Cluster::new(1);
-    let relay = &mut name_servers.nodes[0];
-    let (name_server, http) = (relay.client(), relay.http());
+    let name_server_node = &mut name_servers.nodes[0];
+    let (name_server, http) = (name_server_node.client(), name_server_node.http());
     let mut start = command(&["namesrv", "--listen", &name_server, "--http-listen", &http]);
     start.args(&tls);
-    relay.spawn(start);
+    name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
     cluster.options =
         ["--require-auth=true", "--first-user=admin:key-of-admin"].map(str::to_owned).into();
     cluster.options.extend(tls);
-    cluster.variables = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
+    cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     let [allowed, other] = [(); 2].map(|()| new_host().parse::<IpAddr>().unwrap());
@@ -120,7 +120,7 @@ fn a_relayed_call_has_the_address_of_its_client_and_no_client_can_claim_another(
         // In the first iteration, the broker can only have this address from the name server.
         wait_for("the audit log names the client", || {
             let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
-            log.lines().any(|it| it.contains("refused") && it.contains(&from)).then_some(())
+            log.lines().any(|line| line.contains("refused") && line.contains(&from)).then_some(())
         });
     }
 }
@@ -140,10 +140,10 @@ async fn send(server: &str, from: IpAddr, claimed: IpAddr) -> Option<Code> {
     let mut request = tonic::Request::new(v2::SendMessageRequest { messages: vec![message] });
     let headers = request.metadata_mut();
     headers.insert("x-mq-client-id", "shop@1".parse().unwrap());
-    headers.insert(Caller::ADDRESS_HEADER, format!("{claimed}:1").parse().unwrap());
+    headers.insert(ConnectionInfo::ADDRESS_HEADER, format!("{claimed}:1").parse().unwrap());
     "shop:key-of-shop".parse::<Credentials>().unwrap().sign(headers);
-    let answer = MessagingServiceClient::new(channel).send_message(request).await.ok()?;
-    Some(answer.into_inner().status?.code())
+    let response = MessagingServiceClient::new(channel).send_message(request).await.ok()?;
+    Some(response.into_inner().status?.code())
 }
 
 /// Starts one node that requires authentication. Commands authenticate as its first user.
@@ -151,33 +151,34 @@ fn start_with_first_user() -> Cluster {
     let mut cluster = Cluster::new(1);
     cluster.options =
         ["--require-auth=true", "--first-user=admin:not-for-logs"].map(str::to_owned).into();
-    cluster.variables = vec![("RAFTMQ_FIRST_USER", "admin:not-for-logs".to_owned())];
+    cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:not-for-logs".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster
 }
 
 #[test]
-fn commands_in_the_environment_of_a_broker_sign_as_its_first_user() {
+fn commands_authenticate_with_the_first_user_variable() {
     let mut cluster = start_with_first_user();
-    cluster.variables.clear();
+    cluster.cli_env.clear();
     assert!(!cluster.cli("cluster status").status.success(), "an unsigned request must fail");
 }
 
 #[test]
-fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
+fn audit_log_records_changes_and_rejections_but_no_secrets() {
     let mut cluster = start_with_first_user();
     cluster.ok("user create shop --secret-key not-for-logs-either");
     let keys = [("RAFTMQ_ACCESS_KEY", "shop"), ("RAFTMQ_SECRET_KEY", "not-for-logs-either")];
-    cluster.variables = keys.map(|(name, value)| (name, value.to_owned())).into();
+    cluster.cli_env = keys.map(|(name, value)| (name, value.to_owned())).into();
     wait_for("the user is authenticated but not authorized", || {
         cluster.cli("topic create t").err().contains("user shop needs Create").then_some(())
     });
     // RocketMQ's admin tools send this request to make a client consume a message.
     let admin: Credentials = "admin:not-for-logs".parse().unwrap();
-    let give = Frame::request(codes::CONSUME_MESSAGE_DIRECTLY).with("clientId", "some-client");
+    let consume_directly =
+        Frame::request(codes::CONSUME_MESSAGE_DIRECTLY).with("clientId", "some-client");
     let mut connection = TcpStream::connect(cluster.nodes[0].client()).unwrap();
-    connection.write_all(&admin.sign_frame(give).encode()).unwrap();
+    connection.write_all(&admin.sign_frame(consume_directly).encode()).unwrap();
     connection.read_exact(&mut [0]).unwrap();
     for texts in [
         &["audit", "done", "admin", "create_user", "shop"][..],
@@ -186,7 +187,7 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
     ] {
         wait_for(&format!("the log contains {texts:?}"), || {
             let log = cluster.nodes[0].log();
-            log.lines().any(|line| texts.iter().all(|it| line.contains(it))).then_some(())
+            log.lines().any(|line| texts.iter().all(|text| line.contains(text))).then_some(())
         });
     }
     let log = cluster.nodes[0].log();
@@ -220,17 +221,19 @@ fn the_log_tells_what_operators_did_and_who_was_refused_but_no_secrets() {
 fn a_recall_in_the_console_is_in_the_audit_log() {
     let cluster = Cluster::start(1);
     cluster.ok("topic create reminders --type delay");
-    let ask = |path: &str, body: &str| {
+    let post = |path: &str, body: &str| {
         let request = format!("POST /v1/topics/reminders/messages{path}");
-        let answer = cluster.nodes[0].http_request(&request, body);
-        let (_, json) = answer.split_once("\r\n\r\n").unwrap();
+        let response = cluster.nodes[0].http_request(&request, body);
+        let (_, json) = response.split_once("\r\n\r\n").unwrap();
         serde_json::from_str::<Value>(json).unwrap()
     };
-    let sent = ask("?delay_ms=3600000", "later");
+    let sent = post("?delay_ms=3600000", "later");
     let recall = serde_json::json!({ "recall_handle": sent["recall_handle"] });
-    assert_eq!(ask("/recall", &recall.to_string())["message_id"], sent["message_id"]);
+    assert_eq!(post("/recall", &recall.to_string())["message_id"], sent["message_id"]);
     wait_for("the recall is in the audit log", || {
         let log = cluster.nodes[0].log();
-        log.lines().any(|it| it.contains("audit") && it.contains("recall_message")).then_some(())
+        log.lines()
+            .any(|line| line.contains("audit") && line.contains("recall_message"))
+            .then_some(())
     });
 }

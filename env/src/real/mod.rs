@@ -1,9 +1,9 @@
 //! The production environment, backed by the standard library, tokio and RocksDB.
 
-mod tables;
+mod kv_store;
 
-pub use self::tables::Tables;
-pub use self::tables::Writes;
+pub use self::kv_store::KvBatch;
+pub use self::kv_store::KvStore;
 
 /// Files and directories.
 pub mod fs {
@@ -70,7 +70,7 @@ pub mod time {
     }
 
     /// Returns the CPU time that the current thread has used.
-    pub fn of_thread() -> Duration {
+    pub fn thread_cpu_time() -> Duration {
         let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
     }
@@ -93,7 +93,7 @@ pub mod task {
     pub use tokio::task::spawn_blocking;
 
     /// Runs a future that performs blocking file reads on tokio's blocking thread pool.
-    pub fn spawn_reading<F>(future: F) -> tokio::task::JoinHandle<F::Output>
+    pub fn spawn_blocking_future<F>(future: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
@@ -133,7 +133,7 @@ pub mod task {
         match &*THREADS {
             Ok(threads) => threads.spawn_blocking(move || threads.block_on(future)),
             // The transfer runtime could not be created, for lack of threads or file descriptors.
-            Err(_) => spawn_reading(future),
+            Err(_) => spawn_blocking_future(future),
         }
     }
 
@@ -151,25 +151,25 @@ pub mod task {
     }
 
     /// Drops a large value on a background thread.
-    pub fn drop_elsewhere<T: Send + 'static>(large: T) {
+    pub fn drop_in_background<T: Send + 'static>(large: T) {
         // If no thread can be spawned, the value is dropped on the current thread.
         let _ = std::thread::Builder::new().name("drop".to_owned()).spawn(move || drop(large));
     }
 
-    /// The maximum time to wait for in-progress work when a [`Threads`] is dropped.
-    const LAST_WORK_MAX: Duration = Duration::from_secs(10);
+    /// The maximum time to wait for in-progress work when a [`DedicatedRuntime`] is dropped.
+    const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
     /// The maximum time for which sockets and timers go unpolled while a worker thread is blocked.
-    const UNHEARD_MAX: Duration = Duration::from_millis(100);
+    const DRIVER_WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
     /// A dedicated runtime for tasks that must not queue behind other work. Dropping it stops its
     /// threads and waits for them, because RocksDB crashes if a thread uses it while the process
     /// exits.
-    pub struct Threads {
+    pub struct DedicatedRuntime {
         handle: Handle,
         runtime: Option<tokio::runtime::Runtime>,
     }
 
-    impl Threads {
+    impl DedicatedRuntime {
         /// Starts `count` worker threads named `name`. Must be called within a tokio runtime.
         ///
         /// # Errors
@@ -182,7 +182,7 @@ pub mod task {
                 .on_thread_start(|| set_perf_stats(PerfStatsLevel::Disable))
                 .enable_all()
                 .build()?;
-            spawn(keep_listening(runtime.handle().clone()));
+            spawn(wake_driver_periodically(runtime.handle().clone()));
             Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
         }
 
@@ -192,13 +192,14 @@ pub mod task {
         }
     }
 
-    impl Drop for Threads {
+    impl Drop for DedicatedRuntime {
         fn drop(&mut self) {
             let Some(runtime) = self.runtime.take() else { return };
             // Shut down on a separate thread, because tokio does not allow a task to block on a
             // runtime's shutdown.
-            let ended = std::thread::spawn(move || runtime.shutdown_timeout(LAST_WORK_MAX)).join();
-            if ended.is_err() {
+            let joined =
+                std::thread::spawn(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT)).join();
+            if joined.is_err() {
                 tracing::warn!("failed to shut down a dedicated runtime cleanly");
             }
         }
@@ -208,13 +209,13 @@ pub mod task {
     /// another worker is blocked. When the worker that polled the I/O driver starts a task, tokio
     /// does not wake a replacement, and the other workers sleep until a task is spawned from
     /// outside.
-    async fn keep_listening(threads: Handle) {
+    async fn wake_driver_periodically(runtime: Handle) {
         loop {
-            let listening = threads.spawn(async {});
-            tokio::time::sleep(UNHEARD_MAX).await;
+            let wakeup = runtime.spawn(async {});
+            tokio::time::sleep(DRIVER_WAKE_INTERVAL).await;
             // The task is awaited only after it has normally finished, so that its completion
             // causes no extra wake-up. An error means that the runtime has shut down.
-            if listening.await.is_err() {
+            if wakeup.await.is_err() {
                 return;
             }
         }
@@ -237,17 +238,17 @@ pub mod task {
         fn work(&mut self, batch: Vec<Self::Item>) -> bool;
     }
 
-    /// Creates a queue for up to `length` items. The worker is started separately, because it may
+    /// Creates a queue for up to `capacity` items. The worker is started separately, because it may
     /// need the sender.
-    pub fn queue<T>(length: usize) -> (Sender<T>, Queue<T>) {
-        let (sender, receiver) = mpsc::sync_channel(length);
-        (sender, Queue { receiver, length })
+    pub fn queue<T>(capacity: usize) -> (Sender<T>, Queue<T>) {
+        let (sender, receiver) = mpsc::sync_channel(capacity);
+        (sender, Queue { receiver, capacity })
     }
 
     /// The receiving half of a worker's queue.
     pub struct Queue<T> {
         receiver: mpsc::Receiver<T>,
-        length: usize,
+        capacity: usize,
     }
 
     impl<T: Send + 'static> Queue<T> {
@@ -274,7 +275,7 @@ pub mod task {
                 },
                 None => self.receiver.recv().ok()?,
             };
-            Some(iter::once(first).chain(self.receiver.try_iter()).take(self.length).collect())
+            Some(iter::once(first).chain(self.receiver.try_iter()).take(self.capacity).collect())
         }
     }
 
@@ -284,7 +285,7 @@ pub mod task {
 
         /// Spawned tasks matter because an HTTP client drives each connection in a separate task.
         #[tokio::test]
-        async fn a_transfer_and_its_tasks_run_on_threads_of_their_own() {
+        async fn transfer_and_its_spawned_tasks_run_on_transfer_threads() {
             let name = || std::thread::current().name().map(str::to_owned);
             let names = async move { [name(), spawn(async move { name() }).await.unwrap()] };
             for name in spawn_transfer(names).await.unwrap() {
@@ -293,20 +294,20 @@ pub mod task {
         }
 
         #[tokio::test]
-        async fn while_one_thread_waits_in_a_call_another_one_listens() {
-            let threads = Threads::new("test", 2).unwrap();
-            let (end, until_end) = mpsc::channel::<()>();
-            let call = threads.handle().spawn(async move {
+        async fn timers_fire_while_one_worker_is_blocked() {
+            let threads = DedicatedRuntime::new("test", 2).unwrap();
+            let (unblock, unblocked) = mpsc::channel::<()>();
+            let blocked = threads.handle().spawn(async move {
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 // The timeout keeps the test from hanging if the other timer never fires.
-                until_end.recv_timeout(Duration::from_secs(20))
+                unblocked.recv_timeout(Duration::from_secs(20))
             });
             let timer = threads.handle().spawn(async {
                 tokio::time::sleep(Duration::from_millis(60)).await;
             });
             timer.await.unwrap();
-            assert!(!call.is_finished());
-            drop(end);
+            assert!(!blocked.is_finished());
+            drop(unblock);
         }
     }
 }
@@ -318,8 +319,8 @@ pub mod net {
     /// Returns a gRPC channel that connects on first use.
     pub use raftmq_listener::channel as connect_lazy;
     /// Returns a lazily connected, CRC-protected gRPC channel for forwarding client requests.
-    pub use raftmq_listener::checked_channel as connect_checked;
-    pub use raftmq_listener::first_certificate_to_end;
+    pub use raftmq_listener::crc_channel as connect_checked;
+    pub use raftmq_listener::earliest_certificate_expiry;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::Channel;
@@ -339,19 +340,19 @@ pub mod net {
     }
 
     /// Protects the connection on which `request` arrived from eviction when the port is full.
-    pub fn keep_connection<T>(request: &tonic::Request<T>) {
-        raftmq_listener::Caller::keep(request);
+    pub fn protect_connection<T>(request: &tonic::Request<T>) {
+        raftmq_listener::ConnectionInfo::protect(request);
     }
 
     /// Returns `service` unchanged. In the simulation, where nodes share a process, this binds the
     /// service to the current node.
-    pub fn of_this_node<S>(service: S) -> S {
+    pub fn bind_service_to_node<S>(service: S) -> S {
         service
     }
 
     /// Returns `stream` unchanged. In the simulation, this binds a stream that a connection polls
     /// to the current node.
-    pub fn stream_of_this_node<S>(stream: S) -> S {
+    pub fn bind_stream_to_node<S>(stream: S) -> S {
         stream
     }
 }
@@ -367,8 +368,8 @@ impl<T> PerNode<T> {
         Self(value)
     }
 
-    /// Calls `use_it` with the current node's value.
-    pub fn with<R>(&self, use_it: impl FnOnce(&T) -> R) -> R {
-        use_it(&self.0)
+    /// Calls `f` with the current node's value.
+    pub fn with<R>(&self, f: impl FnOnce(&T) -> R) -> R {
+        f(&self.0)
     }
 }

@@ -60,7 +60,7 @@ pub struct Faults {
     pub flush_us: (u64, u64),
     /// The minimum and maximum latency of creating, renaming, linking or removing a file, in
     /// microseconds. It models the cost of realistic data sizes, which the simulation lacks.
-    pub name_us: (u64, u64),
+    pub directory_op_us: (u64, u64),
     /// The latency of reading one KiB, in microseconds.
     pub read_us: u64,
     /// The latency of a state store checkpoint, in microseconds. It models RocksDB flushing its
@@ -76,12 +76,12 @@ type Directory = Arc<Mutex<Entries>>;
 
 #[derive(Default)]
 pub(super) struct Entries {
-    live: BTreeMap<String, Node>,
-    durable: BTreeMap<String, Node>,
+    live: BTreeMap<String, Inode>,
+    durable: BTreeMap<String, Inode>,
 }
 
 #[derive(Clone)]
-pub(super) enum Node {
+pub(super) enum Inode {
     File(Arc<Mutex<Content>>),
     Directory(Directory),
 }
@@ -99,7 +99,7 @@ pub(super) struct Content {
 struct Change {
     directory: Directory,
     name: String,
-    to: Option<Node>,
+    to: Option<Inode>,
 }
 
 fn not_found() -> io::Error {
@@ -108,19 +108,19 @@ fn not_found() -> io::Error {
 
 /// Checks that a rename may replace `replaced`: a file can replace a file, and a directory can
 /// replace an empty directory.
-fn check_replaces(node: &Node, replaced: &Node) -> io::Result<()> {
+fn check_replaces(node: &Inode, replaced: &Inode) -> io::Result<()> {
     match (node, replaced) {
-        (Node::File(_), Node::File(_)) => Ok(()),
-        (Node::File(_), Node::Directory(_)) => Err(io::ErrorKind::IsADirectory.into()),
-        (Node::Directory(_), Node::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
-        (Node::Directory(_), Node::Directory(replaced)) if replaced.lock().live.is_empty() => {
+        (Inode::File(_), Inode::File(_)) => Ok(()),
+        (Inode::File(_), Inode::Directory(_)) => Err(io::ErrorKind::IsADirectory.into()),
+        (Inode::Directory(_), Inode::File(_)) => Err(io::ErrorKind::NotADirectory.into()),
+        (Inode::Directory(_), Inode::Directory(replaced)) if replaced.lock().live.is_empty() => {
             Ok(())
         }
-        (Node::Directory(_), Node::Directory(_)) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
+        (Inode::Directory(_), Inode::Directory(_)) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
     }
 }
 
-fn gone() -> io::Error {
+fn process_dead_error() -> io::Error {
     io::Error::other("the simulated process is dead")
 }
 
@@ -161,8 +161,8 @@ impl Disk {
         let lost = journal.len() - kept;
         journal.into_iter().take(kept).for_each(commit);
         let mut counts = (0, 0);
-        settle(&state.root, &mut counts);
-        trace::note(format_args!(
+        apply_power_loss(&state.root, &mut counts);
+        trace::record(format_args!(
             "power loss: {lost} directory changes lost, {} dirty files, {} of them partly kept",
             counts.0, counts.1
         ));
@@ -191,14 +191,14 @@ impl Disk {
         read: impl FnOnce(&[u8]) -> R,
     ) -> Option<R> {
         let found = self.durable_directory(directory)?.lock().durable.get(name).cloned();
-        let Some(Node::File(file)) = found else { return None };
+        let Some(Inode::File(file)) = found else { return None };
         let file = file.lock();
         Some(read(&file.synced[..file.synced.len().min(file.data.len())]))
     }
 
     fn durable_directory(&self, name: &str) -> Option<Directory> {
         match self.0.lock().root.lock().durable.get(name) {
-            Some(Node::Directory(directory)) => Some(directory.clone()),
+            Some(Inode::Directory(directory)) => Some(directory.clone()),
             _ => None,
         }
     }
@@ -224,7 +224,7 @@ impl Disk {
         let mut directory = directory.lock();
         directory.live.remove(&name).ok_or_else(not_found)?;
         directory.durable.remove(&name);
-        trace::note(format_args!("{} disappears from a disk", path.display()));
+        trace::record(format_args!("{} disappears from a disk", path.display()));
         Ok(())
     }
 
@@ -232,43 +232,43 @@ impl Disk {
     ///
     /// # Errors
     /// Returns `NotFound` if the file does not exist or `offset` is out of range.
-    pub fn flip(&self, path: &Path, offset: usize) -> io::Result<()> {
-        let Node::File(file) = self.find(path)? else { return Err(not_found()) };
+    pub fn flip_bit(&self, path: &Path, offset: usize) -> io::Result<()> {
+        let Inode::File(file) = self.find(path)? else { return Err(not_found()) };
         let mut file = file.lock();
         let file = &mut *file;
         for bytes in [&mut file.data, &mut file.synced] {
             *bytes.get_mut(offset).ok_or_else(not_found)? ^= 0x10;
         }
-        trace::note(format_args!("byte {offset} of {} is corrupted on a disk", path.display()));
+        trace::record(format_args!("byte {offset} of {} is corrupted on a disk", path.display()));
         Ok(())
     }
 
     fn wait_for_flush(&self) {
         let (low, high) = self.0.lock().faults.flush_us;
         if high > 0 {
-            thread::pass(draw().micros(low, high));
+            thread::sleep(draw().micros(low, high));
         }
         while self.0.lock().faults.hangs {
-            thread::pass(Duration::from_millis(50));
+            thread::sleep(Duration::from_millis(50));
         }
     }
 
-    fn wait_for_name(&self) {
-        let (low, high) = self.0.lock().faults.name_us;
+    fn wait_for_directory_op(&self) {
+        let (low, high) = self.0.lock().faults.directory_op_us;
         if high > 0 {
-            thread::pass(draw().micros(low, high));
+            thread::sleep(draw().micros(low, high));
         }
     }
 
     pub(super) fn wait_for_checkpoint(&self) {
         let checkpoint_us = self.0.lock().faults.checkpoint_us;
-        thread::pass(Duration::from_micros(checkpoint_us));
+        thread::sleep(Duration::from_micros(checkpoint_us));
     }
 
     /// Waits for the simulated latency of reading `count` bytes.
     pub(super) fn wait_for_read(&self, count: usize) {
         let read_us = self.0.lock().faults.read_us;
-        thread::pass(Duration::from_micros(read_us * count as u64 / 1024));
+        thread::sleep(Duration::from_micros(read_us * count as u64 / 1024));
     }
 
     /// Reserves `count` more bytes, or fails with `StorageFull`.
@@ -287,9 +287,9 @@ impl Disk {
     }
 
     /// Counts a modifying operation, and kills `process` if the injected crash is due.
-    fn change(&self, process: &Process) -> io::Result<()> {
+    fn count_change(&self, process: &Process) -> io::Result<()> {
         if process.is_dead() {
-            return Err(gone());
+            return Err(process_dead_error());
         }
         let dies = {
             let mut state = self.0.lock();
@@ -298,7 +298,7 @@ impl Disk {
         };
         if dies {
             process.kill("injected crash at a disk operation");
-            return Err(gone());
+            return Err(process_dead_error());
         }
         Ok(())
     }
@@ -307,16 +307,16 @@ impl Disk {
         let name = path.file_name().ok_or_else(not_found)?.to_string_lossy().into_owned();
         let parent = path.parent().unwrap_or(Path::new(""));
         match self.find(parent)? {
-            Node::Directory(directory) => Ok((directory, name)),
-            Node::File(_) => Err(not_found()),
+            Inode::Directory(directory) => Ok((directory, name)),
+            Inode::File(_) => Err(not_found()),
         }
     }
 
-    pub(super) fn find(&self, path: &Path) -> io::Result<Node> {
-        let mut node = Node::Directory(self.0.lock().root.clone());
+    pub(super) fn find(&self, path: &Path) -> io::Result<Inode> {
+        let mut node = Inode::Directory(self.0.lock().root.clone());
         for part in path.components() {
             let Component::Normal(name) = part else { continue };
-            let Node::Directory(directory) = node else { return Err(not_found()) };
+            let Inode::Directory(directory) = node else { return Err(not_found()) };
             let found = directory.lock().live.get(&*name.to_string_lossy()).cloned();
             node = found.ok_or_else(not_found)?;
         }
@@ -334,19 +334,19 @@ impl Disk {
         self.0.lock().journal.push(changes);
     }
 
-    pub(super) fn put(&self, process: &Process, path: &Path, node: Node) -> io::Result<()> {
-        self.wait_for_name();
-        self.change(process)?;
-        trace::note(format_args!("{process:?} creates {}", path.display()));
+    pub(super) fn put(&self, process: &Process, path: &Path, node: Inode) -> io::Result<()> {
+        self.wait_for_directory_op();
+        self.count_change(process)?;
+        trace::record(format_args!("{process:?} creates {}", path.display()));
         let (directory, name) = self.parent(path)?;
         self.set(vec![Change { directory, name, to: Some(node) }]);
         Ok(())
     }
 
     pub(super) fn remove(&self, process: &Process, path: &Path) -> io::Result<()> {
-        self.wait_for_name();
-        self.change(process)?;
-        trace::note(format_args!("{process:?} removes {}", path.display()));
+        self.wait_for_directory_op();
+        self.count_change(process)?;
+        trace::record(format_args!("{process:?} removes {}", path.display()));
         self.find(path)?;
         let (directory, name) = self.parent(path)?;
         self.set(vec![Change { directory, name, to: None }]);
@@ -354,9 +354,9 @@ impl Disk {
     }
 
     pub(super) fn rename(&self, process: &Process, from: &Path, to: &Path) -> io::Result<()> {
-        self.wait_for_name();
-        self.change(process)?;
-        trace::note(format_args!("{process:?} renames {} to {}", from.display(), to.display()));
+        self.wait_for_directory_op();
+        self.count_change(process)?;
+        trace::record(format_args!("{process:?} renames {} to {}", from.display(), to.display()));
         let node = self.find(from)?;
         if let Ok(replaced) = self.find(to) {
             check_replaces(&node, &replaced)?;
@@ -372,8 +372,8 @@ impl Disk {
 
     pub(super) fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         match self.find(path)? {
-            Node::Directory(directory) => Ok(directory.lock().live.keys().cloned().collect()),
-            Node::File(_) => Err(not_found()),
+            Inode::Directory(directory) => Ok(directory.lock().live.keys().cloned().collect()),
+            Inode::File(_) => Err(not_found()),
         }
     }
 
@@ -384,7 +384,7 @@ impl Disk {
         bytes: &[u8],
         offset: u64,
     ) -> io::Result<()> {
-        self.change(process)?;
+        self.count_change(process)?;
         let (start, end) = (offset as usize, offset as usize + bytes.len());
         let before = file.lock().data.len();
         self.allocate(end.saturating_sub(before))?;
@@ -393,7 +393,7 @@ impl Disk {
             file.data.resize(end, 0);
         }
         file.data[start..end].copy_from_slice(bytes);
-        file.touch(start, end);
+        file.mark_dirty(start, end);
         Ok(())
     }
 
@@ -403,32 +403,32 @@ impl Disk {
         file: &Mutex<Content>,
         length: u64,
     ) -> io::Result<()> {
-        self.change(process)?;
+        self.count_change(process)?;
         let (before, length) = (file.lock().data.len(), length as usize);
         self.allocate(length.saturating_sub(before))?;
         let mut file = file.lock();
         file.data.resize(length, 0);
-        file.touch(before.min(length), length);
+        file.mark_dirty(before.min(length), length);
         Ok(())
     }
 
     /// Simulates `fdatasync` or `fsync` on a file or directory.
-    pub(super) fn flush(&self, process: &Process, node: &Node) -> io::Result<()> {
+    pub(super) fn flush(&self, process: &Process, node: &Inode) -> io::Result<()> {
         self.wait_for_flush();
-        self.change(process)?;
+        self.count_change(process)?;
         match node {
-            Node::File(file) => {
+            Inode::File(file) => {
                 let fails = count_down(&mut self.0.lock().faults.fail_flush);
                 let mut file = file.lock();
                 if fails {
                     // Like the kernel, mark the pages as clean although they were not written.
                     file.dirty.clear();
-                    trace::note(format_args!("{process:?} has a failed flush"));
+                    trace::record(format_args!("{process:?} has a failed flush"));
                     return Err(io::Error::other(FAILED_FLUSH));
                 }
                 file.flush();
             }
-            Node::Directory(directory) => {
+            Inode::Directory(directory) => {
                 let mut state = self.0.lock();
                 let touches = |changes: &Vec<Change>| {
                     changes.iter().any(|change| Arc::ptr_eq(&change.directory, directory))
@@ -441,7 +441,7 @@ impl Disk {
     }
 }
 
-impl Node {
+impl Inode {
     pub(super) fn new_file() -> Self {
         Self::File(Arc::default())
     }
@@ -452,7 +452,7 @@ impl Node {
 }
 
 impl Content {
-    fn touch(&mut self, start: usize, end: usize) {
+    fn mark_dirty(&mut self, start: usize, end: usize) {
         self.dirty.extend(start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
         self.modified = Some(super::time::wall());
     }
@@ -466,7 +466,7 @@ impl Content {
 
     /// Replaces the contents with a random outcome of a power loss. `counts` accumulates the number
     /// of dirty files, and the number that kept some unflushed data.
-    fn settle(&mut self, counts: &mut (u64, u64)) {
+    fn apply_power_loss(&mut self, counts: &mut (u64, u64)) {
         if self.synced == self.data {
             self.dirty.clear();
             return;
@@ -480,26 +480,26 @@ impl Content {
             }
             _ => {
                 counts.1 += 1;
-                self.settle_in_part();
+                self.flush_partially();
             }
         }
         self.data.clone_from(&self.synced);
         self.dirty.clear();
     }
 
-    fn settle_in_part(&mut self) {
+    fn flush_partially(&mut self) {
         let (old, new) = (self.synced.len(), self.data.len());
         if new > old {
             let mut end = draw().between(old as u64, new as u64) as usize;
-            if draw().once_in(2) {
+            if draw().one_in(2) {
                 end = (end.next_multiple_of(SECTOR_BYTES)).min(new);
             }
             self.synced.extend_from_slice(&self.data[old..end]);
-        } else if draw().once_in(2) {
+        } else if draw().one_in(2) {
             self.synced.truncate(new);
         }
         for sector in std::mem::take(&mut self.dirty) {
-            if sector * SECTOR_BYTES < old && draw().once_in(2) {
+            if sector * SECTOR_BYTES < old && draw().one_in(2) {
                 let end = old.min(self.data.len()).min(self.synced.len());
                 let (start, end) = (sector * SECTOR_BYTES, end.min((sector + 1) * SECTOR_BYTES));
                 if start < end {
@@ -527,16 +527,16 @@ fn commit(changes: Vec<Change>) {
     }
 }
 
-fn settle(directory: &Directory, counts: &mut (u64, u64)) {
-    let nodes: Vec<Node> = {
+fn apply_power_loss(directory: &Directory, counts: &mut (u64, u64)) {
+    let nodes: Vec<Inode> = {
         let mut entries = directory.lock();
         entries.live = entries.durable.clone();
         entries.live.values().cloned().collect()
     };
     for node in nodes {
         match node {
-            Node::File(file) => file.lock().settle(counts),
-            Node::Directory(directory) => settle(&directory, counts),
+            Inode::File(file) => file.lock().apply_power_loss(counts),
+            Inode::Directory(directory) => apply_power_loss(&directory, counts),
         }
     }
 }
@@ -572,8 +572,8 @@ fn each_file(
     for (name, node) in &directory.lock().live {
         let path = path.join(name);
         match node {
-            Node::File(file) => visit(&path, file),
-            Node::Directory(directory) => each_file(directory, &path, visit),
+            Inode::File(file) => visit(&path, file),
+            Inode::Directory(directory) => each_file(directory, &path, visit),
         }
     }
 }

@@ -5,17 +5,17 @@ use rand::Rng;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-static DRAW: Draw = Draw(Mutex::new(None));
+static RNG: SimRng = SimRng(Mutex::new(None));
 
 /// The random number generator that all parts of a run share.
-pub struct Draw(Mutex<Option<StdRng>>);
+pub struct SimRng(Mutex<Option<StdRng>>);
 
 /// Returns the random number generator of the run.
-pub fn draw() -> &'static Draw {
-    &DRAW
+pub fn draw() -> &'static SimRng {
+    &RNG
 }
 
-impl Draw {
+impl SimRng {
     /// Seeds the generator at the start of a run.
     pub fn seed(&self, seed: u64) {
         *self.0.lock() = Some(StdRng::seed_from_u64(seed));
@@ -27,7 +27,7 @@ impl Draw {
     }
 
     /// Returns `true` with a probability of 1 in `count`.
-    pub fn once_in(&self, count: u64) -> bool {
+    pub fn one_in(&self, count: u64) -> bool {
         self.between(1, count.max(1)) == 1
     }
 
@@ -41,9 +41,9 @@ impl Draw {
         std::time::Duration::from_micros(self.between(low, high))
     }
 
-    fn with<R>(&self, use_it: impl FnOnce(&mut StdRng) -> R) -> R {
+    fn with<R>(&self, f: impl FnOnce(&mut StdRng) -> R) -> R {
         match self.0.lock().as_mut() {
-            Some(rng) => use_it(rng),
+            Some(rng) => f(rng),
             None => panic!("the simulation's random number generator was not seeded"),
         }
     }

@@ -13,13 +13,13 @@ use std::time::SystemTime;
 use std::time::UNIX_EPOCH;
 
 use super::Process;
-use super::disk::Node;
+use super::disk::Inode;
 use super::process::Descriptor;
 
 /// An open file or directory.
 pub struct File {
     process: Process,
-    node: Node,
+    node: Inode,
     position: AtomicU64,
     _descriptor: Descriptor,
 }
@@ -37,14 +37,14 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    fn of(node: &Node) -> Self {
+    fn from_inode(node: &Inode) -> Self {
         match node {
-            Node::File(file) => {
+            Inode::File(file) => {
                 let file = file.lock();
                 let modified = file.modified.unwrap_or(UNIX_EPOCH);
                 Self { is_dir: false, length: file.data.len() as u64, modified }
             }
-            Node::Directory(_) => Self { is_dir: true, length: 0, modified: UNIX_EPOCH },
+            Inode::Directory(_) => Self { is_dir: true, length: 0, modified: UNIX_EPOCH },
         }
     }
 
@@ -75,7 +75,7 @@ pub fn is_same_file(one: &Path, other: &Path) -> io::Result<bool> {
     let (process, one) = locate(one)?;
     let (_, other) = locate(other)?;
     Ok(match (process.disk().find(one)?, process.disk().find(other)?) {
-        (Node::File(one), Node::File(other)) => Arc::ptr_eq(&one, &other),
+        (Inode::File(one), Inode::File(other)) => Arc::ptr_eq(&one, &other),
         _ => false,
     })
 }
@@ -86,18 +86,19 @@ pub fn allocate(_: &Path, _: u64) -> io::Result<()> {
 }
 
 fn locate(path: &Path) -> io::Result<(Process, &Path)> {
-    let (process, rest) = Process::of_path(path)
-        .ok_or_else(|| io::Error::other(format!("{} is not on a simulated disk", path.display())))?;
+    let (process, rest) = Process::from_path(path).ok_or_else(|| {
+        io::Error::other(format!("{} is not on a simulated disk", path.display()))
+    })?;
     if process.is_dead() {
         return Err(io::Error::other("the simulated process is dead"));
     }
     Ok((process, rest))
 }
 
-fn a_file(node: &Node) -> io::Result<&parking_lot::Mutex<super::disk::Content>> {
+fn as_file(node: &Inode) -> io::Result<&parking_lot::Mutex<super::disk::Content>> {
     match node {
-        Node::File(file) => Ok(file),
-        Node::Directory(_) => Err(io::ErrorKind::IsADirectory.into()),
+        Inode::File(file) => Ok(file),
+        Inode::Directory(_) => Err(io::ErrorKind::IsADirectory.into()),
     }
 }
 
@@ -119,7 +120,7 @@ impl File {
     }
 
     pub fn set_len(&self, length: u64) -> io::Result<()> {
-        self.process.disk().set_len(&self.process, a_file(&self.node)?, length)
+        self.process.disk().set_len(&self.process, as_file(&self.node)?, length)
     }
 
     /// Always succeeds, because two processes never share a simulated directory.
@@ -128,12 +129,12 @@ impl File {
     }
 
     pub fn set_modified(&self, time: SystemTime) -> io::Result<()> {
-        a_file(&self.node)?.lock().modified = Some(time);
+        as_file(&self.node)?.lock().modified = Some(time);
         Ok(())
     }
 
     pub fn metadata(&self) -> io::Result<Metadata> {
-        Ok(Metadata::of(&self.node))
+        Ok(Metadata::from_inode(&self.node))
     }
 }
 
@@ -147,7 +148,7 @@ pub trait FileExt {
 impl FileExt for File {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.process.disk().wait_for_read(buffer.len());
-        let file = a_file(&self.node)?.lock();
+        let file = as_file(&self.node)?.lock();
         let rest = file.data.get(offset as usize..).unwrap_or_default();
         let count = buffer.len().min(rest.len());
         buffer[..count].copy_from_slice(&rest[..count]);
@@ -162,7 +163,7 @@ impl FileExt for File {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.process.disk().write_at(&self.process, a_file(&self.node)?, bytes, offset)
+        self.process.disk().write_at(&self.process, as_file(&self.node)?, bytes, offset)
     }
 }
 
@@ -232,7 +233,7 @@ impl OpenOptions {
         let node = match process.disk().find(path) {
             Ok(node) => node,
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.create => {
-                let node = Node::new_file();
+                let node = Inode::new_file();
                 process.disk().put(&process, path, node.clone())?;
                 node
             }
@@ -263,16 +264,16 @@ impl DirEntry {
 }
 
 pub fn read_dir(path: impl AsRef<Path>) -> io::Result<impl Iterator<Item = io::Result<DirEntry>>> {
-    let whole = path.as_ref().to_owned();
-    let (process, path) = locate(&whole)?;
+    let full_path = path.as_ref().to_owned();
+    let (process, path) = locate(&full_path)?;
     let names = process.disk().list(path)?;
-    Ok(names.into_iter().map(move |name| Ok(DirEntry(whole.join(name)))))
+    Ok(names.into_iter().map(move |name| Ok(DirEntry(full_path.join(name)))))
 }
 
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let (process, path) = locate(path.as_ref())?;
     let node = process.disk().find(path)?;
-    let bytes = a_file(&node)?.lock().data.clone();
+    let bytes = as_file(&node)?.lock().data.clone();
     process.disk().wait_for_read(bytes.len());
     Ok(bytes)
 }
@@ -292,7 +293,7 @@ pub fn exists(path: impl AsRef<Path>) -> io::Result<bool> {
 
 pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
     let (process, path) = locate(path.as_ref())?;
-    Ok(Metadata::of(&process.disk().find(path)?))
+    Ok(Metadata::from_inode(&process.disk().find(path)?))
 }
 
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
@@ -303,7 +304,7 @@ pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
 
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let (process, path) = locate(path.as_ref())?;
-    a_file(&process.disk().find(path)?)?;
+    as_file(&process.disk().find(path)?)?;
     process.disk().remove(&process, path)
 }
 
@@ -314,7 +315,7 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
 }
 
 fn remove_tree(process: &Process, path: &Path) -> io::Result<()> {
-    if let Node::Directory(_) = process.disk().find(path)? {
+    if let Inode::Directory(_) = process.disk().find(path)? {
         for name in process.disk().list(path)? {
             remove_tree(process, &path.join(name))?;
         }
@@ -324,11 +325,11 @@ fn remove_tree(process: &Process, path: &Path) -> io::Result<()> {
 
 pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     let (process, path) = locate(path.as_ref())?;
-    let mut made = PathBuf::new();
+    let mut prefix = PathBuf::new();
     for part in path.components() {
-        made.push(part);
-        if process.disk().find(&made).is_err() {
-            process.disk().put(&process, &made, Node::new_directory())?;
+        prefix.push(part);
+        if process.disk().find(&prefix).is_err() {
+            process.disk().put(&process, &prefix, Inode::new_directory())?;
         }
     }
     Ok(())
@@ -341,7 +342,7 @@ pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()>
         return Err(io::ErrorKind::CrossesDevices.into());
     }
     let node = process.disk().find(from)?;
-    a_file(&node)?;
+    as_file(&node)?;
     if process.disk().find(to).is_ok() {
         return Err(io::ErrorKind::AlreadyExists.into());
     }

@@ -16,11 +16,11 @@ pub mod disk;
 mod draw;
 #[allow(dead_code, reason = "mirrors `std::fs`, including items that are currently unused")]
 pub mod fs;
+mod kv_store;
 pub mod net;
 mod per_node;
 mod process;
 pub mod sync;
-mod tables;
 pub mod task;
 mod thread;
 pub mod time;
@@ -28,7 +28,7 @@ pub mod trace;
 
 pub use self::disk::Disk;
 pub use self::draw::draw;
+pub use self::kv_store::KvBatch;
+pub use self::kv_store::KvStore;
 pub use self::per_node::PerNode;
 pub use self::process::Process;
-pub use self::tables::Tables;
-pub use self::tables::Writes;

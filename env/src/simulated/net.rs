@@ -54,7 +54,7 @@ static NETWORK: Mutex<Network> = Mutex::new(Network {
     links: BTreeMap::new(),
     listeners: BTreeMap::new(),
     pipes: Vec::new(),
-    off: BTreeSet::new(),
+    powered_off: BTreeSet::new(),
 });
 
 struct Network {
@@ -64,20 +64,20 @@ struct Network {
     listeners: BTreeMap<String, (Process, mpsc::UnboundedSender<Stream>)>,
     pipes: Vec<Weak<Pipe>>,
     /// The nodes whose hosts have no power.
-    off: BTreeSet<u64>,
+    powered_off: BTreeSet<u64>,
 }
 
 #[derive(Default)]
 struct Link {
     cut: bool,
-    quality: Quality,
+    quality: LinkQuality,
     /// The readers that wait for the link to be restored.
     waiting: Vec<Waker>,
 }
 
 /// The latency, loss rate and bandwidth of a link in one direction.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Quality {
+pub struct LinkQuality {
     /// The minimum and maximum one-way latency, in microseconds.
     pub delay_us: (u64, u64),
     /// The number of packets per thousand that are lost and retransmitted.
@@ -86,7 +86,7 @@ pub struct Quality {
     pub kib_us: u64,
 }
 
-impl Quality {
+impl LinkQuality {
     fn delay(self) -> Duration {
         let mut delay = draw().micros(self.delay_us.0, self.delay_us.1);
         while draw().permille(self.lost_permille) {
@@ -97,7 +97,7 @@ impl Quality {
 }
 
 /// Sets the quality of the link from node `from` to node `to`.
-pub fn set_quality(from: u64, to: u64, quality: Quality) {
+pub fn set_quality(from: u64, to: u64, quality: LinkQuality) {
     NETWORK.lock().links.entry((from, to)).or_default().quality = quality;
 }
 
@@ -117,30 +117,30 @@ pub fn set_cut(from: u64, to: u64, cut: bool) {
 pub fn set_power(node_id: u64, on: bool) {
     let mut network = NETWORK.lock();
     if on {
-        network.off.remove(&node_id);
+        network.powered_off.remove(&node_id);
     } else {
-        network.off.insert(node_id);
+        network.powered_off.insert(node_id);
     }
 }
 
 pub(super) fn process_died(process: &Process) {
     let pipes: Vec<Arc<Pipe>> = {
         let mut network = NETWORK.lock();
-        network.listeners.retain(|_, (owner, _)| !same(owner, process));
-        if network.off.contains(&process.node_id()) {
+        network.listeners.retain(|_, (owner, _)| !is_same_process(owner, process));
+        if network.powered_off.contains(&process.node_id()) {
             return;
         }
         network.pipes.retain(|pipe| pipe.strong_count() > 0);
         network.pipes.iter().filter_map(Weak::upgrade).collect()
     };
     for pipe in pipes {
-        if same(&pipe.from, process) || same(&pipe.to, process) {
+        if is_same_process(&pipe.from, process) || is_same_process(&pipe.to, process) {
             pipe.close(End::Reset);
         }
     }
 }
 
-fn same(one: &Process, other: &Process) -> bool {
+fn is_same_process(one: &Process, other: &Process) -> bool {
     (one.node_id(), one.incarnation()) == (other.node_id(), other.incarnation())
 }
 
@@ -153,7 +153,7 @@ struct Pipe {
 
 struct Flow {
     /// The chunks in flight, each with its arrival time.
-    pieces: VecDeque<(Instant, Bytes)>,
+    chunks: VecDeque<(Instant, Bytes)>,
     bytes: usize,
     last_arrival: Instant,
     end: Option<(Instant, End)>,
@@ -170,7 +170,7 @@ enum End {
 impl Pipe {
     fn new(from: &Process, to: &Process) -> Arc<Self> {
         let flow = Flow {
-            pieces: VecDeque::new(),
+            chunks: VecDeque::new(),
             bytes: 0,
             last_arrival: Instant::now(),
             end: None,
@@ -182,7 +182,7 @@ impl Pipe {
         pipe
     }
 
-    fn quality(&self) -> Quality {
+    fn quality(&self) -> LinkQuality {
         let network = NETWORK.lock();
         let link = network.links.get(&(self.from.node_id(), self.to.node_id()));
         link.map(|link| link.quality).unwrap_or_default()
@@ -233,44 +233,44 @@ impl Stream {
 }
 
 async fn connect(from: Process, address: &str) -> io::Result<Stream> {
-    let to = node_of(address)?;
+    let to = parse_node_id(address)?;
     loop {
-        let (cut, quality, off) = {
+        let (cut, quality, powered_off) = {
             let network = NETWORK.lock();
             let link = |ends: (u64, u64)| network.links.get(&ends);
             let cut = |ends: (u64, u64)| link(ends).is_some_and(|link| link.cut);
             (
                 cut((from.node_id(), to)) || cut((to, from.node_id())),
                 link((from.node_id(), to)).map(|link| link.quality).unwrap_or_default(),
-                network.off.contains(&to),
+                network.powered_off.contains(&to),
             )
         };
-        if cut || off {
+        if cut || powered_off {
             tokio::time::sleep(SYN_INTERVAL).await;
             continue;
         }
         tokio::time::sleep(quality.delay() * 2).await;
         let listener = NETWORK.lock().listeners.get(address).cloned();
-        let Some((process, accepts)) = listener else {
+        let Some((process, accept_queue)) = listener else {
             return Err(io::ErrorKind::ConnectionRefused.into());
         };
-        let near = from.descriptor()?;
-        let Ok(far) = process.descriptor() else {
+        let local = from.descriptor()?;
+        let Ok(remote) = process.descriptor() else {
             // The server has no free descriptor, so the connection waits in the backlog.
             tokio::time::sleep(SYN_INTERVAL).await;
             continue;
         };
-        let (there, back) = (Pipe::new(&from, &process), Pipe::new(&process, &from));
-        let near = Stream::new(back.clone(), there.clone(), near);
-        accepts
-            .send(Stream::new(there, back, far))
+        let (outbound, inbound) = (Pipe::new(&from, &process), Pipe::new(&process, &from));
+        let local = Stream::new(inbound.clone(), outbound.clone(), local);
+        accept_queue
+            .send(Stream::new(outbound, inbound, remote))
             .map_err(|_| io::Error::from(io::ErrorKind::ConnectionRefused))?;
-        return Ok(near);
+        return Ok(local);
     }
 }
 
 /// Parses the node ID from an address whose host is `node-<id>`.
-fn node_of(address: &str) -> io::Result<u64> {
+fn parse_node_id(address: &str) -> io::Result<u64> {
     let host = address.split(':').next().unwrap_or(address);
     let number = host.strip_prefix("node-").and_then(|number| number.parse().ok());
     number.ok_or_else(|| io::Error::other(format!("{address} is not a simulated host")))
@@ -290,15 +290,15 @@ impl AsyncRead for Stream {
             let at = {
                 let mut flow = reads.flow.lock();
                 let now = Instant::now();
-                if let Some((at, piece)) = flow.pieces.front_mut() {
+                if let Some((at, chunk)) = flow.chunks.front_mut() {
                     if *at <= now {
-                        let count = piece.len().min(buffer.remaining());
-                        buffer.put_slice(&piece[..count]);
-                        piece.advance(count);
-                        let empty = piece.is_empty();
+                        let count = chunk.len().min(buffer.remaining());
+                        buffer.put_slice(&chunk[..count]);
+                        chunk.advance(count);
+                        let empty = chunk.is_empty();
                         flow.bytes -= count;
                         if empty {
-                            flow.pieces.pop_front();
+                            flow.chunks.pop_front();
                         }
                         if let Some(writer) = flow.writer.take() {
                             writer.wake();
@@ -352,7 +352,7 @@ impl AsyncWrite for Stream {
             flow.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
-        trace::note(format_args!(
+        trace::record(format_args!(
             "{:?} to {:?}: {} bytes {:x}",
             pipe.from,
             pipe.to,
@@ -361,8 +361,8 @@ impl AsyncWrite for Stream {
         ));
         let transfer = Duration::from_micros(pipe.quality().kib_us * bytes.len() as u64 / 1024);
         flow.last_arrival = flow.last_arrival.max(now + delay) + transfer;
-        let piece = (flow.last_arrival, Bytes::copy_from_slice(bytes));
-        flow.pieces.push_back(piece);
+        let chunk = (flow.last_arrival, Bytes::copy_from_slice(bytes));
+        flow.chunks.push_back(chunk);
         flow.bytes += bytes.len();
         let reader = flow.reader.take();
         drop(flow);
@@ -428,12 +428,12 @@ pub fn incoming(
 }
 
 /// Returns `None`, because simulated nodes have no certificates.
-pub fn first_certificate_to_end() -> Option<(std::path::PathBuf, u64)> {
+pub fn earliest_certificate_expiry() -> Option<(std::path::PathBuf, u64)> {
     None
 }
 
 /// Does nothing, because simulated ports never evict connections.
-pub fn keep_connection<T>(_: &tonic::Request<T>) {}
+pub fn protect_connection<T>(_: &tonic::Request<T>) {}
 
 /// Returns a gRPC channel of the current process that connects on first use.
 pub fn connect_lazy(endpoint: &Endpoint) -> Channel {
@@ -475,33 +475,33 @@ impl Service<Uri> for Connector {
 }
 
 /// Wraps `service` so that it handles requests inside the current process.
-pub fn of_this_node<S>(service: S) -> OfNode<S> {
-    OfNode { handle: Handle::current(), service }
+pub fn bind_service_to_node<S>(service: S) -> NodeService<S> {
+    NodeService { handle: Handle::current(), service }
 }
 
 /// Wraps `stream` so that it is polled inside the current process.
-pub fn stream_of_this_node<S: futures::Stream + Unpin>(
+pub fn bind_stream_to_node<S: futures::Stream + Unpin>(
     mut stream: S,
 ) -> impl futures::Stream<Item = S::Item> {
     let handle = Handle::current();
     futures::stream::poll_fn(move |context| {
         let read = |context: &mut Context<'_>| Pin::new(&mut stream).poll_next(context);
-        handle.enter_while(context, read)
+        handle.poll_in_process(context, read)
     })
 }
 
 /// A service that handles its requests inside a simulated process.
 #[derive(Clone)]
-pub struct OfNode<S> {
+pub struct NodeService<S> {
     handle: Handle,
     service: S,
 }
 
-impl<S: NamedService> NamedService for OfNode<S> {
+impl<S: NamedService> NamedService for NodeService<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S, R, B> Service<R> for OfNode<S>
+impl<S, R, B> Service<R> for NodeService<S>
 where
     S: Service<R, Response = http::Response<B>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -509,7 +509,7 @@ where
     B::Data: Send,
     B::Error: Send,
 {
-    type Response = http::Response<BodyOfNode<B>>;
+    type Response = http::Response<NodeBody<B>>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
@@ -519,31 +519,31 @@ where
 
     fn call(&mut self, request: R) -> Self::Future {
         let handle = self.handle.clone();
-        let answer = InProcess::new(handle.clone(), false, self.service.call(request));
+        let response = InProcess::new(handle.clone(), false, self.service.call(request));
         Box::pin(async move {
-            let answer = answer.await?;
-            Ok(answer.map(|body| BodyOfNode { handle, state: BodyState::Rests(Box::pin(body)) }))
+            let response = response.await?;
+            Ok(response.map(|body| NodeBody { handle, state: BodyState::Idle(Box::pin(body)) }))
         })
     }
 }
 
 /// A response body that is polled inside a simulated process, because it produces its frames
 /// lazily.
-pub struct BodyOfNode<B: http_body::Body> {
+pub struct NodeBody<B: http_body::Body> {
     handle: Handle,
     state: BodyState<B>,
 }
 
 enum BodyState<B: http_body::Body> {
-    Rests(Pin<Box<B>>),
-    Works(Pin<Box<dyn Future<Output = (Pin<Box<B>>, NextFrame<B>)> + Send>>),
-    Over,
+    Idle(Pin<Box<B>>),
+    Polling(Pin<Box<dyn Future<Output = (Pin<Box<B>>, NextFrame<B>)> + Send>>),
+    Done,
 }
 
 type NextFrame<B> =
     Option<Result<http_body::Frame<<B as http_body::Body>::Data>, <B as http_body::Body>::Error>>;
 
-impl<B> http_body::Body for BodyOfNode<B>
+impl<B> http_body::Body for NodeBody<B>
 where
     B: http_body::Body + Send + 'static,
     B::Data: Send,
@@ -556,10 +556,10 @@ where
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<B::Data>, B::Error>>> {
-        let mut work = match std::mem::replace(&mut self.state, BodyState::Over) {
-            BodyState::Over => return Poll::Ready(None),
-            BodyState::Works(work) => work,
-            BodyState::Rests(mut body) => {
+        let mut work = match std::mem::replace(&mut self.state, BodyState::Done) {
+            BodyState::Done => return Poll::Ready(None),
+            BodyState::Polling(work) => work,
+            BodyState::Idle(mut body) => {
                 let work = async move {
                     let next = std::future::poll_fn(|context| body.as_mut().poll_frame(context));
                     let next = next.await;
@@ -570,17 +570,17 @@ where
         };
         match work.as_mut().poll(context) {
             Poll::Pending => {
-                self.state = BodyState::Works(work);
+                self.state = BodyState::Polling(work);
                 Poll::Pending
             }
             Poll::Ready((body, next)) => {
-                self.state = BodyState::Rests(body);
+                self.state = BodyState::Idle(body);
                 Poll::Ready(next)
             }
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(&self.state, BodyState::Rests(body) if body.is_end_stream())
+        matches!(&self.state, BodyState::Idle(body) if body.is_end_stream())
     }
 }

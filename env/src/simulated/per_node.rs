@@ -12,21 +12,21 @@ use super::Process;
 pub struct PerNode<T> {
     /// The initial value in production. It is unused here, because every node starts with
     /// `T::default()`.
-    _only: T,
+    _initial: T,
     values: Mutex<BTreeMap<(u64, u64), Arc<T>>>,
 }
 
 impl<T: Default> PerNode<T> {
     /// Creates the wrapper. `value` must equal `T::default()`.
     pub const fn new(value: T) -> Self {
-        Self { _only: value, values: Mutex::new(BTreeMap::new()) }
+        Self { _initial: value, values: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Calls `use_it` with the current node's value.
-    pub fn with<R>(&self, use_it: impl FnOnce(&T) -> R) -> R {
+    /// Calls `f` with the current node's value.
+    pub fn with<R>(&self, f: impl FnOnce(&T) -> R) -> R {
         let process = Process::current();
         let key = (process.node_id(), process.incarnation());
         let value = self.values.lock().entry(key).or_default().clone();
-        use_it(&value)
+        f(&value)
     }
 }

@@ -48,15 +48,15 @@ struct Inner {
     node_id: u64,
     incarnation: u64,
     disk: Disk,
-    life: Mutex<Life>,
+    state: Mutex<RunState>,
     died: watch::Sender<Option<String>>,
-    clock_wrong_ms: AtomicI64,
+    clock_skew_ms: AtomicI64,
     threads: Pool,
     open_files: AtomicU64,
     open_files_max: AtomicU64,
 }
 
-enum Life {
+enum RunState {
     Running,
     /// The process is paused. The wakers belong to tasks that tried to run during the pause.
     Paused(Vec<Waker>),
@@ -76,9 +76,9 @@ impl Process {
             node_id,
             incarnation,
             disk,
-            life: Mutex::new(Life::Running),
+            state: Mutex::new(RunState::Running),
             died: watch::Sender::new(None),
-            clock_wrong_ms: AtomicI64::new(0),
+            clock_skew_ms: AtomicI64::new(0),
             threads: Pool::new(THREADS),
             open_files: AtomicU64::new(0),
             open_files_max: AtomicU64::new(u64::MAX),
@@ -122,7 +122,7 @@ impl Process {
     }
 
     /// Returns the process whose mount point is a prefix of `path`, and the rest of the path.
-    pub(super) fn of_path(path: &Path) -> Option<(Self, &Path)> {
+    pub(super) fn from_path(path: &Path) -> Option<(Self, &Path)> {
         let rest = path.strip_prefix(ROOT).ok()?;
         let mount = rest.components().next()?;
         let (node_id, incarnation) = mount.as_os_str().to_str()?.split_once('.')?;
@@ -137,30 +137,30 @@ impl Process {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        InProcess::new(self.main(), false, future)
+        InProcess::new(self.main_handle(), false, future)
     }
 
-    fn main(&self) -> Handle {
+    fn main_handle(&self) -> Handle {
         Handle { process: self.clone(), threads: self.0.threads.clone() }
     }
 
     /// Runs `work` synchronously inside this process.
-    pub fn now<R>(&self, work: impl FnOnce() -> R) -> R {
-        let _inside = Inside::enter(&self.main());
+    pub fn run_sync<R>(&self, work: impl FnOnce() -> R) -> R {
+        let _guard = EnterGuard::enter(&self.main_handle());
         work()
     }
 
     /// Kills the process immediately, like `kill -9`. Does nothing if it is already dead.
-    pub fn kill(&self, why: &str) {
-        if std::mem::replace(&mut *self.0.life.lock(), Life::Dead).is_dead() {
+    pub fn kill(&self, reason: &str) {
+        if std::mem::replace(&mut *self.0.state.lock(), RunState::Dead).is_dead() {
             return;
         }
-        trace::note(format_args!("{self:?} dies: {why}"));
+        trace::record(format_args!("{self:?} dies: {reason}"));
         net::process_died(self);
-        self.0.died.send_replace(Some(why.to_owned()));
+        self.0.died.send_replace(Some(reason.to_owned()));
         if Self::try_current().is_some_and(|current| Arc::ptr_eq(&current.0, &self.0)) {
             // A process that kills itself never returns from this call.
-            thread::pass(Duration::MAX);
+            thread::sleep(Duration::MAX);
         }
     }
 
@@ -182,69 +182,69 @@ impl Process {
 
     /// Returns whether the process has died.
     pub fn is_dead(&self) -> bool {
-        self.0.life.lock().is_dead()
+        self.0.state.lock().is_dead()
     }
 
     /// Waits until the process has died, and returns the reason.
-    pub async fn dead(&self) -> String {
+    pub async fn wait_for_exit(&self) -> String {
         let mut died = self.0.died.subscribe();
         match died.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+            Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => String::new(),
         }
     }
 
     /// Pauses the process, as SIGSTOP does.
     pub fn pause(&self) {
-        let mut life = self.0.life.lock();
-        if matches!(*life, Life::Running) {
-            trace::note(format_args!("{self:?} is paused"));
-            *life = Life::Paused(Vec::new());
+        let mut state = self.0.state.lock();
+        if matches!(*state, RunState::Running) {
+            trace::record(format_args!("{self:?} is paused"));
+            *state = RunState::Paused(Vec::new());
         }
     }
 
     /// Resumes the process.
     pub fn resume(&self) {
         let wakers = {
-            let mut life = self.0.life.lock();
-            match &mut *life {
-                Life::Paused(wakers) => {
+            let mut state = self.0.state.lock();
+            match &mut *state {
+                RunState::Paused(wakers) => {
                     let wakers = std::mem::take(wakers);
-                    *life = Life::Running;
+                    *state = RunState::Running;
                     wakers
                 }
-                Life::Running | Life::Dead => return,
+                RunState::Running | RunState::Dead => return,
             }
         };
-        trace::note(format_args!("{self:?} resumes"));
+        trace::record(format_args!("{self:?} resumes"));
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Offsets the process's wall clock by `wrong_ms` milliseconds.
-    pub fn set_clock_wrong_ms(&self, wrong_ms: i64) {
-        trace::note(format_args!("{self:?} has a clock skew of {wrong_ms} ms"));
-        self.0.clock_wrong_ms.store(wrong_ms, Ordering::Relaxed);
+    /// Offsets the process's wall clock by `skew_ms` milliseconds.
+    pub fn set_clock_skew_ms(&self, skew_ms: i64) {
+        trace::record(format_args!("{self:?} has a clock skew of {skew_ms} ms"));
+        self.0.clock_skew_ms.store(skew_ms, Ordering::Relaxed);
     }
 
-    pub(super) fn clock_wrong_ms(&self) -> i64 {
-        self.0.clock_wrong_ms.load(Ordering::Relaxed)
+    pub(super) fn clock_skew_ms(&self) -> i64 {
+        self.0.clock_skew_ms.load(Ordering::Relaxed)
     }
 
     /// Returns whether the process's tasks may run. If the process is paused, registers the task to
     /// be woken when it resumes.
     pub(super) fn may_run(&self, context: &Context<'_>) -> bool {
-        match &mut *self.0.life.lock() {
-            Life::Running => true,
-            Life::Paused(wakers) => {
+        match &mut *self.0.state.lock() {
+            RunState::Running => true,
+            RunState::Paused(wakers) => {
                 wakers.push(context.waker().clone());
                 false
             }
-            Life::Dead => false,
+            RunState::Dead => false,
         }
     }
 }
 
-impl Life {
+impl RunState {
     fn is_dead(&self) -> bool {
         matches!(self, Self::Dead)
     }
@@ -274,10 +274,10 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    /// Runs `future` on the thread pool of `handle`, or on a dedicated thread if `own_thread` is
+    /// Runs `future` on the thread pool of `handle`, or on a dedicated thread if `dedicated_thread` is
     /// set.
-    pub(super) fn new(handle: Handle, own_thread: bool, future: F) -> Self {
-        let pool = (!own_thread).then(|| handle.threads.clone());
+    pub(super) fn new(handle: Handle, dedicated_thread: bool, future: F) -> Self {
+        let pool = (!dedicated_thread).then(|| handle.threads.clone());
         Self { handle, threaded: Some(Threaded::new(future, pool)) }
     }
 }
@@ -295,7 +295,7 @@ where
             return Poll::Pending;
         }
         let Some(threaded) = &mut self.threaded else { return Poll::Pending };
-        let _inside = Inside::enter(&handle);
+        let _guard = EnterGuard::enter(&handle);
         let outcome = threaded.poll(context);
         // If the process died during the poll, its result must not be observed.
         if handle.process.is_dead() { Poll::Pending } else { outcome }
@@ -308,7 +308,9 @@ where
     F::Output: Send + 'static,
 {
     fn drop(&mut self) {
-        let Some(threaded) = self.threaded.take_if(|threaded| threaded.waits()) else { return };
+        let Some(threaded) = self.threaded.take_if(|threaded| threaded.is_blocked()) else {
+            return;
+        };
         if self.handle.process.is_dead() {
             // A killed process runs no destructors.
             std::mem::forget(threaded);
@@ -318,15 +320,15 @@ where
         let mut rest = Self { handle: self.handle.clone(), threaded: Some(threaded) };
         tokio::spawn(std::future::poll_fn(move |context| {
             let _ = Pin::new(&mut rest).poll(context);
-            let waits = rest.threaded.as_ref().is_some_and(Threaded::waits);
-            if waits { Poll::Pending } else { Poll::Ready(()) }
+            let is_blocked = rest.threaded.as_ref().is_some_and(Threaded::is_blocked);
+            if is_blocked { Poll::Pending } else { Poll::Ready(()) }
         }));
     }
 }
 
 impl Handle {
     /// Calls `poll` inside this handle's process, on behalf of a task that belongs to no process.
-    pub(super) fn enter_while<T>(
+    pub(super) fn poll_in_process<T>(
         &self,
         context: &mut Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> Poll<T>,
@@ -334,7 +336,7 @@ impl Handle {
         if !self.process.may_run(context) {
             return Poll::Pending;
         }
-        let _inside = Inside::enter(self);
+        let _guard = EnterGuard::enter(self);
         poll(context)
     }
 
@@ -351,17 +353,17 @@ impl Handle {
 }
 
 /// A guard that makes a handle the current one, and restores the previous handle on drop.
-struct Inside(Option<Handle>);
+struct EnterGuard(Option<Handle>);
 
-impl Inside {
+impl EnterGuard {
     fn enter(handle: &Handle) -> Self {
         Self(CURRENT.with(|current| current.borrow_mut().replace(handle.clone())))
     }
 }
 
-impl Drop for Inside {
+impl Drop for EnterGuard {
     fn drop(&mut self) {
-        let before = self.0.take();
-        CURRENT.with(|current| *current.borrow_mut() = before);
+        let previous = self.0.take();
+        CURRENT.with(|current| *current.borrow_mut() = previous);
     }
 }

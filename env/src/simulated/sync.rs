@@ -19,7 +19,7 @@ impl<T> Mutex<T> {
 
     /// Acquires the mutex, waiting in virtual time.
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        thread::until(|| self.0.try_lock())
+        thread::wait_for(|| self.0.try_lock())
     }
 }
 
@@ -35,16 +35,16 @@ impl<T> RwLock<T> {
 
     /// Acquires a read lock, waiting in virtual time.
     pub fn read(&self) -> RwLockReadGuard<'_, T> {
-        thread::until(|| self.0.try_read())
+        thread::wait_for(|| self.0.try_read())
     }
 
     /// Acquires a read lock, without deadlocking if the caller already holds one.
     pub fn read_recursive(&self) -> RwLockReadGuard<'_, T> {
-        thread::until(|| self.0.try_read_recursive())
+        thread::wait_for(|| self.0.try_read_recursive())
     }
 
     /// Acquires the write lock, waiting in virtual time.
     pub fn write(&self) -> RwLockWriteGuard<'_, T> {
-        thread::until(|| self.0.try_write())
+        thread::wait_for(|| self.0.try_write())
     }
 }

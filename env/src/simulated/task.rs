@@ -69,20 +69,20 @@ pub fn spawn_blocking<R: Send + 'static>(
 }
 
 pub fn pause(duration: Duration) {
-    thread::pass(duration);
+    thread::sleep(duration);
 }
 
 pub fn block_on<T>(task: JoinHandle<T>) -> Result<T, tokio::task::JoinError> {
-    thread::until(|| task.is_finished().then_some(()));
+    thread::wait_for(|| task.is_finished().then_some(()));
     let result = futures::FutureExt::now_or_never(tokio::task::unconstrained(task));
     result.expect("the task has finished")
 }
 
-pub fn drop_elsewhere<T>(large: T) {
+pub fn drop_in_background<T>(large: T) {
     drop(large);
 }
 
-pub fn spawn_reading<F>(future: F) -> JoinHandle<F::Output>
+pub fn spawn_blocking_future<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -90,11 +90,11 @@ where
     spawn_thread(future)
 }
 
-pub use self::spawn_reading as spawn_transfer;
+pub use self::spawn_blocking_future as spawn_transfer;
 
-pub struct Threads(Handle);
+pub struct DedicatedRuntime(Handle);
 
-impl Threads {
+impl DedicatedRuntime {
     pub fn new(_: &str, count: usize) -> io::Result<Self> {
         Ok(Self(Handle { process: Process::current(), threads: Pool::new(count) }))
     }
@@ -126,14 +126,14 @@ pub trait Worker: Send + 'static {
     fn work(&mut self, batch: Vec<Self::Item>) -> bool;
 }
 
-pub fn queue<T>(length: usize) -> (Sender<T>, Queue<T>) {
+pub fn queue<T>(capacity: usize) -> (Sender<T>, Queue<T>) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    (Sender(sender), Queue { receiver, length })
+    (Sender(sender), Queue { receiver, capacity })
 }
 
 pub struct Queue<T> {
     receiver: mpsc::UnboundedReceiver<T>,
-    length: usize,
+    capacity: usize,
 }
 
 impl<T: Send + 'static> Queue<T> {
@@ -161,7 +161,7 @@ impl<T: Send + 'static> Queue<T> {
             None => self.receiver.recv().await?,
         };
         let waiting = iter::from_fn(|| self.receiver.try_recv().ok());
-        Some(iter::once(first).chain(waiting).take(self.length).collect())
+        Some(iter::once(first).chain(waiting).take(self.capacity).collect())
     }
 }
 

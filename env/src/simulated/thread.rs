@@ -1,6 +1,6 @@
 //! Simulated threads, which let a blocking call take virtual time in a single-threaded simulation.
 //!
-//! Each poll of a task runs in a stackful coroutine. A blocking call ([`pass`]) suspends the
+//! Each poll of a task runs in a stackful coroutine. A blocking call ([`sleep`]) suspends the
 //! coroutine with its locks still held, and other tasks continue, just as when a thread waits for
 //! the disk.
 
@@ -31,15 +31,15 @@ enum Event {
     /// The poll has returned.
     Polled,
     /// The poll is suspended in a blocking call for the given duration.
-    Waits(Duration),
+    Blocked(Duration),
 }
 
 /// Blocks the current simulated thread for `duration`. Returns immediately outside a task of a
 /// simulated process.
 #[expect(deprecated, reason = "the scoped API cannot yield from nested calls")]
-pub(super) fn pass(duration: Duration) {
+pub(super) fn sleep(duration: Duration) {
     if !duration.is_zero() && generator::is_generator() {
-        generator::yield_with(Event::Waits(duration));
+        generator::yield_with(Event::Blocked(duration));
     }
 }
 
@@ -48,14 +48,14 @@ pub(super) fn pass(duration: Duration) {
 /// # Panics
 /// Panics if the first attempt fails outside a task of a simulated process, where blocking is
 /// impossible.
-pub(super) fn until<T>(attempt: impl Fn() -> Option<T>) -> T {
+pub(super) fn wait_for<T>(attempt: impl Fn() -> Option<T>) -> T {
     let mut pause = Duration::from_millis(1);
     loop {
-        if let Some(done) = attempt() {
-            return done;
+        if let Some(value) = attempt() {
+            return value;
         }
         assert!(generator::is_generator(), "an invariant check needs a lock that a node holds");
-        pass(pause);
+        sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(16));
     }
 }
@@ -92,7 +92,7 @@ impl Pool {
 
     /// Returns whether a thread is free. Otherwise registers the task to be woken when one is
     /// released.
-    fn has_room(&self, context: &Context<'_>) -> bool {
+    fn has_free_thread(&self, context: &Context<'_>) -> bool {
         let mut state = self.0.lock();
         if state.free == 0 {
             state.waiting.push_back(context.waker().clone());
@@ -100,11 +100,11 @@ impl Pool {
         state.free > 0
     }
 
-    fn take(&self) {
+    fn acquire(&self) {
         self.0.lock().free -= 1;
     }
 
-    fn give_back(&self) {
+    fn release(&self) {
         let waiting = {
             let mut state = self.0.lock();
             state.free += 1;
@@ -122,18 +122,18 @@ pub(super) struct Threaded<F: Future> {
 
 enum State<F: Future> {
     /// The future is between two polls.
-    Rests(Pin<Box<F>>),
+    Idle(Pin<Box<F>>),
     /// The future is suspended in a blocking call during a poll.
-    Waits {
+    Blocked {
         thread: Thread,
-        until: Pin<Box<Sleep>>,
-        polled: Polled<F>,
+        timer: Pin<Box<Sleep>>,
+        polled: PollSlot<F>,
     },
-    Over,
+    Done,
 }
 
 /// The slot through which the coroutine returns the future and the result of the poll.
-type Polled<F> = Arc<Mutex<Option<(Pin<Box<F>>, Poll<<F as Future>::Output>)>>>;
+type PollSlot<F> = Arc<Mutex<Option<(Pin<Box<F>>, Poll<<F as Future>::Output>)>>>;
 
 impl<F> Threaded<F>
 where
@@ -142,40 +142,40 @@ where
 {
     /// Runs `future` on a thread of `pool`, or on a dedicated thread if `pool` is `None`.
     pub(super) fn new(future: F, pool: Option<Pool>) -> Self {
-        Self { pool, state: State::Rests(Box::pin(future)) }
+        Self { pool, state: State::Idle(Box::pin(future)) }
     }
 
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<F::Output> {
-        let (mut thread, polled, mut job, waited) =
-            match std::mem::replace(&mut self.state, State::Over) {
-                State::Over => return Poll::Pending,
-                State::Waits { thread, mut until, polled } => {
-                    if until.as_mut().poll(context).is_pending() {
-                        self.state = State::Waits { thread, until, polled };
+        let (mut thread, polled, mut job, was_blocked) =
+            match std::mem::replace(&mut self.state, State::Done) {
+                State::Done => return Poll::Pending,
+                State::Blocked { thread, mut timer, polled } => {
+                    if timer.as_mut().poll(context).is_pending() {
+                        self.state = State::Blocked { thread, timer, polled };
                         return Poll::Pending;
                     }
                     if let Some(pool) = &self.pool {
-                        pool.give_back();
+                        pool.release();
                     }
                     (thread, polled, None, true)
                 }
-                State::Rests(future) => {
-                    if self.pool.as_ref().is_some_and(|pool| !pool.has_room(context)) {
-                        self.state = State::Rests(future);
+                State::Idle(future) => {
+                    if self.pool.as_ref().is_some_and(|pool| !pool.has_free_thread(context)) {
+                        self.state = State::Idle(future);
                         return Poll::Pending;
                     }
-                    let polled = Polled::<F>::default();
+                    let polled = PollSlot::<F>::default();
                     let job = job(future, context.waker().clone(), polled.clone());
                     (thread(), polled, Some(job), false)
                 }
             };
         match thread.raw_send(job.take()) {
-            Some(Event::Waits(duration)) => {
+            Some(Event::Blocked(duration)) => {
                 if let Some(pool) = &self.pool {
-                    pool.take();
+                    pool.acquire();
                 }
-                let until = Box::pin(tokio::time::sleep(duration));
-                self.state = State::Waits { thread, until, polled };
+                let timer = Box::pin(tokio::time::sleep(duration));
+                self.state = State::Blocked { thread, timer, polled };
                 // Poll again to register the timer.
                 self.poll(context)
             }
@@ -183,8 +183,8 @@ where
                 IDLE.lock().push(thread);
                 let Some((future, outcome)) = polled.lock().take() else { return Poll::Pending };
                 if outcome.is_pending() {
-                    self.state = State::Rests(future);
-                    if waited {
+                    self.state = State::Idle(future);
+                    if was_blocked {
                         // Wake-ups that arrived while the thread was blocked were lost.
                         context.waker().wake_by_ref();
                     }
@@ -196,12 +196,12 @@ where
     }
 
     /// Returns whether the future is suspended in a blocking call.
-    pub(super) fn waits(&self) -> bool {
-        matches!(self.state, State::Waits { .. })
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.state, State::Blocked { .. })
     }
 }
 
-fn job<F>(mut future: Pin<Box<F>>, waker: Waker, polled: Polled<F>) -> Job
+fn job<F>(mut future: Pin<Box<F>>, waker: Waker, polled: PollSlot<F>) -> Job
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,

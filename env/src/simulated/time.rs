@@ -20,12 +20,12 @@ pub fn elapsed() -> Duration {
 
 /// Returns the current node's wall-clock time, including any injected clock skew.
 pub fn wall() -> SystemTime {
-    let right = UNIX_EPOCH + Duration::from_secs(START_S) + elapsed();
-    let wrong_ms = Process::try_current().map_or(0, |process| process.clock_wrong_ms());
-    if wrong_ms >= 0 {
-        right + Duration::from_millis(wrong_ms.unsigned_abs())
+    let true_time = UNIX_EPOCH + Duration::from_secs(START_S) + elapsed();
+    let skew_ms = Process::try_current().map_or(0, |process| process.clock_skew_ms());
+    if skew_ms >= 0 {
+        true_time + Duration::from_millis(skew_ms.unsigned_abs())
     } else {
-        right - Duration::from_millis(wrong_ms.unsigned_abs())
+        true_time - Duration::from_millis(skew_ms.unsigned_abs())
     }
 }
 
@@ -35,6 +35,6 @@ pub fn since_boot() -> Duration {
 }
 
 /// Returns zero, because all nodes share one thread and their CPU time cannot be separated.
-pub fn of_thread() -> Duration {
+pub fn thread_cpu_time() -> Duration {
     Duration::ZERO
 }

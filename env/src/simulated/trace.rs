@@ -27,7 +27,7 @@ pub fn to_file(file: File) {
 }
 
 /// Records an event with the current virtual time.
-pub fn note(event: fmt::Arguments<'_>) {
+pub fn record(event: fmt::Arguments<'_>) {
     let mut trace = TRACE.lock();
     let trace = &mut *trace;
     trace.line.clear();
@@ -42,16 +42,16 @@ pub fn note(event: fmt::Arguments<'_>) {
 }
 
 /// Records an invariant violation. The first violation ends the run.
-pub fn violation(what: fmt::Arguments<'_>) {
-    note(format_args!("VIOLATION {what}"));
+pub fn violation(description: fmt::Arguments<'_>) {
+    record(format_args!("VIOLATION {description}"));
     let mut trace = TRACE.lock();
     if trace.violation.is_none() {
-        trace.violation = Some(what.to_string());
+        trace.violation = Some(description.to_string());
     }
 }
 
 /// Returns the first invariant violation, if any.
-pub fn violated() -> Option<String> {
+pub fn first_violation() -> Option<String> {
     TRACE.lock().violation.clone()
 }
 

@@ -14,7 +14,7 @@ use std::task::Context;
 use std::task::Poll;
 
 use parking_lot::Mutex;
-use raftmq_listener::HeldRequest;
+use raftmq_listener::RequestPermit;
 use raftmq_proto::header;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::RouteMember;
@@ -35,24 +35,24 @@ use crate::route_table::NoRoute;
 use crate::route_table::RouteTable;
 
 use super::SharedTable;
-use super::relay::Relay;
+use super::forward::Forwarder;
 
 /// The number of broker groups that a broadcast contacts concurrently, so that a hung group does
 /// not block the others. Each request counts against the limit on forwarded requests.
-const GROUPS_AT_ONCE: usize = 8;
+const BROADCAST_CONCURRENCY: usize = 8;
 
 pub(crate) struct Messaging {
     pub(crate) table: SharedTable,
-    pub(crate) relay: Relay,
+    pub(crate) forwarder: Forwarder,
 }
 
 /// A boxed gRPC message stream.
-type Parts<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
+type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 /// The commands that a client sends on its telemetry stream. Clones share the stream, and an
 /// unreachable broker consumes nothing, so the next broker receives every command.
 #[derive(Clone)]
-struct Commands(Arc<Mutex<Parts<TelemetryCommand>>>);
+struct Commands(Arc<Mutex<MessageStream<TelemetryCommand>>>);
 
 impl Stream for Commands {
     type Item = TelemetryCommand;
@@ -72,11 +72,14 @@ macro_rules! call {
 }
 
 /// Forwards a unary request to one of `$brokers` and returns the broker's response.
-macro_rules! relayed {
+macro_rules! forward {
     ($self:ident, $request:ident, $call:ident, $response:ident, $brokers:expr) => {{
         let result = match $brokers {
             Ok(brokers) => {
-                $self.relay.ask(brokers, $request, call!($call), |response| &response.status).await
+                $self
+                    .forwarder
+                    .unary(brokers, $request, call!($call), |response| &response.status)
+                    .await
             }
             Err(error) => Err(error),
         };
@@ -95,11 +98,11 @@ impl MessagingService for Messaging {
         request: Request<QueryRouteRequest>,
     ) -> Result<Response<QueryRouteResponse>, tonic::Status> {
         let shape = shape(&request);
-        let topic = named(request.metadata(), request.get_ref().topic.as_ref());
+        let topic = with_namespace(request.metadata(), request.get_ref().topic.as_ref());
         let found =
             self.find(&topic, None, |table, topic, now| table.message_queues(topic, shape, now));
-        let (status, message_queues) = answer("QueryRoute", found);
-        self.table.answers.respond(&request, QueryRouteResponse { status, message_queues })
+        let (status, message_queues) = to_response("QueryRoute", found);
+        self.table.responses.respond(&request, QueryRouteResponse { status, message_queues })
     }
 
     async fn query_assignment(
@@ -109,11 +112,11 @@ impl MessagingService for Messaging {
         let shape = shape(&request);
         let QueryAssignmentRequest { topic, group, .. } = request.get_ref();
         let [topic, group] =
-            [topic, group].map(|resource| named(request.metadata(), resource.as_ref()));
+            [topic, group].map(|resource| with_namespace(request.metadata(), resource.as_ref()));
         let found = self
             .find(&topic, Some(&group), |table, topic, now| table.assignments(topic, shape, now));
-        let (status, assignments) = answer("QueryAssignment", found);
-        self.table.answers.respond(&request, QueryAssignmentResponse { status, assignments })
+        let (status, assignments) = to_response("QueryAssignment", found);
+        self.table.responses.respond(&request, QueryAssignmentResponse { status, assignments })
     }
 
     async fn heartbeat(
@@ -121,9 +124,10 @@ impl MessagingService for Messaging {
         request: Request<HeartbeatRequest>,
     ) -> Result<Response<HeartbeatResponse>, tonic::Status> {
         let call = call!(heartbeat);
-        let told = self.ask_groups(self.all(), request, call, |answer| &answer.status).await;
+        let result =
+            self.broadcast(self.all_members(), request, call, |response| &response.status).await;
         let failed = |(code, message)| status("heartbeat", code, message);
-        Ok(Response::new(HeartbeatResponse { status: Some(told.unwrap_or_else(failed)) }))
+        Ok(Response::new(HeartbeatResponse { status: Some(result.unwrap_or_else(failed)) }))
     }
 
     async fn notify_client_termination(
@@ -131,8 +135,9 @@ impl MessagingService for Messaging {
         request: Request<NotifyClientTerminationRequest>,
     ) -> Result<Response<NotifyClientTerminationResponse>, tonic::Status> {
         let call = call!(notify_client_termination);
-        let told = self.ask_groups(self.all(), request, call, |answer| &answer.status).await;
-        let mut status = told
+        let result =
+            self.broadcast(self.all_members(), request, call, |response| &response.status).await;
+        let mut status = result
             .unwrap_or_else(|(code, message)| status("notify_client_termination", code, message));
         // No broker knows the client, so there is nothing to terminate.
         if status.code() == Code::UnrecognizedClientType {
@@ -146,7 +151,7 @@ impl MessagingService for Messaging {
         request: Request<SendMessageRequest>,
     ) -> Result<Response<SendMessageResponse>, tonic::Status> {
         let topic = request.get_ref().messages.first().and_then(|message| message.topic.as_ref());
-        relayed!(self, request, send_message, SendMessageResponse, self.leaders(&request, topic))
+        forward!(self, request, send_message, SendMessageResponse, self.leaders(&request, topic))
     }
 
     async fn ack_message(
@@ -154,7 +159,7 @@ impl MessagingService for Messaging {
         request: Request<AckMessageRequest>,
     ) -> Result<Response<AckMessageResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        relayed!(self, request, ack_message, AckMessageResponse, self.leaders(&request, topic))
+        forward!(self, request, ack_message, AckMessageResponse, self.leaders(&request, topic))
     }
 
     async fn forward_message_to_dead_letter_queue(
@@ -162,7 +167,7 @@ impl MessagingService for Messaging {
         request: Request<ForwardMessageToDeadLetterQueueRequest>,
     ) -> Result<Response<ForwardMessageToDeadLetterQueueResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        relayed!(
+        forward!(
             self,
             request,
             forward_message_to_dead_letter_queue,
@@ -176,7 +181,7 @@ impl MessagingService for Messaging {
         request: Request<ChangeInvisibleDurationRequest>,
     ) -> Result<Response<ChangeInvisibleDurationResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        relayed!(
+        forward!(
             self,
             request,
             change_invisible_duration,
@@ -190,12 +195,12 @@ impl MessagingService for Messaging {
         request: Request<UpdateOffsetRequest>,
     ) -> Result<Response<UpdateOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        relayed!(
+        forward!(
             self,
             request,
             update_offset,
             UpdateOffsetResponse,
-            self.leaders_of(&request, queue)
+            self.queue_leaders(&request, queue)
         )
     }
 
@@ -204,7 +209,7 @@ impl MessagingService for Messaging {
         request: Request<GetOffsetRequest>,
     ) -> Result<Response<GetOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        relayed!(self, request, get_offset, GetOffsetResponse, self.leaders_of(&request, queue))
+        forward!(self, request, get_offset, GetOffsetResponse, self.queue_leaders(&request, queue))
     }
 
     async fn query_offset(
@@ -212,7 +217,13 @@ impl MessagingService for Messaging {
         request: Request<QueryOffsetRequest>,
     ) -> Result<Response<QueryOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        relayed!(self, request, query_offset, QueryOffsetResponse, self.leaders_of(&request, queue))
+        forward!(
+            self,
+            request,
+            query_offset,
+            QueryOffsetResponse,
+            self.queue_leaders(&request, queue)
+        )
     }
 
     async fn end_transaction(
@@ -220,7 +231,7 @@ impl MessagingService for Messaging {
         request: Request<EndTransactionRequest>,
     ) -> Result<Response<EndTransactionResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        relayed!(
+        forward!(
             self,
             request,
             end_transaction,
@@ -234,7 +245,7 @@ impl MessagingService for Messaging {
         request: Request<RecallMessageRequest>,
     ) -> Result<Response<RecallMessageResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        relayed!(
+        forward!(
             self,
             request,
             recall_message,
@@ -247,24 +258,24 @@ impl MessagingService for Messaging {
         &self,
         request: Request<SyncLiteSubscriptionRequest>,
     ) -> Result<Response<SyncLiteSubscriptionResponse>, tonic::Status> {
-        let topic = named(request.metadata(), request.get_ref().topic.as_ref());
+        let topic = with_namespace(request.metadata(), request.get_ref().topic.as_ref());
         // Each group that has the topic stores different messages, so all of them need the
         // subscription.
-        let groups = match names::topic(&names::of(&topic)) {
+        let groups = match names::validate_topic(&names::qualified_name(&topic)) {
             Ok(()) => self.find(&topic, None, |table, topic, now| table.members(topic, now)),
-            Err(_) => Ok(self.all()),
+            Err(_) => Ok(self.all_members()),
         };
         let call = call!(sync_lite_subscription);
-        let told = match groups {
-            Ok(groups) => self.ask_groups(groups, request, call, |answer| &answer.status).await,
+        let result = match groups {
+            Ok(groups) => self.broadcast(groups, request, call, |response| &response.status).await,
             Err(error) => Err(error),
         };
         let failed = |(code, message)| status("sync_lite_subscription", code, message);
-        let status = Some(told.unwrap_or_else(failed));
+        let status = Some(result.unwrap_or_else(failed));
         Ok(Response::new(SyncLiteSubscriptionResponse { status }))
     }
 
-    type ReceiveMessageStream = Parts<ReceiveMessageResponse>;
+    type ReceiveMessageStream = MessageStream<ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
@@ -272,18 +283,20 @@ impl MessagingService for Messaging {
     ) -> Result<Response<Self::ReceiveMessageStream>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
         let call = call!(receive_message);
-        let parts = match self.leaders_of(&request, queue) {
-            Ok(brokers) => self.relay.stream(&self.table.answers, brokers, request, call).await,
+        let response = match self.queue_leaders(&request, queue) {
+            Ok(brokers) => {
+                self.forwarder.stream(&self.table.responses, brokers, request, call).await
+            }
             Err(error) => Err(error),
         };
-        Ok(parts.unwrap_or_else(|(code, message)| {
+        Ok(response.unwrap_or_else(|(code, message)| {
             let status = status("receive_message", code, message);
             let content = Some(receive_message_response::Content::Status(status));
             Response::new(Box::pin(tokio_stream::once(Ok(ReceiveMessageResponse { content }))))
         }))
     }
 
-    type PullMessageStream = Parts<PullMessageResponse>;
+    type PullMessageStream = MessageStream<PullMessageResponse>;
 
     async fn pull_message(
         &self,
@@ -291,31 +304,33 @@ impl MessagingService for Messaging {
     ) -> Result<Response<Self::PullMessageStream>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
         let call = call!(pull_message);
-        let parts = match self.leaders_of(&request, queue) {
-            Ok(brokers) => self.relay.stream(&self.table.answers, brokers, request, call).await,
+        let response = match self.queue_leaders(&request, queue) {
+            Ok(brokers) => {
+                self.forwarder.stream(&self.table.responses, brokers, request, call).await
+            }
             Err(error) => Err(error),
         };
-        Ok(parts.unwrap_or_else(|(code, message)| {
+        Ok(response.unwrap_or_else(|(code, message)| {
             let status = status("pull_message", code, message);
             let content = Some(pull_message_response::Content::Status(status));
             Response::new(Box::pin(tokio_stream::once(Ok(PullMessageResponse { content }))))
         }))
     }
 
-    type TelemetryStream = Parts<TelemetryCommand>;
+    type TelemetryStream = MessageStream<TelemetryCommand>;
 
     async fn telemetry(
         &self,
         request: Request<Streaming<TelemetryCommand>>,
     ) -> Result<Response<Self::TelemetryStream>, tonic::Status> {
         // Any node of any group can handle the client's settings.
-        let brokers = self.all().into_iter().flatten().collect();
-        let held = HeldRequest::of(&request);
+        let brokers = self.all_members().into_iter().flatten().collect();
+        let permit = RequestPermit::from_request(&request);
         let (metadata, extensions, commands) = request.into_parts();
-        let commands: Parts<TelemetryCommand> = Box::pin(commands.map(move |command| {
+        let commands: MessageStream<TelemetryCommand> = Box::pin(commands.map(move |command| {
             // The command is passed to the broker, so release its bytes from the request budget.
-            if let Some(held) = &held {
-                held.clear();
+            if let Some(permit) = &permit {
+                permit.clear();
             }
             command
         }));
@@ -325,11 +340,11 @@ impl MessagingService for Messaging {
             let commands = commands.clone();
             async move { broker.telemetry(request.map(|()| commands)).await }
         };
-        let parts = self.relay.stream(&self.table.answers, brokers, request, call).await;
-        Ok(parts.unwrap_or_else(|(code, message)| {
+        let response = self.forwarder.stream(&self.table.responses, brokers, request, call).await;
+        Ok(response.unwrap_or_else(|(code, message)| {
             let status = Some(status("telemetry", code, message));
-            let refused = TelemetryCommand { status, command: None };
-            Response::new(Box::pin(tokio_stream::once(Ok(refused))))
+            let rejection = TelemetryCommand { status, command: None };
+            Response::new(Box::pin(tokio_stream::once(Ok(rejection))))
         }))
     }
 }
@@ -341,7 +356,7 @@ impl Messaging {
     /// # Errors
     /// Fails if `groups` is empty or the request cannot be forwarded to one of the groups. The
     /// other groups still receive the request.
-    async fn ask_groups<Req, Res, F, Fut>(
+    async fn broadcast<Req, Res, F, Fut>(
         &self,
         groups: Vec<Vec<String>>,
         request: Request<Req>,
@@ -357,28 +372,28 @@ impl Messaging {
             return Err(no_route(&NoRoute::NoGroup, ""));
         }
         let (metadata, extensions, message) = request.into_parts();
-        let (mut told, mut failure) = (ok(), None);
-        let asked = groups.into_iter().map(|members| {
+        let (mut merged, mut failure) = (ok(), None);
+        let requests = groups.into_iter().map(|members| {
             let request =
                 Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
-            self.relay.ask(members, request, call.clone(), status)
+            self.forwarder.unary(members, request, call.clone(), status)
         });
-        let asked = futures::stream::iter(asked);
-        let mut answers = futures::StreamExt::buffer_unordered(asked, GROUPS_AT_ONCE);
-        while let Some(answer) = answers.next().await {
-            match answer {
-                Ok(answer) if told.code() == Code::Ok => {
-                    told = status(&answer).clone().unwrap_or_default();
+        let requests = futures::stream::iter(requests);
+        let mut responses = futures::StreamExt::buffer_unordered(requests, BROADCAST_CONCURRENCY);
+        while let Some(result) = responses.next().await {
+            match result {
+                Ok(response) if merged.code() == Code::Ok => {
+                    merged = status(&response).clone().unwrap_or_default();
                 }
                 Ok(_) => (),
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        failure.map_or(Ok(told), Err)
+        failure.map_or(Ok(merged), Err)
     }
 
     /// Returns the client addresses of the nodes of each group.
-    fn all(&self) -> Vec<Vec<String>> {
+    fn all_members(&self) -> Vec<Vec<String>> {
         self.table.read(RouteTable::all_members)
     }
 
@@ -389,11 +404,11 @@ impl Messaging {
         request: &Request<T>,
         topic: Option<&Resource>,
     ) -> Result<Vec<String>, (Code, String)> {
-        let topic = named(request.metadata(), topic);
-        match names::topic(&names::of(&topic)) {
+        let topic = with_namespace(request.metadata(), topic);
+        match names::validate_topic(&names::qualified_name(&topic)) {
             Ok(()) => self.find(&topic, None, |table, topic, now| table.leaders(topic, now)),
             Err(_) => {
-                let brokers: Vec<_> = self.all().into_iter().flatten().take(1).collect();
+                let brokers: Vec<_> = self.all_members().into_iter().flatten().take(1).collect();
                 match brokers.is_empty() {
                     true => Err(no_route(&NoRoute::NoGroup, "")),
                     false => Ok(brokers),
@@ -404,7 +419,7 @@ impl Messaging {
 
     /// Returns the address of the leader of the group that contains the queue's broker. Falls back
     /// to [`Self::leaders`] if the broker is missing or unknown.
-    fn leaders_of<T>(
+    fn queue_leaders<T>(
         &self,
         request: &Request<T>,
         queue: Option<&MessageQueue>,
@@ -415,7 +430,8 @@ impl Messaging {
                 let is_named = |member: &RouteMember| member.broker_name == broker.name;
                 let mut groups = table.all_groups(now).into_iter();
                 let group = groups.find(|group| group.members.iter().any(is_named))?;
-                let leader = group.members.iter().find(|it| it.node_id == group.leader_id)?;
+                let leader =
+                    group.members.iter().find(|member| member.node_id == group.leader_id)?;
                 Some(leader.client_address.clone())
             })
         });
@@ -429,27 +445,27 @@ impl Messaging {
         &self,
         topic: &Resource,
         group: Option<&Resource>,
-        question: impl FnOnce(&RouteTable, &Resource, std::time::Instant) -> Result<T, NoRoute>,
+        query: impl FnOnce(&RouteTable, &Resource, std::time::Instant) -> Result<T, NoRoute>,
     ) -> Result<T, (Code, String)> {
-        let name = names::of(topic);
-        names::topic(&name).map_err(|error| (Code::IllegalTopic, error.to_string()))?;
+        let name = names::qualified_name(topic);
+        names::validate_topic(&name).map_err(|error| (Code::IllegalTopic, error.to_string()))?;
         if let Some(group) = group {
-            names::consumer_group(&names::of(group))
+            names::validate_consumer_group(&names::qualified_name(group))
                 .map_err(|error| (Code::IllegalConsumerGroup, error.to_string()))?;
         }
-        let found = self.table.read(|table, now| question(table, topic, now));
+        let found = self.table.read(|table, now| query(table, topic, now));
         found.map_err(|reason| no_route(&reason, &name))
     }
 }
 
 /// Returns the route shape that the client SDK's language requires.
 fn shape<T>(request: &Request<T>) -> Shape {
-    Shape::of_language(header(request.metadata(), "x-mq-language"))
+    Shape::for_language(header(request.metadata(), "x-mq-language"))
 }
 
 /// Returns the topic or consumer group with the client's namespace filled in. Some clients send the
 /// namespace only in a header.
-fn named(metadata: &MetadataMap, resource: Option<&Resource>) -> Resource {
+fn with_namespace(metadata: &MetadataMap, resource: Option<&Resource>) -> Resource {
     let mut resource = resource.cloned().unwrap_or_default();
     if resource.resource_namespace.is_empty() {
         resource.resource_namespace = header(metadata, names::NAMESPACE_HEADER).to_owned();
@@ -466,12 +482,15 @@ fn no_route(reason: &NoRoute, topic: &str) -> (Code, String) {
     (code, reason.text(topic))
 }
 
-fn answer<T>(rpc: &'static str, found: Result<Vec<T>, (Code, String)>) -> (Option<Status>, Vec<T>) {
-    let (code, message, lines) = match found {
-        Ok(lines) => (Code::Ok, "OK".to_owned(), lines),
+fn to_response<T>(
+    rpc: &'static str,
+    found: Result<Vec<T>, (Code, String)>,
+) -> (Option<Status>, Vec<T>) {
+    let (code, message, entries) = match found {
+        Ok(entries) => (Code::Ok, "OK".to_owned(), entries),
         Err((code, message)) => (code, message, Vec::new()),
     };
-    (Some(status(rpc, code, message)), lines)
+    (Some(status(rpc, code, message)), entries)
 }
 
 fn ok() -> Status {

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use raftmq_listener::Caller;
+use raftmq_listener::ConnectionInfo;
 use raftmq_listener::NODE_NAME;
-use raftmq_listener::RefusalLog;
+use raftmq_listener::RejectionLogLimiter;
 use raftmq_listener::Role;
 use raftmq_proto::raftmq::ListClusterRequest;
 use raftmq_proto::raftmq::ListClusterResponse;
@@ -24,27 +24,27 @@ use tracing::warn;
 
 use crate::metrics;
 use crate::route_table::Accepted;
-use crate::route_table::Listed;
-use crate::route_table::Refusal;
+use crate::route_table::RegisterError;
 use crate::route_table::Registration;
+use crate::route_table::RouteSnapshot;
 use crate::route_table::RouteTable;
 
 use super::SharedTable;
 
 pub(crate) struct Registry {
     table: SharedTable,
-    refusal_log: RefusalLog,
+    rejection_log: RejectionLogLimiter,
 }
 
 impl Registry {
     pub(crate) fn new(table: SharedTable) -> Self {
-        Self { table, refusal_log: RefusalLog::default() }
+        Self { table, rejection_log: RejectionLogLimiter::default() }
     }
 
-    fn refuse(&self, stranger: &Caller) -> Status {
-        metrics::stranger_refused();
-        if self.refusal_log.is_due() {
-            warn!(from = %stranger.address, "rejected a registration without a broker certificate");
+    fn reject_unauthenticated(&self, peer: &ConnectionInfo) -> Status {
+        metrics::unauthenticated_registration();
+        if self.rejection_log.should_log() {
+            warn!(from = %peer.address, "rejected a registration without a broker certificate");
         }
         Status::unauthenticated(format!(
             "a broker must present a certificate for {NODE_NAME} issued by the CA that this name \
@@ -59,12 +59,12 @@ impl NameServer for Registry {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        let caller = request.extensions().get::<Caller>();
-        if let Some(stranger) = caller.filter(|caller| caller.role < Role::Node) {
-            return Err(self.refuse(stranger));
+        let caller = request.extensions().get::<ConnectionInfo>();
+        if let Some(peer) = caller.filter(|caller| caller.role < Role::Node) {
+            return Err(self.reject_unauthenticated(peer));
         }
         // Protect the connection from eviction: without heartbeats, the group's routes expire.
-        Caller::keep(&request);
+        ConnectionInfo::protect(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
         let route = route.ok_or_else(|| Status::invalid_argument("route is missing"))?;
         let (group, term, leader_id) = (route.group.clone(), route.term, route.leader_id);
@@ -73,10 +73,11 @@ impl NameServer for Registry {
             self.table.write(|table, now| table.keep_name(&route, now));
             return Ok(Response::new(RegisterResponse::default()));
         }
-        let mut new = Registration::from(route);
-        let result = self.table.write(|table, now| table.take(&mut new, ttl, now));
+        let mut registration = Registration::from(route);
+        let result =
+            self.table.write(|table, now| table.register_prepared(&mut registration, ttl, now));
         metrics::registration(&result);
-        let needs_topics = result == Err(Refusal::NeedsTopics);
+        let needs_topics = result == Err(RegisterError::NeedsTopics);
         let refusal = match result {
             Ok(Accepted::Renewed) => String::new(),
             Ok(Accepted::NewTopics) => {
@@ -87,11 +88,11 @@ impl NameServer for Registry {
                 info!(group, term, leader_id, "route changed");
                 String::new()
             }
-            Err(refusal) => {
+            Err(error) => {
                 // Debug level only: the broker logs the error, and a deposed leader retries every
                 // second.
-                debug!(group, term, leader_id, %refusal, "registration rejected");
-                refusal.to_string()
+                debug!(group, term, leader_id, %error, "registration rejected");
+                error.to_string()
             }
         };
         Ok(Response::new(RegisterResponse { refusal, needs_topics }))
@@ -101,29 +102,30 @@ impl NameServer for Registry {
         &self,
         request: Request<ListRoutesRequest>,
     ) -> Result<Response<ListRoutesResponse>, Status> {
-        let copy = |groups: Vec<Listed>| Vec::from_iter(groups.into_iter().map(ListedRoute::from));
+        let copy =
+            |groups: Vec<RouteSnapshot>| Vec::from_iter(groups.into_iter().map(ListedRoute::from));
         let routes = self.table.list(copy).await?;
-        let silent_groups = self.table.read(RouteTable::silent_groups);
-        self.table.answers.respond(&request, ListRoutesResponse { routes, silent_groups })
+        let silent_groups = self.table.read(RouteTable::unreachable_groups);
+        self.table.responses.respond(&request, ListRoutesResponse { routes, silent_groups })
     }
 
     async fn list_cluster(
         &self,
         request: Request<ListClusterRequest>,
     ) -> Result<Response<ListClusterResponse>, Status> {
-        let asked = request.get_ref();
-        if asked.proposed_cluster_id != 0 {
-            let caller = request.extensions().get::<Caller>();
-            if let Some(stranger) = caller.filter(|caller| caller.role < Role::Node) {
-                return Err(self.refuse(stranger));
+        let query = request.get_ref();
+        if query.proposed_cluster_id != 0 {
+            let caller = request.extensions().get::<ConnectionInfo>();
+            if let Some(peer) = caller.filter(|caller| caller.role < Role::Node) {
+                return Err(self.reject_unauthenticated(peer));
             }
-            let proposed = asked.proposed_cluster_id;
-            self.table.write(|table, _| table.propose_cluster_id(&asked.cluster, proposed));
+            let proposed = query.proposed_cluster_id;
+            self.table.write(|table, _| table.propose_cluster_id(&query.cluster, proposed));
         }
-        let listed = self.table.read(|table, now| ListClusterResponse {
-            groups: table.cluster(asked, now),
-            cluster_id: table.cluster_id(&asked.cluster, now),
+        let response = self.table.read(|table, now| ListClusterResponse {
+            groups: table.cluster(query, now),
+            cluster_id: table.cluster_id(&query.cluster, now),
         });
-        self.table.answers.respond(&request, listed)
+        self.table.responses.respond(&request, response)
     }
 }

@@ -217,8 +217,8 @@ pub const GET_ALL_TOPIC_LIST_FROM_NAMESERVER: i32 = 206;
 
 /// Returns the error message for an unsupported request code, including the RaftMQ alternative if
 /// there is one.
-pub fn not_served(code: i32) -> String {
-    let instead = match code {
+pub fn unsupported_request_message(code: i32) -> String {
+    let alternative = match code {
         // UPDATE_AND_CREATE_TOPIC_LIST, UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST
         18 | 225 => "create them individually with: raftmq topic create, raftmq group create",
         UPDATE_BROKER_CONFIG | 318 => {
@@ -259,7 +259,7 @@ pub fn not_served(code: i32) -> String {
             );
         }
     };
-    format!("RaftMQ does not support this request; {instead}")
+    format!("RaftMQ does not support this request; {alternative}")
 }
 
 #[cfg(test)]
@@ -267,17 +267,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_served_is_refused_with_the_command_that_does_the_same() {
+    fn unsupported_requests_suggest_the_equivalent_command() {
         // The `mqadmin` commands getConsumerStatus, wipeWritePerm, cloneGroupOffset,
         // rocksDBConfigToJson and updateStaticTopic, followed by an HA request and a controller
         // request.
         for code in [223, 205, 314, 355, 513, 907, 1002] {
-            assert!(not_served(code).contains("raftmq "), "{}", not_served(code));
+            assert!(
+                unsupported_request_message(code).contains("raftmq "),
+                "{}",
+                unsupported_request_message(code)
+            );
         }
         // Requests sent to the wrong kind of server: `topicList -n BROKER` and
         // `brokerStatus -b NAME_SERVER`.
         for code in [GET_ALL_TOPIC_LIST_FROM_NAMESERVER, GET_BROKER_RUNTIME_INFO] {
-            assert!(not_served(code).contains("address"), "{}", not_served(code));
+            assert!(
+                unsupported_request_message(code).contains("address"),
+                "{}",
+                unsupported_request_message(code)
+            );
         }
     }
 }

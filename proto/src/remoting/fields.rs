@@ -6,8 +6,8 @@ use std::fmt::Display;
 use std::fmt::Write;
 
 /// The initial buffer capacity in bytes, which is enough for a typical send request.
-const USUAL_BYTES: usize = 256;
-const USUAL_COUNT: usize = 16;
+const INITIAL_BYTES: usize = 256;
+const INITIAL_FIELD_COUNT: usize = 16;
 
 /// The string-to-string map of a remoting header (`RemotingCommand.extFields` in RocketMQ).
 ///
@@ -33,8 +33,8 @@ impl Fields {
             self.bounds.remove(earlier);
         }
         if self.bounds.is_empty() {
-            self.text.reserve(USUAL_BYTES);
-            self.bounds.reserve(USUAL_COUNT);
+            self.text.reserve(INITIAL_BYTES);
+            self.bounds.reserve(INITIAL_FIELD_COUNT);
         }
         let begin = self.text.len();
         self.text.push_str(name);
@@ -88,7 +88,7 @@ mod tests {
     /// A duplicate field must not let the signature cover one value while the broker uses the
     /// other.
     #[test]
-    fn the_later_of_two_values_counts_everywhere() {
+    fn last_value_of_a_duplicate_field_wins() {
         let mut fields = Fields::default();
         [("b", "first"), ("ab", "é"), ("b", "second")]
             .iter()

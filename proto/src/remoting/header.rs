@@ -31,13 +31,13 @@ use serde::de::Visitor;
 
 use super::FIELDS_MAX;
 use super::Fields;
-use super::Form;
 use super::Frame;
 use super::FrameError;
+use super::SerializeType;
 
 /// The initial buffer capacity in bytes, which is enough for the header of a typical send or its
 /// response.
-const USUAL_BYTES: usize = 512;
+const INITIAL_BYTES: usize = 512;
 
 /// The language names, indexed by their code in binary headers (`LanguageCode` in RocketMQ).
 const LANGUAGES: [&str; 14] = [
@@ -49,7 +49,7 @@ const LANGUAGES: [&str; 14] = [
 /// serializing and own when deserializing.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Json<Text, Map> {
+struct JsonHeader<Text, Map> {
     code: i32,
     #[serde(default)]
     language: Text,
@@ -69,14 +69,14 @@ struct Json<Text, Map> {
 
 /// A field name, which is borrowed from the input unless it contains an escape sequence.
 #[derive(Deserialize)]
-struct Name<'a>(#[serde(borrow)] Cow<'a, str>);
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
 
 /// A serde visitor for the `extFields` map.
-struct AllFields;
+struct FieldsVisitor;
 
 /// A serde visitor that inserts one value into the map under the given name. It converts the
 /// numbers and booleans that some clients send to strings, and skips `null`.
-struct OneField<'a>(&'a mut Fields, &'a str);
+struct FieldValueVisitor<'a>(&'a mut Fields, &'a str);
 
 impl Serialize for Fields {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -86,11 +86,11 @@ impl Serialize for Fields {
 
 impl<'de> Deserialize<'de> for Fields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(AllFields)
+        deserializer.deserialize_map(FieldsVisitor)
     }
 }
 
-impl<'de> Visitor<'de> for AllFields {
+impl<'de> Visitor<'de> for FieldsVisitor {
     type Value = Fields;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -100,21 +100,21 @@ impl<'de> Visitor<'de> for AllFields {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
         let mut fields = Fields::default();
         for _ in 0..=FIELDS_MAX {
-            let Some(Name(name)) = map.next_key()? else { return Ok(fields) };
-            map.next_value_seed(OneField(&mut fields, &name))?;
+            let Some(FieldName(name)) = map.next_key()? else { return Ok(fields) };
+            map.next_value_seed(FieldValueVisitor(&mut fields, &name))?;
         }
         Err(serde::de::Error::custom(too_many_fields()))
     }
 }
 
-impl OneField<'_> {
+impl FieldValueVisitor<'_> {
     fn set<E>(self, value: impl fmt::Display) -> Result<(), E> {
         self.0.set(self.1, value);
         Ok(())
     }
 }
 
-impl<'de> DeserializeSeed<'de> for OneField<'_> {
+impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
@@ -122,7 +122,7 @@ impl<'de> DeserializeSeed<'de> for OneField<'_> {
     }
 }
 
-impl Visitor<'_> for OneField<'_> {
+impl Visitor<'_> for FieldValueVisitor<'_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -156,7 +156,7 @@ impl Visitor<'_> for OneField<'_> {
 }
 
 pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
-    let json = Json {
+    let json = JsonHeader {
         code: frame.code,
         language: &frame.language,
         version: frame.version,
@@ -166,14 +166,14 @@ pub(super) fn to_json(frame: &Frame) -> Vec<u8> {
         ext_fields: Some(&frame.fields).filter(|fields| fields.iter().len() > 0),
         form: "JSON",
     };
-    let mut header = Vec::with_capacity(USUAL_BYTES);
+    let mut header = Vec::with_capacity(INITIAL_BYTES);
     // Serializing strings and numbers into a `Vec` cannot fail.
     let _ = serde_json::to_writer(&mut header, &json);
     header
 }
 
 pub(super) fn from_json(header: &[u8]) -> Result<Frame, FrameError> {
-    let json: Json<String, Fields> =
+    let json: JsonHeader<String, Fields> =
         serde_json::from_slice(header).map_err(|error| FrameError(error.to_string()))?;
     Ok(Frame {
         code: json.code,
@@ -210,13 +210,13 @@ pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
 }
 
 pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
-    let short = |_| FrameError("truncated header".to_owned());
+    let truncated = |_| FrameError("truncated header".to_owned());
     // Request codes that exceed 16 bits are never sent in a binary header.
-    let code = header.try_get_i16().map_err(short)?.into();
-    let language = LANGUAGES.get(usize::from(header.try_get_u8().map_err(short)?));
-    let version = header.try_get_i16().map_err(short)?.into();
-    let opaque = header.try_get_i32().map_err(short)?;
-    let flag = header.try_get_i32().map_err(short)?;
+    let code = header.try_get_i16().map_err(truncated)?.into();
+    let language = LANGUAGES.get(usize::from(header.try_get_u8().map_err(truncated)?));
+    let version = header.try_get_i16().map_err(truncated)?.into();
+    let opaque = header.try_get_i32().map_err(truncated)?;
+    let flag = header.try_get_i32().map_err(truncated)?;
     let remark = take_text(&mut header, 4)?;
     let mut rest = take(&mut header, 4)?;
     let mut fields = Fields::default();
@@ -231,8 +231,18 @@ pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
         return Err(FrameError(too_many_fields()));
     }
     let language = language.map_or_else(String::new, |language| (*language).to_owned());
-    let form = Form::Binary;
-    Ok(Frame { code, language, version, opaque, flag, remark, fields, form, ..Frame::default() })
+    let serialize_type = SerializeType::Binary;
+    Ok(Frame {
+        code,
+        language,
+        version,
+        opaque,
+        flag,
+        remark,
+        fields,
+        serialize_type,
+        ..Frame::default()
+    })
 }
 
 fn too_many_fields() -> String {
@@ -241,13 +251,13 @@ fn too_many_fields() -> String {
 
 /// Splits off a length-prefixed byte string. The prefix has `length_bytes` bytes, either 2 or 4.
 fn take(bytes: &mut Bytes, length_bytes: usize) -> Result<Bytes, FrameError> {
-    let short = || FrameError("truncated header".to_owned());
+    let truncated = || FrameError("truncated header".to_owned());
     if bytes.len() < length_bytes {
-        return Err(short());
+        return Err(truncated());
     }
     let length = bytes.get_uint(length_bytes) as usize;
     if bytes.len() < length {
-        return Err(short());
+        return Err(truncated());
     }
     Ok(bytes.split_to(length))
 }

@@ -53,9 +53,9 @@ const FIELDS_MAX: usize = 256;
 const REMARK_BYTES_MAX: usize = 1 << 10;
 
 /// The flag that marks a response (bit `RemotingCommand.RPC_TYPE` in RocketMQ).
-const RESPONSE: i32 = 1;
+const RESPONSE_FLAG: i32 = 1;
 /// The flag that marks a one-way request (bit `RemotingCommand.RPC_ONEWAY` in RocketMQ).
-const ONE_WAY: i32 = 2;
+const ONE_WAY_FLAG: i32 = 2;
 /// The version that RaftMQ servers report: the `MQVersion` ordinal of RocketMQ 5.3.0. Clients
 /// reject SQL filters if the server is older than 4.1.0.
 const SERVER_VERSION: i32 = 473;
@@ -81,12 +81,12 @@ pub struct Frame {
     pub fields: Fields,
     /// The payload, typically JSON or encoded messages.
     pub body: Bytes,
-    form: Form,
+    serialize_type: SerializeType,
 }
 
 /// The serialization of a header (`SerializeType` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Form {
+enum SerializeType {
     #[default]
     Json,
     Binary,
@@ -105,11 +105,16 @@ impl Frame {
 
     /// Creates an empty response to this request.
     pub fn response(&self, code: i32) -> Self {
-        Self { opaque: self.opaque, flag: RESPONSE, form: self.form, ..Self::request(code) }
+        Self {
+            opaque: self.opaque,
+            flag: RESPONSE_FLAG,
+            serialize_type: self.serialize_type,
+            ..Self::request(code)
+        }
     }
 
     /// Creates a response to this request with a remark, which is truncated to 1 KiB.
-    pub fn refusal(&self, code: i32, mut remark: String) -> Self {
+    pub fn response_with_remark(&self, code: i32, mut remark: String) -> Self {
         remark.truncate(remark.floor_char_boundary(REMARK_BYTES_MAX));
         // The response may stay queued for a long time if the client reads slowly.
         remark.shrink_to_fit();
@@ -123,17 +128,17 @@ impl Frame {
 
     /// Returns whether the frame is a response.
     pub fn is_response(&self) -> bool {
-        self.flag & RESPONSE != 0
+        self.flag & RESPONSE_FLAG != 0
     }
 
     /// Returns whether the frame is a one-way request, which gets no response.
     pub fn is_one_way(&self) -> bool {
-        self.flag & ONE_WAY != 0
+        self.flag & ONE_WAY_FLAG != 0
     }
 
     /// Marks the request as one-way.
     pub fn one_way(mut self) -> Self {
-        self.flag |= ONE_WAY;
+        self.flag |= ONE_WAY_FLAG;
         self
     }
 
@@ -144,18 +149,18 @@ impl Frame {
     }
 
     /// Returns the value of a header field, or an empty string if the field is absent.
-    pub fn text(&self, name: &str) -> &str {
+    pub fn field(&self, name: &str) -> &str {
         self.fields.get(name).unwrap_or_default()
     }
 
     /// Returns a header field as an integer, or `None` if it is absent or not an integer.
-    pub fn number(&self, name: &str) -> Option<i64> {
-        self.text(name).parse().ok()
+    pub fn int_field(&self, name: &str) -> Option<i64> {
+        self.field(name).parse().ok()
     }
 
     /// Returns whether a header field has the value `true`.
-    pub fn is(&self, name: &str) -> bool {
-        self.text(name) == "true"
+    pub fn bool_field(&self, name: &str) -> bool {
+        self.field(name) == "true"
     }
 
     /// Returns an error message if the request has a separate namespace field
@@ -163,8 +168,8 @@ impl Frame {
     ///
     /// The field is unsupported, and ignoring it would address the topics and groups of another
     /// namespace.
-    pub fn foreign_namespace(&self) -> Option<String> {
-        let namespace = Some(self.text("ns")).filter(|namespace| !namespace.is_empty())?;
+    pub fn unsupported_namespace_error(&self) -> Option<String> {
+        let namespace = Some(self.field("ns")).filter(|namespace| !namespace.is_empty())?;
         Some(format!(
             "setNamespaceV2(\"{namespace}\") is not supported: use setNamespace, which adds the \
              namespace to each name"
@@ -173,19 +178,19 @@ impl Frame {
 
     /// Returns whether the sender accepts standard JSON. Older clients expect the unquoted integer
     /// keys of Fastjson.
-    pub fn reads_standard_json(&self) -> bool {
-        self.is("acceptStandardJsonOnly") || self.version >= STANDARD_JSON_VERSION
+    pub fn accepts_standard_json(&self) -> bool {
+        self.bool_field("acceptStandardJsonOnly") || self.version >= STANDARD_JSON_VERSION
     }
 
     /// Encodes the frame, including its length prefix.
     pub fn encode(&self) -> Bytes {
-        let header = match self.form {
-            Form::Json => header::to_json(self),
-            Form::Binary => header::to_binary(self),
+        let header = match self.serialize_type {
+            SerializeType::Json => header::to_json(self),
+            SerializeType::Binary => header::to_binary(self),
         };
         let mut bytes = BytesMut::with_capacity(8 + header.len() + self.body.len());
         bytes.put_u32((4 + header.len() + self.body.len()) as u32);
-        bytes.put_u32((self.form as u32) << 24 | header.len() as u32);
+        bytes.put_u32((self.serialize_type as u32) << 24 | header.len() as u32);
         bytes.put_slice(&header);
         bytes.put_slice(&self.body);
         bytes.freeze()
@@ -200,8 +205,8 @@ impl Frame {
         if bytes.len() < 4 {
             return Err(FrameError(format!("too short ({} bytes)", bytes.len())));
         }
-        let mark = bytes.get_u32();
-        let (form, length) = (mark >> 24, (mark & 0xff_ffff) as usize);
+        let prefix = bytes.get_u32();
+        let (serialize_type, length) = (prefix >> 24, (prefix & 0xff_ffff) as usize);
         if length > HEADER_BYTES_MAX {
             let text = format!("header has {length} bytes; at most {HEADER_BYTES_MAX} are allowed");
             return Err(FrameError(text));
@@ -211,10 +216,10 @@ impl Frame {
             return Err(FrameError(text));
         }
         let header = bytes.split_to(length);
-        let mut frame = match form {
+        let mut frame = match serialize_type {
             0 => header::from_json(&header)?,
             1 => header::from_binary(header)?,
-            _ => return Err(FrameError(format!("unknown header serialization {form}"))),
+            _ => return Err(FrameError(format!("unknown header serialization {serialize_type}"))),
         };
         frame.body = bytes;
         Ok(frame)
@@ -230,84 +235,89 @@ mod tests {
 
     /// Corrupts one to three bytes of a valid encoding. Fully random input would be rejected at the
     /// first length field.
-    pub(super) fn damaged(valid: Bytes) -> impl Strategy<Value = Bytes> {
+    pub(super) fn corrupted(valid: Bytes) -> impl Strategy<Value = Bytes> {
         let changes = proptest::collection::vec((any::<Index>(), any::<u8>()), 1..4);
         changes.prop_map(move |changes| {
             let mut bytes = valid.to_vec();
-            changes.iter().for_each(|(place, byte)| *place.get_mut(&mut bytes) = *byte);
+            changes.iter().for_each(|(index, byte)| *index.get_mut(&mut bytes) = *byte);
             Bytes::from(bytes)
         })
     }
 
     /// Encodes a sample request without its length prefix.
-    fn encoded(form: Form) -> Bytes {
-        let request = Frame { form, remark: "r".to_owned(), ..Frame::request(105) };
+    fn encoded(serialize_type: SerializeType) -> Bytes {
+        let request = Frame { serialize_type, remark: "r".to_owned(), ..Frame::request(105) };
         request.with("topic", "t").with("queueId", 1).encode().slice(4..)
     }
 
     #[test]
-    fn a_frame_comes_back_in_the_form_of_the_request() {
-        for form in [Form::Json, Form::Binary] {
-            let request = Frame { form, opaque: 7, ..Frame::request(105) }.with("topic", "t");
+    fn frames_round_trip_and_responses_keep_the_serialize_type() {
+        for serialize_type in [SerializeType::Json, SerializeType::Binary] {
+            let request =
+                Frame { serialize_type, opaque: 7, ..Frame::request(105) }.with("topic", "t");
             let mut encoded = request.encode();
             assert_eq!(encoded.get_u32() as usize, encoded.len());
             assert_eq!(Frame::decode(encoded).unwrap(), request);
             let response = request.response(17);
-            assert!(response.is_response() && response.form == form && response.opaque == 7);
+            assert!(
+                response.is_response()
+                    && response.serialize_type == serialize_type
+                    && response.opaque == 7
+            );
         }
     }
 
     #[test]
-    fn headers_of_clients_are_read() {
+    fn decodes_a_java_client_header() {
         let header = br#"{"code":105,"extFields":{"topic":"TBW102","queueId":3,"batch":true,"none":null},"flag":0,"language":"JAVA","opaque":3,"serializeTypeCurrentRPC":"JSON","version":401}"#;
         let mut bytes = BytesMut::new();
         bytes.put_u32(header.len() as u32);
         bytes.put_slice(header);
         let frame = Frame::decode(bytes.freeze()).unwrap();
-        assert_eq!((frame.code, frame.text("topic")), (105, "TBW102"));
-        assert!(frame.number("queueId") == Some(3) && frame.is("batch"));
+        assert_eq!((frame.code, frame.field("topic")), (105, "TBW102"));
+        assert!(frame.int_field("queueId") == Some(3) && frame.bool_field("batch"));
         assert_eq!((frame.fields.get("none"), frame.fields.iter().len()), (None, 3));
-        assert!(frame.reads_standard_json() && !frame.is_one_way());
+        assert!(frame.accepts_standard_json() && !frame.is_one_way());
     }
 
     #[test]
-    fn a_refusal_quotes_little_of_a_long_text() {
-        let refused = Frame::request(105).refusal(17, "é".repeat(100_000) + "x");
-        assert_eq!(refused.remark, "é".repeat(REMARK_BYTES_MAX / 2));
-        assert!(refused.remark.capacity() < 2 * REMARK_BYTES_MAX);
+    fn long_remarks_are_truncated() {
+        let response = Frame::request(105).response_with_remark(17, "é".repeat(100_000) + "x");
+        assert_eq!(response.remark, "é".repeat(REMARK_BYTES_MAX / 2));
+        assert!(response.remark.capacity() < 2 * REMARK_BYTES_MAX);
     }
 
     #[test]
-    fn a_header_with_too_many_fields_is_refused() {
-        for (count, is_read) in [(FIELDS_MAX, true), (FIELDS_MAX + 1, false)] {
+    fn header_with_too_many_fields_is_rejected() {
+        for (count, is_accepted) in [(FIELDS_MAX, true), (FIELDS_MAX + 1, false)] {
             let names = (0..count).map(|number| number.to_string());
             let request = names.fold(Frame::request(1), |frame, name| frame.with(&name, ""));
-            for form in [Form::Json, Form::Binary] {
-                let request = Frame { form, ..request.clone() };
-                assert_eq!(Frame::decode(request.encode().slice(4..)).is_ok(), is_read);
+            for serialize_type in [SerializeType::Json, SerializeType::Binary] {
+                let request = Frame { serialize_type, ..request.clone() };
+                assert_eq!(Frame::decode(request.encode().slice(4..)).is_ok(), is_accepted);
             }
         }
     }
 
     #[test]
-    fn a_number_takes_no_more_memory_than_was_sent() {
+    fn float_fields_do_not_expand_when_decoded() {
         let frame = header::from_json(br#"{"code":11,"extFields":{"a":5e-324,"b":1e308}}"#);
         assert_eq!(frame.unwrap().fields.bytes(), "a5e-324b1e308".len());
     }
 
     #[test]
-    fn a_namespace_beside_the_names_is_refused() {
+    fn separate_namespace_field_is_rejected() {
         let request = Frame::request(105).with("topic", "staging%orders");
-        assert_eq!(request.foreign_namespace(), None);
-        let refused = request.with("nsd", true).with("ns", "staging").foreign_namespace();
-        assert!(refused.is_some_and(|text| text.contains("use setNamespace")));
+        assert_eq!(request.unsupported_namespace_error(), None);
+        let error = request.with("nsd", true).with("ns", "staging").unsupported_namespace_error();
+        assert!(error.is_some_and(|text| text.contains("use setNamespace")));
     }
 
     proptest! {
         #[test]
-        fn damaged_frames_never_panic(
-            json in damaged(encoded(Form::Json)),
-            binary in damaged(encoded(Form::Binary)),
+        fn corrupt_frames_never_panic(
+            json in corrupted(encoded(SerializeType::Json)),
+            binary in corrupted(encoded(SerializeType::Binary)),
         ) {
             let _ = (Frame::decode(json), Frame::decode(binary));
         }

@@ -14,7 +14,7 @@ pub fn parse(text: &str) -> BTreeMap<String, String> {
 
 /// Encodes properties (`MessageDecoder.messageProperties2String` in RocketMQ). The format has no
 /// escaping, so names and values must not contain either separator.
-pub fn to_text<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
+pub fn encode<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut text = String::new();
     for (name, value) in properties {
         text.push_str(name);
@@ -30,10 +30,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_comes_back() {
+    fn properties_round_trip() {
         let properties = parse("a\u{1}1\u{2}b\u{1}\u{2}c");
         assert_eq!(properties, BTreeMap::from([("a".into(), "1".into()), ("b".into(), "".into())]));
-        let text = to_text(properties.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        let text = encode(properties.iter().map(|(name, value)| (name.as_str(), value.as_str())));
         assert_eq!(text, "a\u{1}1\u{2}b\u{1}\u{2}");
     }
 }

@@ -164,13 +164,13 @@ fn put_host(bytes: &mut Vec<u8>, host: SocketAddr) {
 }
 
 /// Parses `ip:port`. Returns `0.0.0.0:0` for a host name or an empty string.
-pub fn host(text: &str) -> SocketAddr {
+pub fn parse_host(text: &str) -> SocketAddr {
     text.parse().unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
 }
 
 /// Returns the offset message ID, which is the hex encoding of a broker address and a physical
 /// offset (`MessageDecoder.createMessageId` in RocketMQ).
-pub fn offset_id(host: SocketAddr, physical_offset: i64) -> String {
+pub fn offset_message_id(host: SocketAddr, physical_offset: i64) -> String {
     let mut bytes = Vec::with_capacity(32);
     put_host(&mut bytes, host);
     bytes.put_i64(physical_offset);
@@ -182,7 +182,7 @@ const BATCHED_BYTES_MIN: usize = 22;
 
 /// One message in the body of a batch send (`MessageDecoder.encodeMessage` in RocketMQ).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batched {
+pub struct BatchMessage {
     /// An application-defined flag, set by the producer.
     pub flag: i32,
     /// The message body.
@@ -192,9 +192,9 @@ pub struct Batched {
 }
 
 /// Encodes the body of a batch send (`MessageDecoder.encodeMessages` in RocketMQ).
-pub fn encode_batch(messages: &[Batched]) -> Bytes {
+pub fn encode_batch(messages: &[BatchMessage]) -> Bytes {
     let mut bytes = Vec::new();
-    for Batched { flag, body, properties } in messages {
+    for BatchMessage { flag, body, properties } in messages {
         bytes.put_u32((BATCHED_BYTES_MIN + body.len() + properties.len()) as u32);
         // Clients set the magic number and the body CRC to zero.
         bytes.put_i64(0);
@@ -222,7 +222,7 @@ pub fn count_batch(mut bytes: &[u8]) -> usize {
 
 /// Decodes the body of a batch send (`MessageDecoder.decodeMessages` in RocketMQ). Returns `None`
 /// if the body is malformed.
-pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<Batched>> {
+pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<BatchMessage>> {
     let mut messages = Vec::new();
     while !bytes.is_empty() {
         let size = bytes.try_get_u32().ok()? as usize;
@@ -236,7 +236,7 @@ pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<Batched>> {
         let length = usize::from(message.try_get_u16().ok()?);
         let properties = message.get(..length)?;
         let properties = String::from_utf8(properties.to_vec()).ok()?;
-        messages.push(Batched { flag, body, properties });
+        messages.push(BatchMessage { flag, body, properties });
     }
     Some(messages)
 }
@@ -245,7 +245,7 @@ pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<Batched>> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::tests::damaged;
+    use super::super::tests::corrupted;
     use super::*;
 
     fn record() -> Record {
@@ -256,9 +256,9 @@ mod tests {
             physical_offset: 3,
             system_flag: 0,
             born_ms: 4,
-            born_host: host("10.0.0.1:5"),
+            born_host: parse_host("10.0.0.1:5"),
             stored_ms: 6,
-            store_host: host("[::1]:7"),
+            store_host: parse_host("[::1]:7"),
             reconsume_times: 0,
             prepared_offset: 0,
             body: Bytes::from_static(b"body"),
@@ -275,11 +275,11 @@ mod tests {
 
     fn batch() -> Bytes {
         let Record { flag, body, properties, .. } = record();
-        encode_batch(&vec![Batched { flag, body, properties }; 2])
+        encode_batch(&vec![BatchMessage { flag, body, properties }; 2])
     }
 
     #[test]
-    fn a_record_has_the_size_that_it_says() {
+    fn record_round_trips_with_a_correct_size_prefix() {
         let record = record();
         let mut bytes = vec![0xff];
         record.encode(&mut bytes);
@@ -292,14 +292,17 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_id_names_a_broker_and_a_place() {
+    fn offset_message_id_encodes_address_and_physical_offset() {
         for address in ["10.0.0.1:10911", "[::ffff:10.0.0.1]:10911"] {
-            assert_eq!(offset_id(host(address), 255), "0A00000100002A9F00000000000000FF");
+            assert_eq!(
+                offset_message_id(parse_host(address), 255),
+                "0A00000100002A9F00000000000000FF"
+            );
         }
     }
 
     #[test]
-    fn a_batch_is_taken_apart() {
+    fn batch_round_trips() {
         let mut bytes = Vec::new();
         for body in [&b"one"[..], b"two!"] {
             bytes.put_u32(4 + 4 + 4 + 4 + 4 + body.len() as u32 + 2 + 4);
@@ -322,7 +325,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_messages_never_panic(batch in damaged(batch()), record in damaged(encoded())) {
+        fn corrupt_messages_never_panic(batch in corrupted(batch()), record in corrupted(encoded())) {
             let _ = (decode_batch(batch), Record::decode_all(record));
         }
     }

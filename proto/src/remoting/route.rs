@@ -12,8 +12,8 @@ use serde_json::json;
 
 use crate::raftmq::GroupRoute;
 use crate::raftmq::RouteMember;
-use crate::route::BROKER_NAMES;
-use crate::route::queues_of;
+use crate::route::BROKER_NAME_COUNT;
+use crate::route::queue_count_for_broker;
 
 /// The read permission of a queue (`PermName.PERM_READ` in RocketMQ).
 const READ: u32 = 4;
@@ -21,15 +21,15 @@ const READ_AND_WRITE: u32 = 6;
 
 /// Returns the broker name `<group>.<index>`. It cannot collide with a node's name, because broker
 /// group names contain no dot.
-pub fn broker_name(group: &str, name: u32) -> String {
-    format!("{group}.{name}")
+pub fn broker_name(group: &str, broker_index: u32) -> String {
+    format!("{group}.{broker_index}")
 }
 
 /// Returns the index in a broker name of `group`, or `None` if `text` is not one of the group's
 /// broker names.
 pub fn parse_broker_name(group: &str, text: &str) -> Option<u32> {
     let number = text.strip_prefix(group)?.strip_prefix('.')?.parse().ok()?;
-    (number < BROKER_NAMES).then_some(number)
+    (number < BROKER_NAME_COUNT).then_some(number)
 }
 
 /// The distance between the ports of consecutive broker names. It leaves space for each name's VIP
@@ -44,39 +44,40 @@ pub const PORT_STEP: u32 = 3;
 ///
 /// The follower with the lowest ID gets the fewest names, because it is the first to start an
 /// election when the leader fails.
-pub fn address(route: &GroupRoute, name: u32) -> String {
+pub fn address(route: &GroupRoute, broker_index: u32) -> String {
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.retain(|member| !member.is_silent && member.node_id != route.leader_id);
     members.sort_by_key(|member| Reverse(member.node_id));
     if members.len() < 2 {
         members.extend(route.members.iter().find(|member| member.node_id == route.leader_id));
     }
-    let member = members.get(name as usize % members.len().max(1));
-    member.map_or_else(String::new, |member| address_at(member, name))
+    let member = members.get(broker_index as usize % members.len().max(1));
+    member.map_or_else(String::new, |member| address_at(member, broker_index))
 }
 
 /// Returns the address at which `member` serves the broker name with the given index.
-pub fn address_at(member: &RouteMember, name: u32) -> String {
+pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
     match (member.remoting_port, member.client_address.rsplit_once(':')) {
         (0, _) | (_, None) => member.client_address.clone(),
-        (port, Some((host, _))) => format!("{host}:{}", port + name * PORT_STEP),
+        (port, Some((host, _))) => format!("{host}:{}", port + broker_index * PORT_STEP),
     }
 }
 
 /// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
 ///
-/// `groups` pairs each broker group with the topic's queue count in that group. If `standard` is
+/// `groups` pairs each broker group with the topic's queue count in that group. If `standard_json` is
 /// false, integer keys are unquoted, as older clients expect.
-pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
-    let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard));
+pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> Vec<u8> {
+    let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard_json));
     let brokers = Vec::from_iter(brokers.map(|(_, text)| text)).join(",");
-    let is_elsewhere = groups.iter().any(|(route, _)| !route.is_draining);
+    let has_writable_group = groups.iter().any(|(route, _)| !route.is_draining);
     let queues = groups.iter().flat_map(|(route, queue_count)| {
-        let permission = if route.is_draining && is_elsewhere { READ } else { READ_AND_WRITE };
-        (0..BROKER_NAMES).map(move |name| {
-            let readable = queues_of(*queue_count, name);
+        let permission =
+            if route.is_draining && has_writable_group { READ } else { READ_AND_WRITE };
+        (0..BROKER_NAME_COUNT).map(move |broker_index| {
+            let readable = queue_count_for_broker(*queue_count, broker_index);
             json!({
-                "brokerName": broker_name(&route.group, name),
+                "brokerName": broker_name(&route.group, broker_index),
                 "perm": permission,
                 "readQueueNums": readable,
                 "topicSysFlag": 0,
@@ -92,14 +93,17 @@ pub fn topic(groups: &[(&GroupRoute, u32)], standard: bool) -> Vec<u8> {
 }
 
 /// Encodes the body of a `GET_BROKER_CLUSTER_INFO` response (`ClusterInfo` in RocketMQ).
-pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
-    let brokers = groups.iter().flat_map(|route| brokers(route, standard));
+pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
+    let brokers = groups.iter().flat_map(|route| brokers(route, standard_json));
     let brokers = brokers.map(|(name, text)| format!("{}:{text}", json!(name)));
     let mut clusters = serde_json::Map::new();
     for route in groups {
         let names = clusters.entry(route.cluster.clone()).or_insert_with(|| json!([]));
         if let Some(names) = names.as_array_mut() {
-            names.extend((0..BROKER_NAMES).map(|name| json!(broker_name(&route.group, name))));
+            names.extend(
+                (0..BROKER_NAME_COUNT)
+                    .map(|broker_index| json!(broker_name(&route.group, broker_index))),
+            );
         }
     }
     let (brokers, clusters) = (Vec::from_iter(brokers).join(","), json!(clusters));
@@ -107,11 +111,11 @@ pub fn clusters(groups: &[&GroupRoute], standard: bool) -> Vec<u8> {
 }
 
 /// Returns each broker name of a broker group with its JSON description (`BrokerData` in RocketMQ).
-fn brokers(route: &GroupRoute, standard: bool) -> impl Iterator<Item = (String, String)> {
-    (0..BROKER_NAMES).map(move |name| {
-        let key = if standard { r#""0""# } else { "0" };
-        let (address, cluster) = (json!(address(route, name)), json!(route.cluster));
-        let name = broker_name(&route.group, name);
+fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (String, String)> {
+    (0..BROKER_NAME_COUNT).map(move |broker_index| {
+        let key = if standard_json { r#""0""# } else { "0" };
+        let (address, cluster) = (json!(address(route, broker_index)), json!(route.cluster));
+        let name = broker_name(&route.group, broker_index);
         // Some clients parse this by splitting at commas and colons, so it must not contain spaces.
         let text = format!(
             r#"{{"brokerAddrs":{{{key}:{address}}},"brokerName":{},"cluster":{cluster},"enableActingMaster":false}}"#,
@@ -124,14 +128,14 @@ fn brokers(route: &GroupRoute, standard: bool) -> impl Iterator<Item = (String, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::route::ClientQueue;
+    use crate::route::RemotingQueue;
 
-    fn route(leader_id: u64, silent: &[u64]) -> GroupRoute {
+    fn route(leader_id: u64, unreachable: &[u64]) -> GroupRoute {
         let member = |node_id| RouteMember {
             node_id,
             client_address: format!("10.0.0.{node_id}:8081"),
             remoting_port: 1,
-            is_silent: silent.contains(&node_id),
+            is_silent: unreachable.contains(&node_id),
             ..Default::default()
         };
         let members = [1, 2, 3].map(member).to_vec();
@@ -145,30 +149,33 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_at_a_follower_and_all_names_are_at_two_nodes_that_live() {
-        let addresses = |route: GroupRoute| [0, 1, 2].map(|name| address(&route, name));
+    fn broker_names_prefer_followers_and_span_two_live_nodes() {
+        let addresses =
+            |route: GroupRoute| [0, 1, 2].map(|broker_index| address(&route, broker_index));
         assert_eq!(addresses(route(1, &[])), ["10.0.0.3:1", "10.0.0.2:4", "10.0.0.3:7"]);
         assert_eq!(addresses(route(1, &[2])), ["10.0.0.3:1", "10.0.0.1:4", "10.0.0.3:7"]);
         assert_eq!(addresses(route(1, &[2, 3])), ["10.0.0.1:1", "10.0.0.1:4", "10.0.0.1:7"]);
     }
 
     #[test]
-    fn of_five_nodes_the_likely_next_leader_has_no_name() {
+    fn likely_next_leader_of_five_nodes_gets_no_broker_name() {
         let mut route = route(1, &[]);
         for node_id in [4, 5] {
             let client_address = format!("10.0.0.{node_id}:8081");
             route.members.push(RouteMember { node_id, client_address, ..Default::default() });
         }
-        let addresses = [0, 1, 2].map(|name| address(&route, name));
+        let addresses = [0, 1, 2].map(|broker_index| address(&route, broker_index));
         assert_eq!(addresses, ["10.0.0.5:8081", "10.0.0.4:8081", "10.0.0.3:7"]);
     }
 
     #[test]
-    fn every_queue_has_one_name_for_ever() {
-        assert!((0..20).all(|number| ClientQueue::of(number).number() == number));
-        assert_eq!(ClientQueue { name: 1, id: 2 }.number(), 7);
+    fn each_queue_maps_to_a_fixed_broker_name() {
+        assert!((0..20).all(|number| RemotingQueue::from_queue_id(number).queue_id() == number));
+        assert_eq!(RemotingQueue { broker_index: 1, id: 2 }.queue_id(), 7);
         let within = |queue_count| {
-            [0, 1, 2].map(|name| ClientQueue { name, id: 2 }.number_within(queue_count))
+            [0, 1, 2].map(|broker_index| {
+                RemotingQueue { broker_index, id: 2 }.queue_id_within(queue_count)
+            })
         };
         assert_eq!([within(9), within(8), within(2)], [[6, 7, 8], [6, 7, 2], [0, 1, 0]]);
         assert_eq!(parse_broker_name("g", &broker_name("g", 2)), Some(2));
@@ -176,10 +183,11 @@ mod tests {
     }
 
     #[test]
-    fn producers_leave_a_group_that_is_drained_unless_it_is_the_only_one() {
+    fn draining_group_is_read_only_unless_it_is_the_only_group() {
         let (drained, other) = (GroupRoute { is_draining: true, ..route(1, &[]) }, route(1, &[]));
         let permissions = |groups: &[(&GroupRoute, u32)]| {
-            let parsed: serde_json::Value = serde_json::from_slice(&topic(groups, true)).unwrap();
+            let parsed: serde_json::Value =
+                serde_json::from_slice(&topic_route_data(groups, true)).unwrap();
             let queues = parsed["queueDatas"].as_array().unwrap().iter();
             Vec::from_iter(queues.filter_map(|queue| queue["perm"].as_u64()))
         };
@@ -188,14 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_json_as_clients_read_it() {
+    fn route_json_matches_the_client_format() {
         let (route, text) = (route(1, &[]), |json| String::from_utf8(json).unwrap());
-        let topic = text(topic(&[(&route, 1)], false));
+        let topic = text(topic_route_data(&[(&route, 1)], false));
         let broker = r#"{"brokerAddrs":{0:"10.0.0.3:1"},"brokerName":"g.0","cluster":"c","enableActingMaster":false}"#;
         assert!(topic.starts_with(&format!(r#"{{"brokerDatas":[{broker},"#)), "{topic}");
         let queues = r#"{"brokerName":"g.1","perm":6,"readQueueNums":0,"topicSysFlag":0,"writeQueueNums":1}"#;
         assert!(topic.contains(queues), "{topic}");
-        let clusters = text(clusters(&[&route], true));
+        let clusters = text(cluster_info(&[&route], true));
         let parsed: serde_json::Value = serde_json::from_str(&clusters).unwrap();
         assert_eq!(parsed["clusterAddrTable"]["c"], json!(["g.0", "g.1", "g.2"]));
         assert_eq!(parsed["brokerAddrTable"]["g.1"]["brokerAddrs"]["0"], "10.0.0.2:4");

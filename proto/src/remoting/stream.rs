@@ -10,7 +10,7 @@ use super::FRAME_BYTES_MAX;
 use super::Frame;
 
 /// The maximum buffer size that is allocated for a frame before its bytes arrive.
-const ROOM_BYTES: usize = 64 << 10;
+const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
 /// Reads the next frame, or returns `None` if the peer has closed the connection.
 ///
@@ -22,7 +22,7 @@ const ROOM_BYTES: usize = 64 << 10;
 /// `false`, `UnexpectedEof` for a truncated frame, and any I/O error of the stream.
 pub async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
-    mut take: impl FnMut(usize) -> bool,
+    mut try_reserve: impl FnMut(usize) -> bool,
 ) -> io::Result<Option<Frame>> {
     let length = match stream.read_u32().await {
         Ok(length) => length as usize,
@@ -33,14 +33,14 @@ pub async fn read_frame(
         let text = format!("the frame has {length} bytes; at most {FRAME_BYTES_MAX} are allowed");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    let mut bytes = BytesMut::with_capacity(length.min(ROOM_BYTES));
+    let mut bytes = BytesMut::with_capacity(length.min(PREALLOCATED_BYTES_MAX));
     while bytes.len() < length {
         let rest = (length - bytes.len()) as u64;
         let read = (&mut *stream).take(rest).read_buf(&mut bytes).await?;
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if !take(read) {
+        if !try_reserve(read) {
             return Err(io::Error::new(
                 io::ErrorKind::OutOfMemory,
                 "the memory budget for requests is exhausted",
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn frames_follow_each_other_and_wrong_lengths_end_it() {
+    async fn reads_consecutive_frames_and_rejects_invalid_lengths() {
         let frame = Frame::request(105).with("topic", "t");
         let bytes = [frame.encode(), frame.encode()].concat();
         let mut stream = &bytes[..];
@@ -65,8 +65,8 @@ mod tests {
         }
         assert_eq!(read_frame(&mut stream, |_| true).await.unwrap(), None);
         assert!(read_frame(&mut &bytes[..], |_| false).await.is_err());
-        for wrong in [&[0, 0, 0, 2, 0, 0][..], &[1, 0, 0, 1, 0], &[0, 0, 0, 8, 0, 0, 0, 9, 1]] {
-            assert!(read_frame(&mut &wrong[..], |_| true).await.is_err(), "{wrong:?}");
+        for invalid in [&[0, 0, 0, 2, 0, 0][..], &[1, 0, 0, 1, 0], &[0, 0, 0, 8, 0, 0, 0, 9, 1]] {
+            assert!(read_frame(&mut &invalid[..], |_| true).await.is_err(), "{invalid:?}");
         }
     }
 }

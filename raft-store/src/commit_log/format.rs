@@ -61,7 +61,7 @@ const FRAME_MAGIC: [u8; 2] = *b"RM";
 const FRAME_VERSION: u8 = 1;
 // Frame flags.
 const SEALS: u8 = 1;
-const ORIGIN: u8 = 2;
+const RECOVERY_END: u8 = 2;
 const FOOTER_MAGIC: [u8; 4] = *b"RMFT";
 const FOOTER_TAIL_BYTES: usize = 32;
 
@@ -99,7 +99,7 @@ pub struct Frame {
 pub enum FrameError {
     /// The buffer ends before the frame does.
     #[error("frame extends beyond the available bytes")]
-    Short,
+    Incomplete,
     /// The magic, kind, flags, length or index is invalid.
     #[error("invalid frame header")]
     Header,
@@ -108,7 +108,7 @@ pub enum FrameError {
         "frame has format version {version}, which raftmq {VERSION} cannot read; run the \
          version that wrote it"
     )]
-    OtherVersion {
+    UnsupportedVersion {
         /// The format version of the frame.
         version: u8,
     },
@@ -172,13 +172,13 @@ pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) 
 
 /// Encodes the final entry of an offline recovery. Recovery also changes the state outside the log,
 /// so a node must start from a snapshot that covers this entry.
-pub(crate) fn encode_origin(term: u64, index: u64, body: &[u8]) -> Bytes {
-    encode_with(term, index, FrameKind::Normal, SEALS | ORIGIN, body)
+pub(crate) fn encode_recovery_end(term: u64, index: u64, body: &[u8]) -> Bytes {
+    encode_with(term, index, FrameKind::Normal, SEALS | RECOVERY_END, body)
 }
 
-/// Returns whether the first frame in `bytes` was created by [`encode_origin`].
-pub(crate) fn is_origin(bytes: &[u8]) -> bool {
-    bytes[12] & ORIGIN != 0
+/// Returns whether the first frame in `bytes` was created by [`encode_recovery_end`].
+pub(crate) fn is_recovery_end(bytes: &[u8]) -> bool {
+    bytes[12] & RECOVERY_END != 0
 }
 
 fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -> Bytes {
@@ -206,18 +206,18 @@ fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -
 /// Returns the total length of the first frame in `bytes`, reading only its header.
 ///
 /// # Errors
-/// [`FrameError::Short`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid header.
+/// [`FrameError::Incomplete`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid header.
 pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     let Some(header) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
-        return Err(FrameError::Short);
+        return Err(FrameError::Incomplete);
     };
     let body_bytes = u32_at(header, 8) as usize;
-    let is_possible = header[7] <= 3
-        && u32_at(header, 12) <= u32::from(SEALS | ORIGIN)
+    let has_valid_fields = header[7] <= 3
+        && u32_at(header, 12) <= u32::from(SEALS | RECOVERY_END)
         // The next index must not overflow.
         && u64_at(header, 24) < u64::MAX;
     let plausible = header[4..6] == FRAME_MAGIC
-        && (is_possible || header[6] != FRAME_VERSION)
+        && (has_valid_fields || header[6] != FRAME_VERSION)
         && body_bytes <= BODY_BYTES_MAX;
     if plausible { Ok(FRAME_HEADER_BYTES + body_bytes) } else { Err(FrameError::Header) }
 }
@@ -245,7 +245,7 @@ pub(super) fn frame_checksum(bytes: &[u8]) -> u32 {
 pub fn decode_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     let length = frame_length(bytes)?;
     if bytes.len() < length {
-        return Err(FrameError::Short);
+        return Err(FrameError::Incomplete);
     }
     let expected = u32_at(bytes, 0);
     let found = crc32c::crc32c(&bytes[4..length]);
@@ -274,10 +274,10 @@ pub fn decode_frames(mut bytes: Bytes) -> Result<Vec<(Frame, Bytes)>, FrameError
 pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     let length = frame_length(bytes)?;
     if bytes.len() < length {
-        return Err(FrameError::Short);
+        return Err(FrameError::Incomplete);
     }
     if bytes[6] != FRAME_VERSION {
-        return Err(FrameError::OtherVersion { version: bytes[6] });
+        return Err(FrameError::UnsupportedVersion { version: bytes[6] });
     }
     let (term, index) = frame_position(bytes);
     let kind = match bytes[7] {
@@ -311,7 +311,7 @@ impl SegmentHeader {
     /// Returns whether both segments belong to the same node and group. An id of 0 matches any id:
     /// the group id may not be known yet, and any node may start a group that was recovered
     /// offline.
-    pub(super) fn has_owner_of(&self, other: &Self) -> bool {
+    pub(super) fn has_same_owner(&self, other: &Self) -> bool {
         let is_recovered = self.node_id == 0 || other.node_id == 0;
         (is_recovered || (self.node_id, self.group_hash) == (other.node_id, other.group_hash))
             && (self.group_id == other.group_id || self.group_id == 0 || other.group_id == 0)
@@ -334,10 +334,10 @@ impl SegmentHeader {
 
     pub(super) fn decode(bytes: &[u8; SEGMENT_HEADER_BYTES as usize]) -> Result<Self, HeaderError> {
         if bytes[..7] != SEGMENT_MAGIC || u32_at(bytes, 60) != crc32c::crc32c(&bytes[..60]) {
-            return Err(HeaderError::Damaged);
+            return Err(HeaderError::Corrupt);
         }
         if bytes[7] != SEGMENT_VERSION {
-            return Err(HeaderError::OtherVersion { version: bytes[7] });
+            return Err(HeaderError::UnsupportedVersion { version: bytes[7] });
         }
         Ok(Self {
             node_id: u64_at(bytes, 8),
@@ -351,23 +351,23 @@ impl SegmentHeader {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
-    Damaged,
+    Corrupt,
     /// The header is intact but has an unsupported format version.
-    OtherVersion {
+    UnsupportedVersion {
         version: u8,
     },
 }
 
 /// A point in a segment's sparse index: a log index and the file offset of its frame.
-pub(super) type Mark = (u64, u64);
+pub(super) type IndexPoint = (u64, u64);
 /// The distance between sparse index points. Reading a small entry takes one read of about this
 /// size.
-pub(super) const MARK_BYTES: u64 = 64 << 10;
+pub(super) const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 /// The sparse index of a closed segment. It can be rebuilt by scanning the frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Footer {
-    pub(super) marks: Vec<Mark>,
+    pub(super) sparse_index: Vec<IndexPoint>,
     pub(super) last_index: u64,
     /// The file offset where the frames end and the footer begins.
     pub(super) frames_end: u64,
@@ -375,12 +375,12 @@ pub(super) struct Footer {
 
 impl Footer {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(self.marks.len() * 16 + FOOTER_TAIL_BYTES);
-        for (index, offset) in &self.marks {
+        let mut bytes = Vec::with_capacity(self.sparse_index.len() * 16 + FOOTER_TAIL_BYTES);
+        for (index, offset) in &self.sparse_index {
             bytes.extend_from_slice(&index.to_le_bytes());
             bytes.extend_from_slice(&offset.to_le_bytes());
         }
-        bytes.extend_from_slice(&(self.marks.len() as u64).to_le_bytes());
+        bytes.extend_from_slice(&(self.sparse_index.len() as u64).to_le_bytes());
         bytes.extend_from_slice(&self.last_index.to_le_bytes());
         bytes.extend_from_slice(&self.frames_end.to_le_bytes());
         let checksum = crc32c::crc32c(&bytes);
@@ -392,27 +392,30 @@ impl Footer {
     /// Returns the file offset of the footer, given the last 32 bytes and the size of the file.
     pub(super) fn start(tail: &[u8], file_bytes: u64) -> Option<u64> {
         let tail = tail.last_chunk::<FOOTER_TAIL_BYTES>()?;
-        let marks = u64_at(tail, 0);
+        let point_count = u64_at(tail, 0);
         let start = u64_at(tail, 16);
-        let length = marks.checked_mul(16)?.checked_add(FOOTER_TAIL_BYTES as u64)?;
+        let length = point_count.checked_mul(16)?.checked_add(FOOTER_TAIL_BYTES as u64)?;
         let plausible = tail[28..] == FOOTER_MAGIC
             && start >= SEGMENT_HEADER_BYTES
             // Otherwise a corrupt count could make a reader load a whole segment into memory.
-            && marks <= start / MARK_BYTES + 1
+            && point_count <= start / INDEX_INTERVAL_BYTES + 1
             && start.checked_add(length)? == file_bytes;
         plausible.then_some(start)
     }
 
     /// Returns `None` if the footer is truncated or corrupt.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (marks, tail) = bytes.split_at_checked(bytes.len().checked_sub(FOOTER_TAIL_BYTES)?)?;
+        let (points, tail) = bytes.split_at_checked(bytes.len().checked_sub(FOOTER_TAIL_BYTES)?)?;
         let checksummed = bytes.len() - 8;
         let last_index = u64_at(tail, 8);
         if u32_at(tail, 24) != crc32c::crc32c(&bytes[..checksummed]) || last_index == u64::MAX {
             return None;
         }
         Some(Self {
-            marks: marks.chunks_exact(16).map(|mark| (u64_at(mark, 0), u64_at(mark, 8))).collect(),
+            sparse_index: points
+                .chunks_exact(16)
+                .map(|point| (u64_at(point, 0), u64_at(point, 8)))
+                .collect(),
             last_index,
             frames_end: u64_at(tail, 16),
         })
@@ -483,7 +486,7 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
 ///
 /// The pages of one flush reach the disk in any order, so a power failure can leave a zeroed page
 /// followed by intact but unacknowledged frames. A message body can also contain such a page.
-pub(super) fn lacks_page(bytes: &[u8], offset: u64) -> bool {
+pub(super) fn has_zeroed_page(bytes: &[u8], offset: u64) -> bool {
     let end = frame_length(bytes).unwrap_or(FRAME_HEADER_BYTES).min(bytes.len());
     let mut start = 0;
     while start < end {
@@ -498,7 +501,7 @@ pub(super) fn lacks_page(bytes: &[u8], offset: u64) -> bool {
 
 /// Returns whether `bytes` starts with an intact frame of any format version.
 pub(super) fn is_intact(bytes: &Bytes) -> bool {
-    matches!(decode_frame(&mut bytes.clone()), Ok(_) | Err(FrameError::OtherVersion { .. }))
+    matches!(decode_frame(&mut bytes.clone()), Ok(_) | Err(FrameError::UnsupportedVersion { .. }))
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -521,7 +524,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_frame_survives_and_a_flipped_bit_does_not(
+        fn frame_round_trips_and_bit_flip_is_detected(
             term: u64,
             index in 0..u64::MAX,
             body in proptest::collection::vec(any::<u8>(), 0..200),
@@ -532,10 +535,10 @@ mod tests {
             prop_assert_eq!(&decoded.body[..], &body[..]);
             prop_assert_eq!((decoded.term, decoded.index), (term, index));
 
-            let mut damaged = frame.to_vec();
-            let bit = flip.index(damaged.len() * 8);
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(decode_frame(&mut Bytes::from(damaged)).is_err());
+            let mut corrupt = frame.to_vec();
+            let bit = flip.index(corrupt.len() * 8);
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            prop_assert!(decode_frame(&mut Bytes::from(corrupt)).is_err());
         }
 
         #[test]
@@ -543,7 +546,7 @@ mod tests {
             let bytes = Bytes::from(bytes);
             let _ = decode_frame(&mut bytes.clone());
             let _ = later_frame_follows(&bytes, 0);
-            let _ = lacks_page(&bytes, 4000);
+            let _ = has_zeroed_page(&bytes, 4000);
             if let Some(header) = bytes.first_chunk() {
                 let _ = SegmentHeader::decode(header);
             }
@@ -554,7 +557,7 @@ mod tests {
     #[test]
     fn footer_round_trip() {
         let footer =
-            Footer { marks: vec![(5, 64), (9, 70_000)], last_index: 12, frames_end: 70_500 };
+            Footer { sparse_index: vec![(5, 64), (9, 70_000)], last_index: 12, frames_end: 70_500 };
         let bytes = footer.encode();
         let file_bytes = footer.frames_end + bytes.len() as u64;
         assert_eq!(Footer::start(&bytes, file_bytes), Some(70_500));

@@ -57,7 +57,7 @@ impl<'file> FrameReader<'file> {
             }
             // The length is corrupt. Skipping the frame would make the log appear to end here.
             if self.offset + length as u64 > self.end {
-                return Err(FrameError::Short.into());
+                return Err(FrameError::Incomplete.into());
             }
             expected = Some(found + 1);
             self.offset += length as u64;
@@ -84,10 +84,10 @@ impl<'file> FrameReader<'file> {
                     self.offset += length as u64;
                     return Ok(Some((frame, whole.slice(..length))));
                 }
-                Err(FrameError::Short) => {
+                Err(FrameError::Incomplete) => {
                     needed = format::frame_length(&self.buffer)?;
                     if self.offset + needed as u64 > self.end {
-                        return Err(FrameError::Short.into());
+                        return Err(FrameError::Incomplete.into());
                     }
                 }
                 Err(error) => return Err(error.into()),

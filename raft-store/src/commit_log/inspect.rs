@@ -30,7 +30,7 @@ const META_LOST: &str =
 
 /// A log entry with a verified checksum, and its location on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inspected {
+pub struct InspectedEntry {
     /// The segment file.
     pub path: PathBuf,
     /// The file offset of the frame.
@@ -49,7 +49,7 @@ pub struct Inspected {
 
 /// A corrupt or missing part of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The affected file.
     pub path: PathBuf,
     /// The file offset of the first byte that belongs to no intact frame.
@@ -59,13 +59,13 @@ pub struct Damage {
     /// The lost entries. Empty if there is no later entry or segment to derive their number from.
     pub entries: Range<u64>,
     /// A description of the problem.
-    pub what: String,
+    pub reason: String,
 }
 
 /// Reads the node identity from the meta file. Returns `None` if that is missing or corrupt.
 ///
 /// # Errors
-/// [`OpenError::OtherVersion`] for an unsupported format, [`OpenError::Io`] if the read fails.
+/// [`OpenError::UnsupportedVersion`] for an unsupported format, [`OpenError::Io`] if the read fails.
 pub fn identity(directory: &Path) -> Result<Option<Identity>, OpenError> {
     match Meta::load(directory) {
         Err(OpenError::Lost(_)) => Ok(None),
@@ -84,16 +84,17 @@ pub(crate) fn newest_header(directory: &Path) -> io::Result<Option<SegmentHeader
 }
 
 /// Returns the expected segment header, derived from the meta file and the newest segment.
-fn own_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
-    let group_id = identity(directory).map_err(unreadable)?.map_or(0, |it| it.group_id);
+fn expected_header(directory: &Path) -> io::Result<Option<SegmentHeader>> {
+    let group_id =
+        identity(directory).map_err(to_io_error)?.map_or(0, |identity| identity.group_id);
     Ok(newest_header(directory)?.map(|newest| SegmentHeader { group_id, ..newest }))
 }
 
 /// Lists the segment files in `directory`, oldest first, except for another node's or group's.
 pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let (own, mut files) = (own_header(directory)?, Vec::new());
+    let (expected, mut files) = (expected_header(directory)?, Vec::new());
     for (first_index, path) in segment::files(directory)? {
-        if check_header(&path, own)?.is_none() {
+        if check_header(&path, expected)?.is_none() {
             files.push((first_index, path));
         }
     }
@@ -105,12 +106,15 @@ pub(crate) fn own_files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 ///
 /// # Errors
 /// Fails if a file cannot be read or has another format version ([`io::ErrorKind::Unsupported`]).
-pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result<Vec<Damage>> {
+pub fn inspect(
+    directory: &Path,
+    mut visit: impl FnMut(InspectedEntry),
+) -> io::Result<Vec<Corruption>> {
     let paths = segment::files(directory)?;
-    let mut damages = missing_files(directory, paths.last())?;
-    let own = own_header(directory)?;
+    let mut corruptions = missing_files(directory, paths.last())?;
+    let expected = expected_header(directory)?;
     for (number, (first_index, path)) in paths.iter().enumerate() {
-        damages.extend(check_header(path, own)?);
+        corruptions.extend(check_header(path, expected)?);
         let (mut next_index, mut offset, mut gaps) =
             (*first_index, SEGMENT_HEADER_BYTES, Vec::new());
         let (end, error) = segment_frames(path, &mut |entry| {
@@ -127,11 +131,11 @@ pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result
             // Only the footer follows the last entry, and a corrupt footer is rebuilt.
             _ => (),
         }
-        damages.extend(gaps.into_iter().map(|(bytes, entries)| Damage {
+        corruptions.extend(gaps.into_iter().map(|(bytes, entries)| Corruption {
             path: path.clone(),
             offset: bytes.start,
             corrupt_bytes: bytes.end.saturating_sub(bytes.start),
-            what: match &error {
+            reason: match &error {
                 Some((offset, error)) if *offset == bytes.start => error.clone(),
                 _ => format!(
                     "entries {} to {} are missing",
@@ -142,47 +146,53 @@ pub fn inspect(directory: &Path, mut visit: impl FnMut(Inspected)) -> io::Result
             entries,
         }));
     }
-    Ok(damages)
+    Ok(corruptions)
 }
 
 /// Reports a missing or corrupt meta file, or a missing newest segment.
-fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Vec<Damage>> {
-    let damage = |path, what: &str| {
-        vec![Damage { path, offset: 0, corrupt_bytes: 0, entries: 0..0, what: what.to_owned() }]
+fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Vec<Corruption>> {
+    let corruption = |path, reason: &str| {
+        vec![Corruption {
+            path,
+            offset: 0,
+            corrupt_bytes: 0,
+            entries: 0..0,
+            reason: reason.to_owned(),
+        }]
     };
     match Meta::load(directory) {
         Ok(Some(Meta { newest_segment: Some(newest), .. }))
             if last.is_none_or(|(last, _)| *last < newest) =>
         {
-            Ok(damage(directory.join(segment::file_name(newest)), "the file is missing"))
+            Ok(corruption(directory.join(segment::file_name(newest)), "the file is missing"))
         }
         Ok(Some(_)) => Ok(Vec::new()),
         Ok(None) if last.is_none() => Ok(Vec::new()),
         Ok(None) | Err(OpenError::Lost(_)) => {
-            Ok(damage(directory.join(super::meta::FILE_NAME), META_LOST))
+            Ok(corruption(directory.join(super::meta::FILE_NAME), META_LOST))
         }
-        Err(error) => Err(unreadable(error)),
+        Err(error) => Err(to_io_error(error)),
     }
 }
 
 /// Converts an `OpenError`, mapping an unsupported format version to `Unsupported`.
-fn unreadable(error: OpenError) -> io::Error {
+fn to_io_error(error: OpenError) -> io::Error {
     match error {
         OpenError::Io(error) => error,
         error => io::Error::new(io::ErrorKind::Unsupported, error),
     }
 }
 
-/// Reports a segment whose owner differs from `own`. Corrupt or unreadable headers are ignored.
-fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Damage>> {
+/// Reports a segment whose owner differs from `expected`. Corrupt or unreadable headers are ignored.
+fn check_header(path: &Path, expected: Option<SegmentHeader>) -> io::Result<Option<Corruption>> {
     let path = path.to_owned();
-    match (recovery::read_header(&File::open(&path)?), own) {
-        (Ok(Err(HeaderError::OtherVersion { version })), _) => {
-            Err(unreadable(OpenError::OtherVersion { path, version }))
+    match (recovery::read_header(&File::open(&path)?), expected) {
+        (Ok(Err(HeaderError::UnsupportedVersion { version })), _) => {
+            Err(to_io_error(OpenError::UnsupportedVersion { path, version }))
         }
-        (Ok(Ok(header)), Some(own)) if !header.has_owner_of(&own) => {
-            let what = FrameError::Foreign.to_string();
-            Ok(Some(Damage { path, offset: 0, corrupt_bytes: 0, entries: 0..0, what }))
+        (Ok(Ok(header)), Some(expected)) if !header.has_same_owner(&expected) => {
+            let reason = FrameError::Foreign.to_string();
+            Ok(Some(Corruption { path, offset: 0, corrupt_bytes: 0, entries: 0..0, reason }))
         }
         _ => Ok(None),
     }
@@ -192,7 +202,7 @@ fn check_header(path: &Path, own: Option<SegmentHeader>) -> io::Result<Option<Da
 /// offset and description of the first error.
 fn segment_frames(
     path: &Path,
-    visit: &mut impl FnMut(Inspected),
+    visit: &mut impl FnMut(InspectedEntry),
 ) -> io::Result<(u64, Option<(u64, String)>)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -201,7 +211,7 @@ fn segment_frames(
     let mut visit = |offset, (frame, raw): (Frame, Bytes)| {
         let Frame { term, index, kind, body, .. } = frame;
         if kind != FrameKind::Placeholder {
-            visit(Inspected {
+            visit(InspectedEntry {
                 path: path.to_owned(),
                 offset,
                 term,
@@ -218,8 +228,11 @@ fn segment_frames(
         match frames.next() {
             Ok(Some(frame)) => visit(offset, frame),
             Ok(None) => return Ok((end, None)),
-            Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
-                return Err(unreadable(OpenError::OtherVersion { path: path.to_owned(), version }));
+            Err(NextFrameError::Frame(FrameError::UnsupportedVersion { version })) => {
+                return Err(to_io_error(OpenError::UnsupportedVersion {
+                    path: path.to_owned(),
+                    version,
+                }));
             }
             // Salvage after I/O errors too, because this may be the group's only remaining copy.
             Err(error) => {

@@ -26,10 +26,10 @@ use std::io;
 use std::io::Write;
 use std::path::Path;
 
+use super::DataLoss;
 use super::Identity;
 use super::LogConfig;
 use super::LogPosition;
-use super::Loss;
 use super::OpenError;
 use super::VoteRecord;
 use super::segment;
@@ -62,10 +62,10 @@ impl Meta {
     /// its term, and a node that voted for itself (`own_id`) grants no other vote in that term.
     pub(super) fn implies(&self, promised: &Self, own_id: u64) -> bool {
         let vote_holds = match (self.vote, promised.vote) {
-            (Some(own), Some(vote)) if own.term == vote.term => {
-                vote.committed || own.node_id == vote.node_id || own.node_id == own_id
+            (Some(stored), Some(vote)) if stored.term == vote.term => {
+                vote.committed || stored.node_id == vote.node_id || stored.node_id == own_id
             }
-            (own, vote) => own.map(|own| own.term) >= vote.map(|vote| vote.term),
+            (stored, vote) => stored.map(|stored| stored.term) >= vote.map(|vote| vote.term),
         };
         vote_holds && Self { vote: None, ..*self } == Self { vote: None, ..*promised }
     }
@@ -73,7 +73,7 @@ impl Meta {
     /// Returns whether the log has other replicas, by the last membership or else the
     /// configuration.
     pub(super) fn can_rejoin(&self, config: &LogConfig) -> bool {
-        self.identity.has_others || !self.identity.is_member && config.can_rejoin
+        self.identity.has_peers || !self.identity.is_member && config.can_rejoin
     }
 
     fn encode(self) -> [u8; BYTES] {
@@ -93,7 +93,7 @@ impl Meta {
         if self.identity.is_member {
             bytes[8] |= 8;
         }
-        if self.identity.has_others {
+        if self.identity.has_peers {
             bytes[8] |= 32;
         }
         bytes[48..56].copy_from_slice(&self.identity.volume_id.to_le_bytes());
@@ -122,7 +122,7 @@ impl Meta {
                 volume_id: number(48),
                 group_id: number(56),
                 is_member: flags & 8 != 0,
-                has_others: flags & 32 != 0,
+                has_peers: flags & 32 != 0,
                 epoch: number(72),
             },
             newest_segment: (flags & 16 != 0).then(|| number(64)),
@@ -136,7 +136,7 @@ impl Meta {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) if segment::is_damage(&error) => Vec::new(),
+            Err(error) if segment::is_corruption(&error) => Vec::new(),
             Err(error) => return Err(with_path(&path, error).into()),
         };
         let content = bytes.split_last_chunk::<4>();
@@ -145,10 +145,12 @@ impl Meta {
         });
         match (<&[u8; BYTES]>::try_from(&bytes[..]), bytes.get(MAGIC.len())) {
             (Ok(bytes), Some(&VERSION)) if is_intact => Ok(Some(Self::decode(bytes))),
-            (_, Some(&version)) if is_intact => Err(OpenError::OtherVersion { path, version }),
+            (_, Some(&version)) if is_intact => {
+                Err(OpenError::UnsupportedVersion { path, version })
+            }
             _ => {
-                let what = "the vote and the node identity are unreadable".to_owned();
-                Err(OpenError::Lost(Loss::Corrupt { path, offset: 0, what }))
+                let reason = "the vote and the node identity are unreadable".to_owned();
+                Err(OpenError::Lost(DataLoss::Corrupt { path, offset: 0, reason }))
             }
         }
     }
@@ -169,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn survives_a_restart_and_refuses_damage() {
+    fn round_trips_and_rejects_corrupt_or_unsupported_files() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(Meta::load(directory.path()).unwrap(), None);
         let meta = Meta {
@@ -179,7 +181,7 @@ mod tests {
                 volume_id: 11,
                 group_id: 12,
                 is_member: true,
-                has_others: true,
+                has_peers: true,
                 epoch: 13,
             },
             newest_segment: Some(14),
@@ -200,7 +202,7 @@ mod tests {
         let checksum = crc32c::crc32c(&bytes[..BYTES + 16]);
         bytes[BYTES + 16..].copy_from_slice(&checksum.to_le_bytes());
         std::fs::write(&path, bytes).unwrap();
-        let refused = Meta::load(directory.path());
-        assert!(matches!(refused, Err(OpenError::OtherVersion { version: 9, .. })));
+        let result = Meta::load(directory.path());
+        assert!(matches!(result, Err(OpenError::UnsupportedVersion { version: 9, .. })));
     }
 }

@@ -17,6 +17,8 @@
 //! The files can have gaps, for example after a snapshot is installed. The replicated manifest
 //! lists the segments that should exist, and `segments` fetches the missing ones.
 
+mod flush_checkpoint;
+mod flush_latency;
 pub mod format;
 mod frames;
 pub mod inspect;
@@ -25,9 +27,7 @@ mod read;
 mod recovery;
 pub(crate) mod segment;
 mod staged;
-mod synced;
 mod view;
-mod waits;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -49,22 +49,22 @@ use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
+use self::flush_checkpoint::CheckpointFile;
+use self::flush_latency::FlushLatency;
 use self::format::SegmentHeader;
 use self::meta::Meta;
-pub(crate) use self::recovery::DAMAGED;
+pub(crate) use self::recovery::CORRUPT_COPY_EXTENSION;
 pub(crate) use self::recovery::adopt;
 pub use self::segment::ReadError;
 use self::segment::Segment;
 pub(crate) use self::staged::StagedSegment;
-use self::synced::SyncedFile;
 use self::view::View;
-use self::waits::Waits;
 use self::writer::Change;
 use self::writer::Operation;
 use self::writer::Writer;
 use crate::feature_level::VERSION;
+use crate::files::retry_on_disk_full;
 use crate::files::with_path;
-use crate::files::with_room;
 use raftmq_env::time::Instant;
 
 /// Appends wait above this backlog, which bounds memory and blocks a leader whose disk hangs.
@@ -72,7 +72,7 @@ const UNFLUSHED_BYTES_MAX: usize = 64 << 20;
 /// The LRU limit for open closed segments. Each holds a descriptor and about 16 KiB of index.
 const OPEN_SEGMENTS_MAX: NonZeroUsize = NonZeroUsize::new(64).expect("not zero");
 /// The maximum number of segments deleted per writer operation, during which appends wait.
-const DELETED_AT_ONCE: usize = 8;
+const DELETE_BATCH_SIZE: usize = 8;
 /// The bytes per permit of the semaphore that enforces [`UNFLUSHED_BYTES_MAX`].
 const PERMIT_BYTES: usize = 1 << 10;
 
@@ -120,7 +120,7 @@ pub struct Identity {
     /// it responds to any Raft RPC.
     pub is_member: bool,
     /// Whether the group has other nodes that replicate the log.
-    pub has_others: bool,
+    pub has_peers: bool,
     /// A counter incremented after each restart and hourly. The membership records it to detect a
     /// stale copy of the volume.
     pub epoch: u64,
@@ -177,16 +177,16 @@ impl LogConfig {
 
 /// The loss of entries that this node may have acknowledged, or of a vote that it may have cast.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum Loss {
+pub enum DataLoss {
     /// The active segment or the meta file is corrupt.
-    #[error("{} is corrupt at offset {offset}: {what}", path.display())]
+    #[error("{} is corrupt at offset {offset}: {reason}", path.display())]
     Corrupt {
         /// The corrupt file.
         path: PathBuf,
         /// The file offset of the corruption.
         offset: u64,
         /// A description of the corruption.
-        what: String,
+        reason: String,
     },
     /// The newest segment or the meta file is missing.
     #[error("{} is missing", path.display())]
@@ -204,14 +204,14 @@ pub enum OpenError {
         "{0}; nothing was changed. This group has no other replica to recover from: restore the \
          data directory from a backup, or salvage it with `raftmq cluster recover`"
     )]
-    Lost(Loss),
+    Lost(DataLoss),
     /// A file has an unsupported format version.
     #[error(
         "{} has format version {version}, which raftmq {VERSION} cannot read; nothing was \
          changed. Run the version that wrote it",
         path.display()
     )]
-    OtherVersion {
+    UnsupportedVersion {
         /// The file.
         path: PathBuf,
         /// The format version of the file.
@@ -241,7 +241,7 @@ pub struct CommitLog {
     shared: Arc<Shared>,
     operations: raftmq_env::task::Sender<Operation>,
     unflushed: Arc<Semaphore>,
-    waits: Arc<Mutex<Waits>>,
+    flush_latency: Arc<Mutex<FlushLatency>>,
     /// The index after the last entry whose append has completed.
     flushed_next: Arc<watch::Sender<u64>>,
 }
@@ -253,13 +253,13 @@ struct Shared {
     /// The index after the last entry that has been written to a file.
     written_next: AtomicU64,
     /// Recently read closed segments, keyed by first index.
-    open: Mutex<LruCache<u64, Arc<Segment>>>,
+    open_segments: Mutex<LruCache<u64, Arc<Segment>>>,
     /// The first indexes of complete segments whose footer the writer must rebuild.
     without_footer: Mutex<BTreeSet<u64>>,
-    /// See [`CommitLog::may_lack_end`].
-    may_lack_end: Arc<AtomicBool>,
-    /// See [`CommitLog::waits_for_room`].
-    waits_for_room: AtomicBool,
+    /// See [`CommitLog::has_unverified_tail`].
+    has_unverified_tail: Arc<AtomicBool>,
+    /// See [`CommitLog::is_disk_full`].
+    is_disk_full: AtomicBool,
 }
 
 impl CommitLog {
@@ -268,13 +268,14 @@ impl CommitLog {
     /// # Errors
     /// Returns an [`OpenError`] and leaves the log unchanged if it cannot be used.
     pub fn open(config: LogConfig) -> Result<Self, OpenError> {
-        let named = |error| with_path(&config.directory, error);
-        raftmq_env::fs::create_dir_all(&config.directory).map_err(named)?;
+        let add_path = |error| with_path(&config.directory, error);
+        raftmq_env::fs::create_dir_all(&config.directory).map_err(add_path)?;
         let recovered = recovery::recover(&config).map_err(|error| match error {
-            OpenError::Io(error) => named(error).into(),
+            OpenError::Io(error) => add_path(error).into(),
             error => error,
         })?;
-        let recovery::Recovered { meta, closed, active, may_lack_end } = recovered;
+        let recovery::Recovered { meta, closed, active, has_unverified_tail: may_lack_end } =
+            recovered;
         let active = active.map(Arc::new);
         let written_next = active.as_ref().map_or(0, |active| active.next_index());
         let shared = Arc::new(Shared {
@@ -287,10 +288,10 @@ impl CommitLog {
                 meta,
             }),
             written_next: AtomicU64::new(written_next),
-            open: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
+            open_segments: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
             without_footer: Mutex::default(),
-            may_lack_end: Arc::new(AtomicBool::new(may_lack_end)),
-            waits_for_room: AtomicBool::new(false),
+            has_unverified_tail: Arc::new(AtomicBool::new(may_lack_end)),
+            is_disk_full: AtomicBool::new(false),
             config,
         });
         let last = match written_next.checked_sub(1) {
@@ -303,14 +304,14 @@ impl CommitLog {
         };
         let last = last.max(meta.purged);
         shared.view.write().last = last;
-        shared.note_written_before(last.map_or(0, |last| last.index + 1));
+        shared.set_written_next(last.map_or(0, |last| last.index + 1));
         let (operations, queue) = raftmq_env::task::queue(writer::QUEUE_LENGTH);
         queue.start("log-writer", Writer::new(shared.clone())?)?;
         Ok(Self {
             shared,
             operations,
             unflushed: Arc::new(Semaphore::new(UNFLUSHED_BYTES_MAX / PERMIT_BYTES)),
-            waits: Arc::default(),
+            flush_latency: Arc::default(),
             flushed_next: Arc::new(watch::Sender::new(last.map_or(0, |last| last.index + 1))),
         })
     }
@@ -332,29 +333,30 @@ impl CommitLog {
     }
 
     /// Returns whether acknowledged entries may have been lost undetectably from the log's end.
-    pub(crate) fn may_lack_end(&self) -> bool {
-        self.shared.may_lack_end.load(Ordering::Acquire)
+    pub(crate) fn has_unverified_tail(&self) -> bool {
+        self.shared.has_unverified_tail.load(Ordering::Acquire)
     }
 
     /// Returns whether the disk is full, which blocks all writes and acknowledgements.
-    pub(crate) fn waits_for_room(&self) -> bool {
-        self.shared.waits_for_room.load(Ordering::Relaxed)
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.shared.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Durably records that other nodes have confirmed that the end of this log is complete.
-    pub(crate) async fn note_whole(&self) -> io::Result<()> {
+    pub(crate) async fn mark_tail_verified(&self) -> io::Result<()> {
         let shared = self.shared.clone();
-        let note = move || -> io::Result<()> {
-            let forget = || SyncedFile::open(&shared.config.directory, Arc::default())?.forget();
-            shared.with_room(forget)?;
-            shared.may_lack_end.store(false, Ordering::Release);
+        let mark_verified = move || -> io::Result<()> {
+            let reset_checkpoint =
+                || CheckpointFile::open(&shared.config.directory, Arc::default())?.reset();
+            shared.retry_on_disk_full(reset_checkpoint)?;
+            shared.has_unverified_tail.store(false, Ordering::Release);
             Ok(())
         };
-        raftmq_env::task::spawn_blocking(note).await.map_err(io::Error::other)?
+        raftmq_env::task::spawn_blocking(mark_verified).await.map_err(io::Error::other)?
     }
 
     /// Durably increments the volume epoch.
-    pub(crate) async fn raise_epoch(&self) -> io::Result<()> {
+    pub(crate) async fn increment_epoch(&self) -> io::Result<()> {
         self.change_meta(|meta| meta.identity.epoch += 1).await
     }
 
@@ -372,7 +374,7 @@ impl CommitLog {
     }
 
     /// Returns the index after the last purged entry, or 0 if nothing was purged.
-    pub(crate) fn raft_first(&self) -> u64 {
+    pub(crate) fn first_unpurged_index(&self) -> u64 {
         self.purged().map_or(0, |purged| purged.index + 1)
     }
 
@@ -387,7 +389,7 @@ impl CommitLog {
     }
 
     /// Returns the first readable index, or the next index if the log is empty.
-    pub fn message_first(&self) -> u64 {
+    pub fn log_start_index(&self) -> u64 {
         let view = self.shared.view.read();
         let in_file = view.first_segment();
         let in_memory = view.tail.front().map(|frame| frame.position.index);
@@ -487,19 +489,19 @@ impl CommitLog {
             }
             view.trim_tail(self.shared.written_next.load(Ordering::Acquire));
         }
-        self.waits.lock().since.push_back(Instant::now());
-        let waits = self.waits.clone();
+        self.flush_latency.lock().pending.push_back(Instant::now());
+        let flush_latency = self.flush_latency.clone();
         let flushed_next = self.flushed_next.clone();
         let next = frames.last().map(|(position, _)| position.index + 1);
         let frames = frames.into_iter().map(|(position, frame)| (position.index, frame)).collect();
         let done = move |result| {
-            waits.lock().end_oldest();
+            flush_latency.lock().complete_oldest();
             drop(permit);
             if let (Some(next), Ok(())) = (next, &result) {
                 // Callbacks run newest first, so the index must not move backwards.
-                flushed_next.send_if_modified(|known| {
-                    let is_newer = next > *known;
-                    *known = next.max(*known);
+                flushed_next.send_if_modified(|current| {
+                    let is_newer = next > *current;
+                    *current = next.max(*current);
                     is_newer
                 });
             }
@@ -516,7 +518,7 @@ impl CommitLog {
     pub async fn truncate_after(&self, index: Option<u64>) -> io::Result<()> {
         let from_index = index.map_or(0, |index| index + 1);
         assert!(
-            from_index >= self.raft_first(),
+            from_index >= self.first_unpurged_index(),
             "truncating at {from_index} would remove purged entries"
         );
         if self.last().is_none_or(|last| last.index < from_index) {
@@ -561,7 +563,7 @@ impl CommitLog {
         position: LogPosition,
         keep_before: u64,
     ) -> io::Result<()> {
-        if self.position(position.index).is_ok_and(|own| own == position) {
+        if self.position(position.index).is_ok_and(|local| local == position) {
             return self.purge(position).await;
         }
         {
@@ -576,13 +578,13 @@ impl CommitLog {
     }
 
     /// Sets the purged position. Unlike [`Self::purge`], this can also move it backwards.
-    pub(crate) async fn begin_after(&self, position: Option<LogPosition>) -> io::Result<()> {
+    pub(crate) async fn set_purged(&self, position: Option<LogPosition>) -> io::Result<()> {
         self.change_meta(|meta| meta.purged = position).await
     }
 
     /// Assigns a new volume id after acknowledged entries were lost. The node must rejoin as a
     /// learner, because it cannot safely keep its identity (Raft thesis, section 3.8).
-    pub(crate) async fn give_up_identity(&self) -> io::Result<()> {
+    pub(crate) async fn reset_identity(&self) -> io::Result<()> {
         metrics::counter!("raftmq_log_lost_total").increment(1);
         self.change_meta(|meta| {
             meta.identity.volume_id = rand::random();
@@ -633,12 +635,12 @@ impl CommitLog {
     /// Returns an error if the log writer has failed.
     pub async fn delete_before(&self, index: u64) -> io::Result<()> {
         // A snapshot covers the purged entries, so they have been applied.
-        assert!(index <= self.raft_first(), "entries before {index} are not purged yet");
+        assert!(index <= self.first_unpurged_index(), "entries before {index} are not purged yet");
         let ends: Vec<u64> = {
             let view = self.shared.view.read();
             view.closed_ranges().map(|range| range.end).take_while(|end| *end <= index).collect()
         };
-        for index in ends.chunks(DELETED_AT_ONCE).filter_map(<[u64]>::last).copied() {
+        for index in ends.chunks(DELETE_BATCH_SIZE).filter_map(<[u64]>::last).copied() {
             self.perform(Change::DeleteBefore { index }).await?;
         }
         Ok(())
@@ -665,8 +667,8 @@ impl CommitLog {
 }
 
 impl Shared {
-    fn with_room<T>(&self, change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        with_room(&self.waits_for_room, change)
+    fn retry_on_disk_full<T>(&self, change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        retry_on_disk_full(&self.is_disk_full, change)
     }
 
     fn active(&self) -> Option<Arc<Segment>> {
@@ -674,7 +676,7 @@ impl Shared {
     }
 
     /// Sets `written_next`. After startup, only the writer calls this, in operation order.
-    fn note_written_before(&self, index: u64) {
+    fn set_written_next(&self, index: u64) {
         self.written_next.store(index, Ordering::Release);
     }
 }
@@ -705,7 +707,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn entries_and_votes_wait_until_a_full_disk_has_room() {
+    async fn appends_and_votes_block_while_disk_is_full() {
         let directory = tempfile::tempdir().unwrap();
         let log = open(directory.path());
         let vote = VoteRecord { term: 2, node_id: 2, committed: false };
@@ -722,7 +724,7 @@ mod tests {
         log.append(vec![(LogPosition { term: 1, index: 0 }, frame)], done).await.unwrap();
         let voter = log.clone();
         let voted = tokio::spawn(async move { voter.store_vote(vote).await });
-        while !log.waits_for_room() {
+        while !log.is_disk_full() {
             tokio::task::yield_now().await;
         }
         assert!(flushed.try_recv().is_err() && !voted.is_finished(), "writes must block");
@@ -730,7 +732,7 @@ mod tests {
         std::fs::remove_file(meta).unwrap();
         assert!(flushed.await.unwrap());
         voted.await.unwrap().unwrap();
-        assert!(!log.waits_for_room());
+        assert!(!log.is_disk_full());
         drop(log);
         let log = open(directory.path());
         assert_eq!((log.next_index(), log.vote()), (1, Some(vote)));
@@ -738,7 +740,7 @@ mod tests {
 
     /// The entry cache has a byte limit, so a cached frame must not pin a larger buffer.
     #[tokio::test]
-    async fn a_small_entry_does_not_keep_its_neighbours_in_memory() {
+    async fn small_entry_does_not_pin_the_read_buffer() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let frame = open(directory.path()).read(0).unwrap();
@@ -747,39 +749,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_read_brings_the_wanted_neighbours_up_to_a_damaged_one() {
+    async fn batch_read_stops_at_a_corrupt_entry() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let log = open(directory.path());
-        let [first, damaged, last] = [1, 3, 5].map(|index| log.read(index).unwrap());
+        let [first, corrupt, last] = [1, 3, 5].map(|index| log.read(index).unwrap());
         let wanted = [1, 3, 5, ENTRIES - 1];
-        assert_eq!(log.read_neighbours(&wanted), [first.clone(), damaged.clone(), last]);
+        assert_eq!(log.read_batch(&wanted), [first.clone(), corrupt.clone(), last]);
         let path = directory.path().join(segment::file_name(0));
         let bytes = std::fs::read(&path).unwrap();
-        let at = bytes.windows(damaged.len()).position(|it| it == damaged).unwrap();
+        let at = bytes.windows(corrupt.len()).position(|window| window == corrupt).unwrap();
         let file = std::fs::OpenOptions::new().write(true).open(path).unwrap();
-        file.write_all_at(&[2], (at + damaged.len() - 1) as u64).unwrap();
-        assert_eq!(log.read_neighbours(&wanted), [first]);
+        file.write_all_at(&[2], (at + corrupt.len() - 1) as u64).unwrap();
+        assert_eq!(log.read_batch(&wanted), [first]);
     }
 
     #[tokio::test]
-    async fn what_precedes_a_damaged_entry_can_be_read() {
+    async fn entries_before_a_corrupt_entry_are_readable() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let log = open(directory.path());
-        let damaged = log.closed_segments()[1].start;
-        let path = directory.path().join(segment::file_name(damaged));
+        let corrupt_index = log.closed_segments()[1].start;
+        let path = directory.path().join(segment::file_name(corrupt_index));
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[200] ^= 1;
         std::fs::write(&path, bytes).unwrap();
         let read = |first| log.read_range(first, ENTRIES, usize::MAX);
-        assert_eq!(read(0).unwrap().len() as u64, damaged);
-        assert!(matches!(read(damaged), Err(ReadError::Corrupt { .. })));
+        assert_eq!(read(0).unwrap().len() as u64, corrupt_index);
+        assert!(matches!(read(corrupt_index), Err(ReadError::Corrupt { .. })));
     }
 
     /// Only corruption is repaired. Any other error stops a leader whose follower needs the entry.
     #[tokio::test]
-    async fn what_happens_to_files_while_the_log_is_open_counts_as_damage() {
+    async fn external_changes_to_open_segments_read_as_corruption() {
         let directory = tempfile::tempdir().unwrap();
         drop(open_with_entries(directory.path()).await);
         let log = open(directory.path());
@@ -787,23 +789,23 @@ mod tests {
             let path = directory.path().join(segment::file_name(first_index));
             std::fs::File::options().write(true).open(path).unwrap()
         };
-        let is_damaged =
+        let is_corrupt =
             |index| matches!(log.read_range(index, ENTRIES, 1), Err(ReadError::Corrupt { .. }));
 
         let closed = log.closed_segments()[1].start;
         log.read(closed).unwrap();
         file(closed).set_len(100).unwrap();
-        assert!(is_damaged(closed), "the file is truncated");
+        assert!(is_corrupt(closed), "the file is truncated");
 
         let active = log.shared.active().unwrap().first_index;
         let length_at = format::SEGMENT_HEADER_BYTES + 8;
         file(active).write_all_at(&(1_u32 << 20).to_le_bytes(), length_at).unwrap();
-        assert!(is_damaged(active + 1), "the preceding entry's length exceeds the file");
+        assert!(is_corrupt(active + 1), "the preceding entry's length exceeds the file");
     }
 
     /// The first entry after the gap was truncated, or was not flushed before a power failure.
     #[tokio::test]
-    async fn a_log_opens_that_ends_with_lost_entries_and_an_empty_segment() {
+    async fn log_ending_in_a_gap_and_an_empty_segment_reopens() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
         let applied = LogPosition { term: 1, index: ENTRIES + 9 };
@@ -818,29 +820,29 @@ mod tests {
 
     /// Without the checkpoint, a log truncated at an entry boundary appears complete.
     #[tokio::test]
-    async fn a_member_whose_mark_is_lost_may_lack_entries_until_others_have_told() {
+    async fn lost_checkpoint_leaves_tail_unverified_until_confirmed() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
-        let identity = Identity { is_member: true, has_others: true, ..log.identity() };
+        let identity = Identity { is_member: true, has_peers: true, ..log.identity() };
         log.store_identity(identity).await.unwrap();
         drop(log);
-        assert!(!open(directory.path()).may_lack_end());
+        assert!(!open(directory.path()).has_unverified_tail());
         std::fs::remove_file(directory.path().join("synced")).unwrap();
         for _ in 0..2 {
             let log = open(directory.path());
             log.truncate_after(Some(ENTRIES - 2)).await.unwrap();
-            assert!(log.may_lack_end());
+            assert!(log.has_unverified_tail());
         }
-        open(directory.path()).note_whole().await.unwrap();
-        assert!(!open(directory.path()).may_lack_end());
+        open(directory.path()).mark_tail_verified().await.unwrap();
+        assert!(!open(directory.path()).has_unverified_tail());
     }
 
     /// A corrupt entry with a zeroed page is indistinguishable from a torn write.
     #[tokio::test]
-    async fn a_member_with_a_damaged_entry_that_has_an_empty_page_may_lack_entries() {
+    async fn corrupt_entry_with_zeroed_page_leaves_tail_unverified() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
-        let identity = Identity { is_member: true, has_others: true, ..log.identity() };
+        let identity = Identity { is_member: true, has_peers: true, ..log.identity() };
         log.store_identity(identity).await.unwrap();
         let path = log.shared.active().unwrap().path.clone();
         drop(log);
@@ -853,14 +855,14 @@ mod tests {
         std::fs::write(&path, bytes).unwrap();
         for _ in 0..2 {
             let log = open(directory.path());
-            assert_eq!((log.last().unwrap().index, log.may_lack_end()), (ENTRIES - 1, true));
+            assert_eq!((log.last().unwrap().index, log.has_unverified_tail()), (ENTRIES - 1, true));
             assert_eq!(log.identity(), identity, "the node must keep its identity");
         }
     }
 
     /// A follower closes a corrupt segment for repair, and the leader then overwrites its end.
     #[tokio::test]
-    async fn the_end_of_a_closed_segment_can_be_cut_off() {
+    async fn closed_segment_can_be_truncated() {
         let directory = tempfile::tempdir().unwrap();
         let log = open_with_entries(directory.path()).await;
         log.prepare_replacement(ENTRIES - 1).await.unwrap();
@@ -873,10 +875,10 @@ mod tests {
     /// The usual cause is a file owned by another user.
     #[tokio::test]
     async fn a_closed_segment_that_cannot_be_opened_can_be_replaced() {
-        let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (directory, staging) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let log = open_with_entries(directory.path()).await;
         let range = log.closed_segments()[1].clone();
-        let staged = log.stage(place.path(), range.start).unwrap();
+        let staged = log.stage(staging.path(), range.start).unwrap();
         staged.append(&log.read_range(range.start, range.end, usize::MAX).unwrap()).unwrap();
         let staged = staged.finish().unwrap();
         drop(log);
@@ -891,13 +893,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_placeholder_reads_as_a_corrupt_entry_and_hides_no_other() {
-        let (directory, place) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    async fn placeholder_reads_as_corrupt_and_other_entries_stay_readable() {
+        let (directory, staging) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let log = open_with_entries(directory.path()).await;
         let (range, lost) = (log.closed_segments()[1].clone(), 9);
-        let staged = log.stage(place.path(), range.start).unwrap();
+        let staged = log.stage(staging.path(), range.start).unwrap();
         for index in range.clone().filter(|index| *index != lost) {
-            staged.fill(index, range.end).unwrap();
+            staged.fill_placeholders(index, range.end).unwrap();
             staged.append(&log.read_range(index, index + 1, 0).unwrap()).unwrap();
         }
         staged.mark_incomplete(lost).unwrap();
@@ -926,7 +928,7 @@ mod tests {
         }
         log.purge(LogPosition { term: 1, index: second.end - 1 }).await.unwrap();
         log.delete_before(second.end).await.unwrap();
-        assert_eq!(log.message_first(), second.end);
+        assert_eq!(log.log_start_index(), second.end);
         log.flush().await.unwrap();
     }
 }

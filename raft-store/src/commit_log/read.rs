@@ -18,7 +18,7 @@ use super::segment::ReadError;
 use super::segment::Segment;
 
 /// A segment and the index range that it should cover.
-type SegmentOf = (Range<u64>, Arc<Segment>);
+type SegmentWithRange = (Range<u64>, Arc<Segment>);
 
 impl CommitLog {
     /// Returns the encoded frame at `index`. This may block on disk I/O.
@@ -26,26 +26,26 @@ impl CommitLog {
     /// # Errors
     /// Returns a [`ReadError`] if the entry is absent or corrupt, or if the read fails.
     pub fn read(&self, index: u64) -> Result<Bytes, ReadError> {
-        if let Some(frame) = self.read_newest(index) {
+        if let Some(frame) = self.read_cached(index) {
             return Ok(frame);
         }
         if index >= self.next_index() {
             return Err(ReadError::Absent { index });
         }
         let frames = self.shared.read_file(index, index + 1, 0)?;
-        frames.into_iter().next().map(|(_, raw)| alone(raw)).ok_or(ReadError::Absent { index })
+        frames.into_iter().next().map(|(_, raw)| detach(raw)).ok_or(ReadError::Absent { index })
     }
 
     /// Returns the frames for as many of the ascending `indexes` as one file read covers. It stops
     /// before an unreadable frame, for which [`Self::read`] reports the error.
-    pub(crate) fn read_neighbours(&self, indexes: &[u64]) -> Vec<Bytes> {
+    pub(crate) fn read_batch(&self, indexes: &[u64]) -> Vec<Bytes> {
         let segment = indexes.first().and_then(|first| self.shared.segment_of(*first).ok()?);
-        let frames = segment.map(|(_, segment)| segment.read_neighbours(indexes));
-        frames.into_iter().flatten().map(alone).collect()
+        let frames = segment.map(|(_, segment)| segment.read_batch(indexes));
+        frames.into_iter().flatten().map(detach).collect()
     }
 
     /// Returns the encoded frame at `index` if it is in the in-memory tail.
-    pub(crate) fn read_newest(&self, index: u64) -> Option<Bytes> {
+    pub(crate) fn read_cached(&self, index: u64) -> Option<Bytes> {
         self.shared.view.read().tail_frame(index).map(|frame| frame.bytes.clone())
     }
 
@@ -191,12 +191,16 @@ impl CommitLog {
 }
 
 /// Copies a small frame so that it does not pin the larger read buffer in memory.
-fn alone(frame: Bytes) -> Bytes {
-    if (frame.len() as u64) < format::MARK_BYTES { Bytes::copy_from_slice(&frame) } else { frame }
+fn detach(frame: Bytes) -> Bytes {
+    if (frame.len() as u64) < format::INDEX_INTERVAL_BYTES {
+        Bytes::copy_from_slice(&frame)
+    } else {
+        frame
+    }
 }
 
 /// Returns whether a file is inaccessible on a healthy disk, which a repair from a peer can fix.
-fn is_barred(error: &io::Error) -> bool {
+fn is_inaccessible(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::IsADirectory)
 }
 
@@ -212,16 +216,17 @@ impl Shared {
             return Err(ReadError::Absent { index: start });
         };
         let frames = segment.read_range(start, end.min(range.end), bytes_max)?;
-        let error = match frames.iter().zip(start..).find(|((it, _), index)| it.index != *index) {
-            Some(((frame, _), expected)) => FrameError::Index { found: frame.index, expected },
-            None if frames.is_empty() => FrameError::Missing { index: start },
-            None => return Ok(frames),
-        };
+        let error =
+            match frames.iter().zip(start..).find(|((frame, _), index)| frame.index != *index) {
+                Some(((frame, _), expected)) => FrameError::Index { found: frame.index, expected },
+                None if frames.is_empty() => FrameError::Missing { index: start },
+                None => return Ok(frames),
+            };
         Err(ReadError::Corrupt { path: segment.path.clone(), offset: segment.frames_end(), error })
     }
 
     /// Returns the segment that holds `index`, opening it if necessary.
-    pub(super) fn segment_of(&self, index: u64) -> Result<Option<SegmentOf>, ReadError> {
+    pub(super) fn segment_of(&self, index: u64) -> Result<Option<SegmentWithRange>, ReadError> {
         let range = {
             let view = self.view.read();
             if let Some(active) = view.active.as_ref().filter(|active| active.first_index <= index)
@@ -231,7 +236,7 @@ impl Shared {
             let Some(range) = view.closed_range_of(index) else { return Ok(None) };
             range
         };
-        if let Some(segment) = self.open.lock().get(&range.start) {
+        if let Some(segment) = self.open_segments.lock().get(&range.start) {
             return Ok(Some((range, segment.clone())));
         }
         let path = self.config.directory.join(segment::file_name(range.start));
@@ -242,13 +247,13 @@ impl Shared {
                     return Err(ReadError::Corrupt { path, offset: 0, error: FrameError::Foreign });
                 }
                 let segment = Arc::new(segment);
-                self.open.lock().put(range.start, segment.clone());
+                self.open_segments.lock().put(range.start, segment.clone());
                 if !has_footer && segment.next_index() == range.end {
                     self.without_footer.lock().insert(range.start);
                 }
                 Ok(Some((range, segment)))
             }
-            Err(error) if segment::is_damage(&error) || is_barred(&error) => {
+            Err(error) if segment::is_corruption(&error) || is_inaccessible(&error) => {
                 Err(ReadError::Corrupt { path, offset: 0, error: FrameError::Unreadable })
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),

@@ -17,11 +17,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::DataLoss;
 use super::Identity;
 use super::LogConfig;
 use super::LogPosition;
-use super::Loss;
 use super::OpenError;
+use super::flush_checkpoint::FlushCheckpoint;
 use super::format;
 use super::format::FrameError;
 use super::format::HeaderError;
@@ -32,7 +33,6 @@ use super::meta::Meta;
 use super::segment;
 use super::segment::Extent;
 use super::segment::Segment;
-use super::synced::SyncedMark;
 use crate::files::with_path;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
@@ -40,9 +40,9 @@ use raftmq_env::fs::FileExt;
 use raftmq_env::fs::OpenOptions;
 
 /// The chunk size for rewriting the unsynced end of the active segment.
-const WRITE_AGAIN_BYTES: u64 = 1 << 20;
+const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 /// The file extension of the copy that is kept of a corrupt active segment.
-pub(crate) const DAMAGED: &str = "damaged";
+pub(crate) const CORRUPT_COPY_EXTENSION: &str = "damaged";
 
 /// The state of the log after recovery.
 pub(super) struct Recovered {
@@ -50,17 +50,17 @@ pub(super) struct Recovered {
     pub(super) closed: BTreeMap<u64, u64>,
     pub(super) active: Option<Segment>,
     /// Whether a member lost its flush checkpoint, so that a truncated log could appear complete.
-    pub(super) may_lack_end: bool,
+    pub(super) has_unverified_tail: bool,
 }
 
 /// Recovers the log in the configured directory.
 pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     let directory = &config.directory;
-    let synced = SyncedMark::load(directory)?.unwrap_or_default();
+    let checkpoint = FlushCheckpoint::load(directory)?.unwrap_or_default();
     let mut closed = list(directory)?;
     let (mut meta, mut lost) = match Meta::load(directory) {
-        Ok(meta) => (meta, missing(directory, meta.as_ref(), &closed)),
-        Err(OpenError::Lost(damage)) => (None, Some(damage)),
+        Ok(meta) => (meta, find_missing_file(directory, meta.as_ref(), &closed)),
+        Err(OpenError::Lost(loss)) => (None, Some(loss)),
         Err(error) => return Err(error),
     };
     let can_rejoin = meta.unwrap_or_default().can_rejoin(config);
@@ -70,32 +70,32 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.map_err(|error| with_path(&path, error))?;
         // The meta file records a segment only after its header is durable.
-        let is_noted =
-            meta.and_then(|it| it.newest_segment).is_some_and(|newest| first_index <= newest);
-        if is_noted && file.metadata()?.len() < SEGMENT_HEADER_BYTES {
-            let what = "the file is truncated".to_owned();
-            lost = Some(Loss::Corrupt { path: path.clone(), offset: 0, what });
+        let is_recorded =
+            meta.and_then(|meta| meta.newest_segment).is_some_and(|newest| first_index <= newest);
+        if is_recorded && file.metadata()?.len() < SEGMENT_HEADER_BYTES {
+            let reason = "the file is truncated".to_owned();
+            lost = Some(DataLoss::Corrupt { path: path.clone(), offset: 0, reason });
             if can_rejoin {
                 fs::remove_file(&path)?;
                 continue;
             }
             break;
         }
-        if !synced.reaches(first_index, 0) && was_never_used(&file, first_index)? {
+        if !checkpoint.covers(first_index, 0) && was_never_used(&file, first_index)? {
             fs::remove_file(&path)?;
             continue;
         }
         check_header(&file, &path, config, meta.unwrap_or_default().identity.group_id)?;
-        let (segment, damage) = open_active(directory, path, file, &synced)?;
-        lost = lost.or(damage);
+        let (segment, loss) = open_active(directory, path, file, &checkpoint)?;
+        lost = lost.or(loss);
         active = Some(segment);
         break;
     }
-    if let Some(what) = lost {
+    if let Some(loss) = lost {
         if !can_rejoin {
-            return Err(OpenError::Lost(what));
+            return Err(OpenError::Lost(loss));
         }
-        meta = Some(give_up_identity(directory, meta.unwrap_or_default(), active.as_ref(), &what)?);
+        meta = Some(reset_identity(directory, meta.unwrap_or_default(), active.as_ref(), &loss)?);
     }
     let mut meta = meta.unwrap_or_default();
     if meta.identity.volume_id == 0 {
@@ -103,16 +103,16 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         meta.store(directory)?;
     }
     if let Some(active) = &active {
-        write_again(active, &synced)?;
+        rewrite_unsynced(active, &checkpoint)?;
     }
     // Also persist the directory entries of the active segment and the meta file.
     File::open(directory)?.sync_all()?;
     if meta.identity.is_member {
-        remove_damaged_copies(directory)?;
+        remove_corrupt_copies(directory)?;
     }
-    let may_lack_end =
-        meta.identity.is_member && can_rejoin && SyncedMark::load(directory)?.is_none();
-    Ok(Recovered { meta, closed, active, may_lack_end })
+    let has_unverified_tail =
+        meta.identity.is_member && can_rejoin && FlushCheckpoint::load(directory)?.is_none();
+    Ok(Recovered { meta, closed, active, has_unverified_tail })
 }
 
 /// Turns the segments in `directory`, which end at `last`, into the log of a new single-node group.
@@ -135,7 +135,11 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
 }
 
 /// Detects a missing meta file or a missing newest segment.
-fn missing(directory: &Path, meta: Option<&Meta>, segments: &BTreeMap<u64, u64>) -> Option<Loss> {
+fn find_missing_file(
+    directory: &Path,
+    meta: Option<&Meta>,
+    segments: &BTreeMap<u64, u64>,
+) -> Option<DataLoss> {
     let path = match meta {
         None if segments.is_empty() => return None,
         None => directory.join(super::meta::FILE_NAME),
@@ -146,33 +150,33 @@ fn missing(directory: &Path, meta: Option<&Meta>, segments: &BTreeMap<u64, u64>)
             _ => return None,
         },
     };
-    Some(Loss::Missing { path })
+    Some(DataLoss::Missing { path })
 }
 
-/// Opens the active segment up to its last intact frame. Also returns a `Loss` if data after that
+/// Opens the active segment up to its last intact frame. Also returns a `DataLoss` if data after that
 /// frame may have been acknowledged.
 fn open_active(
     directory: &Path,
     path: PathBuf,
     file: File,
-    synced: &SyncedMark,
-) -> Result<(Segment, Option<Loss>), OpenError> {
-    let first_index = segment::index_in_name(&path).unwrap_or_default();
+    checkpoint: &FlushCheckpoint,
+) -> Result<(Segment, Option<DataLoss>), OpenError> {
+    let first_index = segment::parse_first_index(&path).unwrap_or_default();
     let length = file.metadata()?.len();
     let mut extent = Extent::empty(first_index);
-    let mut what = None;
+    let mut reason = None;
     match extent.scan(&file, length) {
         Ok(()) => (),
-        Err(NextFrameError::Frame(FrameError::OtherVersion { version })) => {
-            return Err(OpenError::OtherVersion { path, version });
+        Err(NextFrameError::Frame(FrameError::UnsupportedVersion { version })) => {
+            return Err(OpenError::UnsupportedVersion { path, version });
         }
         // The segment was closed, but its successor was not created. Trust a footer only where the
         // frames end, because a message body can imitate one.
         Err(NextFrameError::Frame(_)) if has_footer_at(&file, length, extent.frames_end)? => {
             file.set_len(extent.frames_end)?;
         }
-        Err(NextFrameError::Io(error)) if segment::is_damage(&error) => {
-            what = Some(error.to_string());
+        Err(NextFrameError::Io(error)) if segment::is_corruption(&error) => {
+            reason = Some(error.to_string());
         }
         Err(NextFrameError::Io(error)) => return Err(error.into()),
         Err(NextFrameError::Frame(error)) => {
@@ -180,12 +184,12 @@ fn open_active(
             file.read_exact_at(&mut rest, extent.frames_end)?;
             let rest = Bytes::from(rest);
             let is_followed = format::later_frame_follows(&rest, extent.next_index);
-            let torn = !synced.reaches(first_index, extent.frames_end + 1)
-                && (!is_followed || format::lacks_page(&rest, extent.frames_end));
+            let torn = !checkpoint.covers(first_index, extent.frames_end + 1)
+                && (!is_followed || format::has_zeroed_page(&rest, extent.frames_end));
             if torn && is_followed {
                 // The frame may instead contain a zeroed page legitimately and have been corrupted
                 // after a flush that the checkpoint does not cover yet.
-                SyncedMark::lose(directory)?;
+                FlushCheckpoint::invalidate(directory)?;
             }
             if torn {
                 tracing::warn!(
@@ -196,19 +200,19 @@ fn open_active(
                 file.set_len(extent.frames_end)?;
                 file.sync_data()?;
             } else {
-                what = Some(error.to_string());
+                reason = Some(error.to_string());
             }
         }
     }
-    let gone = synced.reaches(first_index, extent.frames_end + 1);
-    if what.is_none() && gone {
-        what = Some(format!("frames synced up to offset {} are missing", synced.offset));
+    let has_lost_frames = checkpoint.covers(first_index, extent.frames_end + 1);
+    if reason.is_none() && has_lost_frames {
+        reason = Some(format!("frames synced up to offset {} are missing", checkpoint.offset));
     }
-    let damage = what.map(|what| {
+    let loss = reason.map(|reason| {
         let (path, offset) = (path.clone(), extent.frames_end);
-        Loss::Corrupt { path, offset, what }
+        DataLoss::Corrupt { path, offset, reason }
     });
-    Ok((Segment::new(path, file, extent), damage))
+    Ok((Segment::new(path, file, extent), loss))
 }
 
 fn has_footer_at(file: &File, length: u64, offset: u64) -> io::Result<bool> {
@@ -217,42 +221,44 @@ fn has_footer_at(file: &File, length: u64, offset: u64) -> io::Result<bool> {
 
 /// Assigns a new, non-member identity and truncates the active segment to its intact prefix. A copy
 /// of the corrupt file is kept until the node has rejoined its group.
-fn give_up_identity(
+fn reset_identity(
     directory: &Path,
-    known: Meta,
+    previous: Meta,
     active: Option<&Segment>,
-    what: &Loss,
+    loss: &DataLoss,
 ) -> io::Result<Meta> {
     tracing::error!(
-        %what,
+        %loss,
         "acknowledged log entries may be lost; this node joins its group again as a learner"
     );
     metrics::counter!("raftmq_log_lost_total").increment(1);
     let meta = Meta {
-        identity: Identity { volume_id: rand::random(), is_member: false, ..known.identity },
+        identity: Identity { volume_id: rand::random(), is_member: false, ..previous.identity },
         // Keep tracking the newest segment, so that a further loss is also detected.
         newest_segment: active.map(|active| active.first_index),
-        ..known
+        ..previous
     };
     meta.store(directory)?;
     if let Some(active) = active
         && active.file.metadata()?.len() > active.frames_end()
     {
-        if let Err(error) = fs::copy(&active.path, active.path.with_extension(DAMAGED)) {
+        if let Err(error) =
+            fs::copy(&active.path, active.path.with_extension(CORRUPT_COPY_EXTENSION))
+        {
             tracing::warn!(%error, "failed to keep a copy of the corrupt segment");
         }
         active.file.set_len(active.frames_end())?;
         active.file.sync_data()?;
     }
     // The checkpoint covers frames that no longer exist.
-    super::synced::SyncedFile::open(directory, Arc::default())?.forget()?;
+    super::flush_checkpoint::CheckpointFile::open(directory, Arc::default())?.reset()?;
     Ok(meta)
 }
 
-fn remove_damaged_copies(directory: &Path) -> io::Result<()> {
+fn remove_corrupt_copies(directory: &Path) -> io::Result<()> {
     for item in fs::read_dir(directory)? {
         let path = item?.path();
-        if path.extension().is_some_and(|extension| extension == DAMAGED) {
+        if path.extension().is_some_and(|extension| extension == CORRUPT_COPY_EXTENSION) {
             fs::remove_file(path)?;
         }
     }
@@ -263,11 +269,11 @@ fn remove_damaged_copies(directory: &Path) -> io::Result<()> {
 ///
 /// A killed process leaves unflushed data in the page cache, which the node now treats as durable.
 /// After a failed flush those pages are marked clean, so a sync alone would not write them.
-fn write_again(segment: &Segment, synced: &SyncedMark) -> io::Result<()> {
+fn rewrite_unsynced(segment: &Segment, checkpoint: &FlushCheckpoint) -> io::Result<()> {
     let length = segment.file.metadata()?.len();
-    let mut offset = if synced.reaches(segment.first_index, 0) { synced.offset } else { 0 };
+    let mut offset = if checkpoint.covers(segment.first_index, 0) { checkpoint.offset } else { 0 };
     while offset < length {
-        let mut bytes = vec![0; WRITE_AGAIN_BYTES.min(length - offset) as usize];
+        let mut bytes = vec![0; REWRITE_CHUNK_BYTES.min(length - offset) as usize];
         segment.file.read_exact_at(&mut bytes, offset)?;
         segment.file.write_all_at(&bytes, offset)?;
         offset += bytes.len() as u64;
@@ -282,7 +288,7 @@ fn was_never_used(file: &File, first_index: u64) -> io::Result<bool> {
     if length < SEGMENT_HEADER_BYTES {
         return Ok(true);
     }
-    if !matches!(read_header(file)?, Err(HeaderError::Damaged)) {
+    if !matches!(read_header(file)?, Err(HeaderError::Corrupt)) {
         return Ok(false);
     }
     let mut bytes = vec![0; (length - SEGMENT_HEADER_BYTES) as usize];
@@ -295,7 +301,7 @@ pub(super) fn read_header(file: &File) -> io::Result<Result<SegmentHeader, Heade
     let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
     match file.read_exact_at(&mut bytes, 0) {
         Ok(()) => Ok(SegmentHeader::decode(&bytes)),
-        Err(error) if segment::is_damage(&error) => Ok(Err(HeaderError::Damaged)),
+        Err(error) if segment::is_corruption(&error) => Ok(Err(HeaderError::Corrupt)),
         Err(error) => Err(error),
     }
 }
@@ -309,15 +315,15 @@ fn check_header(
 ) -> Result<(), OpenError> {
     let path = path.to_owned();
     match read_header(file)? {
-        Ok(header) if is_of(&header, config, group_id) => Ok(()),
+        Ok(header) if is_own_segment(&header, config, group_id) => Ok(()),
         Ok(header) => Err(OpenError::Foreign { path, node_id: header.node_id }),
-        Err(HeaderError::OtherVersion { version }) => {
-            Err(OpenError::OtherVersion { path, version })
+        Err(HeaderError::UnsupportedVersion { version }) => {
+            Err(OpenError::UnsupportedVersion { path, version })
         }
         // The file name gives the first index, and each frame stores its own index.
-        Err(HeaderError::Damaged) => {
+        Err(HeaderError::Corrupt) => {
             tracing::warn!(path = %path.display(), "rewriting a corrupt segment header");
-            let first_index = segment::index_in_name(&path).unwrap_or_default();
+            let first_index = segment::parse_first_index(&path).unwrap_or_default();
             Ok(file.write_all_at(&config.header(first_index, group_id).encode(), 0)?)
         }
     }
@@ -325,10 +331,10 @@ fn check_header(
 
 /// Returns whether the segment belongs to another node or group; `false` if its header is corrupt.
 pub(super) fn is_foreign(file: &File, config: &LogConfig, group_id: u64) -> io::Result<bool> {
-    Ok(read_header(file)?.is_ok_and(|header| !is_of(&header, config, group_id)))
+    Ok(read_header(file)?.is_ok_and(|header| !is_own_segment(&header, config, group_id)))
 }
 
 /// Returns whether this node wrote the segment for its current group. `group_id` is 0 if unknown.
-fn is_of(header: &SegmentHeader, config: &LogConfig, group_id: u64) -> bool {
-    header.has_owner_of(&config.header(header.first_index, group_id))
+fn is_own_segment(header: &SegmentHeader, config: &LogConfig, group_id: u64) -> bool {
+    header.has_same_owner(&config.header(header.first_index, group_id))
 }

@@ -15,8 +15,8 @@ use super::format::Footer;
 use super::format::Frame;
 use super::format::FrameError;
 use super::format::FrameKind;
-use super::format::MARK_BYTES;
-use super::format::Mark;
+use super::format::INDEX_INTERVAL_BYTES;
+use super::format::IndexPoint;
 use super::format::SEGMENT_HEADER_BYTES;
 use super::format::SegmentHeader;
 use super::frames::FrameReader;
@@ -38,13 +38,13 @@ pub(super) struct Segment {
     pub(super) file: File,
     extent: RwLock<Extent>,
     /// Excludes reads during a truncation, after which an offset may hold a different frame.
-    cutting: RwLock<()>,
+    truncate_lock: RwLock<()>,
 }
 
 /// The sparse index and the end position of a segment.
 #[derive(Clone, Debug)]
 pub(super) struct Extent {
-    marks: Vec<Mark>,
+    sparse_index: Vec<IndexPoint>,
     /// The file offset after the last frame.
     pub(super) frames_end: u64,
     /// The log index after the last frame.
@@ -66,8 +66,14 @@ impl Segment {
     }
 
     pub(super) fn new(path: PathBuf, file: File, extent: Extent) -> Self {
-        let first_index = index_in_name(&path).unwrap_or_default();
-        Self { first_index, path, file, extent: RwLock::new(extent), cutting: RwLock::default() }
+        let first_index = parse_first_index(&path).unwrap_or_default();
+        Self {
+            first_index,
+            path,
+            file,
+            extent: RwLock::new(extent),
+            truncate_lock: RwLock::default(),
+        }
     }
 
     /// Opens a closed segment and returns whether its footer is intact. If it is not, the index is
@@ -81,7 +87,7 @@ impl Segment {
             Some(footer) => Extent::from(footer),
             None => {
                 tracing::warn!(path = %path.display(), "corrupt segment footer; scanning frames");
-                let mut extent = Extent::empty(index_in_name(&path).unwrap_or_default());
+                let mut extent = Extent::empty(parse_first_index(&path).unwrap_or_default());
                 let scanned = extent.scan(&file, length);
                 if let Err(NextFrameError::Io(error)) = scanned {
                     return Err(error);
@@ -109,7 +115,7 @@ impl Segment {
         }
         let mut extent = self.extent.write();
         for (index, frame) in frames {
-            extent.note_frame(*index, frame);
+            extent.record_frame(*index, frame);
         }
         Ok(())
     }
@@ -124,7 +130,7 @@ impl Segment {
     pub(super) fn close(&self) -> io::Result<()> {
         let extent = self.extent.read();
         let footer = Footer {
-            marks: extent.marks.clone(),
+            sparse_index: extent.sparse_index.clone(),
             last_index: extent.next_index - 1,
             frames_end: extent.frames_end,
         };
@@ -139,12 +145,12 @@ impl Segment {
 
     /// Removes the frames from `index` on, and the footer. The caller must sync the file.
     pub(super) fn truncate(&self, index: u64) -> Result<(), ReadError> {
-        let _alone = self.cutting.write();
+        let _guard = self.truncate_lock.write();
         assert!(index <= self.next_index(), "truncating at {index} would extend the segment");
         let offset = self.offset_of(index)?;
         let mut extent = self.extent.write();
         self.file.set_len(offset)?;
-        extent.marks.retain(|mark| mark.0 < index);
+        extent.sparse_index.retain(|point| point.0 < index);
         extent.frames_end = offset;
         extent.is_sealed &= extent.next_index == index;
         extent.next_index = index;
@@ -159,10 +165,10 @@ impl Segment {
         end: u64,
         bytes_max: usize,
     ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        let _uncut = self.cutting.read();
+        let _guard = self.truncate_lock.read();
         let (from, to) = self.extent.read().span(start, end);
         let mut reader = FrameReader::new(&self.file, from, to);
-        reader.skip_to(start).map_err(|error| self.unreadable(reader.offset, error))?;
+        reader.skip_to(start).map_err(|error| self.to_read_error(reader.offset, error))?;
         let (mut frames, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max || frames.is_empty() {
             let offset = reader.offset;
@@ -177,7 +183,7 @@ impl Segment {
                 Ok(None) => break,
                 // Return the intact frames now; the next read reports the error.
                 Err(_) if !frames.is_empty() => break,
-                Err(error) => return Err(self.unreadable(offset, error)),
+                Err(error) => return Err(self.to_read_error(offset, error)),
             };
             if frame.index >= end {
                 break;
@@ -188,10 +194,10 @@ impl Segment {
         Ok(frames)
     }
 
-    /// See [`super::CommitLog::read_neighbours`].
-    pub(super) fn read_neighbours(&self, indexes: &[u64]) -> Vec<Bytes> {
+    /// See [`super::CommitLog::read_batch`].
+    pub(super) fn read_batch(&self, indexes: &[u64]) -> Vec<Bytes> {
         let Some(&first) = indexes.first() else { return Vec::new() };
-        let _uncut = self.cutting.read();
+        let _guard = self.truncate_lock.read();
         let (from, to) = self.extent.read().span(first, first + 1);
         let mut reader = FrameReader::new(&self.file, from, to);
         let frames = indexes.iter().map_while(|index| {
@@ -211,14 +217,14 @@ impl Segment {
             match reader.next() {
                 Ok(Some((frame, _))) if frame.index < index => (),
                 Ok(_) => return Ok(offset),
-                Err(error) => return Err(self.unreadable(offset, error)),
+                Err(error) => return Err(self.to_read_error(offset, error)),
             }
         }
     }
 
-    fn unreadable(&self, offset: u64, error: NextFrameError) -> ReadError {
+    fn to_read_error(&self, offset: u64, error: NextFrameError) -> ReadError {
         let error = match error {
-            NextFrameError::Io(error) if is_damage(&error) => FrameError::Unreadable,
+            NextFrameError::Io(error) if is_corruption(&error) => FrameError::Unreadable,
             NextFrameError::Io(error) => return error.into(),
             NextFrameError::Frame(error) => error,
         };
@@ -229,7 +235,7 @@ impl Segment {
 impl Extent {
     pub(super) fn empty(first_index: u64) -> Self {
         let frames_end = SEGMENT_HEADER_BYTES;
-        Self { marks: Vec::new(), frames_end, next_index: first_index, is_sealed: false }
+        Self { sparse_index: Vec::new(), frames_end, next_index: first_index, is_sealed: false }
     }
 
     /// Indexes the frames of `file` up to offset `length` or the first corrupt frame.
@@ -240,16 +246,20 @@ impl Extent {
                 let (found, expected) = (frame.index, self.next_index);
                 return Err(FrameError::Index { found, expected }.into());
             }
-            self.note_frame(frame.index, &raw);
+            self.record_frame(frame.index, &raw);
         }
         Ok(())
     }
 
-    /// Records an appended frame, adding an index point every `MARK_BYTES`.
-    fn note_frame(&mut self, index: u64, frame: &[u8]) {
+    /// Records an appended frame, adding an index point every `INDEX_INTERVAL_BYTES`.
+    fn record_frame(&mut self, index: u64, frame: &[u8]) {
         assert_eq!(index, self.next_index, "segment frames must be consecutive");
-        if self.marks.last().is_none_or(|mark| self.frames_end - mark.1 >= MARK_BYTES) {
-            self.marks.push((index, self.frames_end));
+        if self
+            .sparse_index
+            .last()
+            .is_none_or(|point| self.frames_end - point.1 >= INDEX_INTERVAL_BYTES)
+        {
+            self.sparse_index.push((index, self.frames_end));
         }
         self.frames_end += frame.len() as u64;
         self.is_sealed = format::frame_seals(frame);
@@ -258,17 +268,18 @@ impl Extent {
 
     /// Returns frame-aligned file offsets that enclose the frames `start..end`.
     fn span(&self, start: u64, end: u64) -> (u64, u64) {
-        let after = self.marks.partition_point(|mark| mark.0 <= start);
-        let from = after.checked_sub(1).map_or(SEGMENT_HEADER_BYTES, |mark| self.marks[mark].1);
-        let beyond = after + self.marks[after..].partition_point(|mark| mark.0 < end);
-        (from, self.marks.get(beyond).map_or(self.frames_end, |mark| mark.1))
+        let after = self.sparse_index.partition_point(|point| point.0 <= start);
+        let from =
+            after.checked_sub(1).map_or(SEGMENT_HEADER_BYTES, |point| self.sparse_index[point].1);
+        let beyond = after + self.sparse_index[after..].partition_point(|point| point.0 < end);
+        (from, self.sparse_index.get(beyond).map_or(self.frames_end, |point| point.1))
     }
 }
 
 impl From<Footer> for Extent {
     fn from(footer: Footer) -> Self {
         Self {
-            marks: footer.marks,
+            sparse_index: footer.sparse_index,
             frames_end: footer.frames_end,
             next_index: footer.last_index + 1,
             is_sealed: false,
@@ -290,13 +301,13 @@ pub(super) fn read_footer(file: &File, length: u64) -> io::Result<Option<Footer>
         Ok(Footer::decode(&bytes))
     };
     match read() {
-        Err(error) if is_damage(&error) => Ok(None),
+        Err(error) if is_corruption(&error) => Ok(None),
         footer => footer,
     }
 }
 
 /// Returns whether `error` indicates lost data: a bad sector or a truncated file.
-pub(super) fn is_damage(error: &io::Error) -> bool {
+pub(super) fn is_corruption(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO) || error.kind() == io::ErrorKind::UnexpectedEof
 }
 
@@ -311,15 +322,15 @@ pub(super) fn salvage_with_offsets(path: &Path) -> io::Result<Vec<(u64, (Frame, 
     let length = file.metadata()?.len().saturating_sub(SEGMENT_HEADER_BYTES);
     let mut bytes = vec![0; length as usize];
     for (offset, piece) in (SEGMENT_HEADER_BYTES..)
-        .step_by(MARK_BYTES as usize)
-        .zip(bytes.chunks_mut(MARK_BYTES as usize))
+        .step_by(INDEX_INTERVAL_BYTES as usize)
+        .zip(bytes.chunks_mut(INDEX_INTERVAL_BYTES as usize))
     {
         match file.read_exact_at(piece, offset) {
-            Err(error) if !is_damage(&error) => return Err(error),
+            Err(error) if !is_corruption(&error) => return Err(error),
             _ => (),
         }
     }
-    let first_index = index_in_name(&path.with_extension("log")).unwrap_or_default();
+    let first_index = parse_first_index(&path.with_extension("log")).unwrap_or_default();
     let bytes = Bytes::from(bytes);
     let offset =
         |raw: &Bytes| SEGMENT_HEADER_BYTES + (raw.as_ptr().addr() - bytes.as_ptr().addr()) as u64;
@@ -339,7 +350,7 @@ pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for item in fs::read_dir(directory)? {
         let path = item?.path();
-        if let Some(first_index) = index_in_name(&path) {
+        if let Some(first_index) = parse_first_index(&path) {
             files.push((first_index, path));
         }
     }
@@ -348,7 +359,7 @@ pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Parses the first index from a segment's file name. Returns `None` for other files.
-pub(super) fn index_in_name(path: &Path) -> Option<u64> {
+pub(super) fn parse_first_index(path: &Path) -> Option<u64> {
     let name = path.file_name()?.to_str()?.strip_suffix(".log")?;
     (name.len() == 20).then(|| name.parse().ok())?
 }

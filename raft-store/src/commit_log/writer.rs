@@ -21,13 +21,13 @@ use super::FlushMode;
 use super::LogPosition;
 use super::Shared;
 use super::VoteRecord;
+use super::flush_checkpoint::CheckpointFile;
+use super::flush_checkpoint::FlushCheckpoint;
 use super::format;
 use super::meta::Meta;
 use super::segment;
 use super::segment::Segment;
-use super::synced::SyncedFile;
-use super::synced::SyncedMark;
-use crate::files::remove_file_if_there;
+use crate::files::remove_file_if_exists;
 use crate::files::with_path;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
@@ -40,14 +40,14 @@ pub(super) const QUEUE_LENGTH: usize = 4096;
 const ASYNC_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The completion callback of an operation.
-pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub(super) type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A request to the writer thread.
 pub(super) enum Operation {
     /// Writes frames. Appends in the same batch share one flush.
-    Append { frames: Vec<(u64, Bytes)>, done: Done },
+    Append { frames: Vec<(u64, Bytes)>, done: Callback },
     /// Completes earlier appends first, so that the order on disk matches the submission order.
-    Change { change: Change, done: Done },
+    Change { change: Change, done: Callback },
 }
 
 /// An operation other than an append. It is durable on completion.
@@ -87,7 +87,7 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     /// The current contents of the meta file.
     stored: Meta,
-    synced: SyncedFile,
+    checkpoint: CheckpointFile,
     unsynced: bool,
     last_sync: Instant,
 }
@@ -114,13 +114,14 @@ impl Worker for Writer {
 
 impl Writer {
     pub(super) fn new(shared: Arc<Shared>) -> io::Result<Self> {
-        let synced = SyncedFile::open(&shared.config.directory, shared.may_lack_end.clone())?;
+        let checkpoint =
+            CheckpointFile::open(&shared.config.directory, shared.has_unverified_tail.clone())?;
         let stored = shared.view.read().meta;
-        Ok(Self { shared, stored, synced, unsynced: false, last_sync: Instant::now() })
+        Ok(Self { shared, stored, checkpoint, unsynced: false, last_sync: Instant::now() })
     }
 
     fn execute(&mut self, batch: Vec<Operation>) -> io::Result<()> {
-        let mut flushed: Vec<Done> = Vec::new();
+        let mut flushed: Vec<Callback> = Vec::new();
         let mut written_bytes = 0;
         for operation in batch {
             match operation {
@@ -162,7 +163,7 @@ impl Writer {
         let range = self.shared.view.read().closed_range_of(first_index);
         // Skip an evicted segment: reopening it scans the file and would block appends. The next
         // reader schedules it again.
-        let segment = self.shared.open.lock().get(&first_index).cloned();
+        let segment = self.shared.open_segments.lock().get(&first_index).cloned();
         match (range, segment) {
             (Some(range), Some(segment)) if segment.next_index() == range.end => {
                 segment.restore_footer()
@@ -193,12 +194,12 @@ impl Writer {
             let seal = rest.iter().position(|(_, frame)| format::frame_seals(frame));
             let (now, later) = rest.split_at(seal.map_or(rest.len(), |seal| seal + 1));
             written += now.iter().map(|(_, frame)| frame.len() as u64).sum::<u64>();
-            self.shared.with_room(|| segment.append(now))?;
+            self.shared.retry_on_disk_full(|| segment.append(now))?;
             self.unsynced = true;
             rest = later;
         }
         if let Some((last, _)) = frames.last() {
-            self.shared.note_written_before(*last + 1);
+            self.shared.set_written_next(*last + 1);
         }
         Ok(written)
     }
@@ -214,7 +215,7 @@ impl Writer {
         let config = &self.shared.config;
         let header = config.header(index, self.stored.identity.group_id);
         let create = || Segment::create(&config.directory, header);
-        let segment = Arc::new(self.shared.with_room(create)?);
+        let segment = Arc::new(self.shared.retry_on_disk_full(create)?);
         metrics::counter!("raftmq_log_segments_created_total").increment(1);
         // Record the segment before its first frame, so that recovery detects a missing file.
         self.shared.view.write().meta.newest_segment = Some(index);
@@ -233,17 +234,17 @@ impl Writer {
     fn close_active(&mut self) -> io::Result<()> {
         let Some(active) = self.shared.active() else { return Ok(()) };
         if active.next_index() > active.first_index {
-            self.shared.with_room(|| active.close())?;
+            self.shared.retry_on_disk_full(|| active.close())?;
             active.file.sync_data()?;
             let closed = active.file.metadata()?.len();
-            self.shared.open.lock().put(active.first_index, active.clone());
+            self.shared.open_segments.lock().put(active.first_index, active.clone());
             let mut view = self.shared.view.write();
             view.active = None;
             view.closed.insert(active.first_index, closed);
         } else {
             self.shared.view.write().active = None;
-            self.note_newest()?;
-            remove_file_if_there(&active.path)?;
+            self.record_newest_segment()?;
+            remove_file_if_exists(&active.path)?;
         }
         Ok(())
     }
@@ -269,13 +270,13 @@ impl Writer {
     }
 
     fn replace_meta(&mut self, meta: Meta) -> io::Result<()> {
-        self.shared.with_room(|| meta.store(&self.shared.config.directory))?;
+        self.shared.retry_on_disk_full(|| meta.store(&self.shared.config.directory))?;
         self.stored = meta;
         Ok(())
     }
 
     /// Syncs previous writes if the flush mode requires it, then runs their callbacks.
-    fn flush(&mut self, flushed: &mut Vec<Done>, written_bytes: &mut u64) -> io::Result<()> {
+    fn flush(&mut self, flushed: &mut Vec<Callback>, written_bytes: &mut u64) -> io::Result<()> {
         let due = match self.shared.config.flush {
             FlushMode::Sync => self.unsynced,
             FlushMode::Async => self.unsynced && self.last_sync.elapsed() >= ASYNC_FLUSH_INTERVAL,
@@ -301,8 +302,8 @@ impl Writer {
         if let Some(segment) = self.shared.active() {
             let offset = segment.frames_end();
             segment.file.sync_data()?;
-            let mark = SyncedMark { first_index: segment.first_index, offset };
-            self.shared.with_room(|| self.synced.note(mark))?;
+            let checkpoint = FlushCheckpoint { first_index: segment.first_index, offset };
+            self.shared.retry_on_disk_full(|| self.checkpoint.write(checkpoint))?;
         }
         self.unsynced = false;
         self.last_sync = Instant::now();
@@ -312,9 +313,9 @@ impl Writer {
 
     /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
     fn truncate(&mut self, from_index: u64) -> io::Result<()> {
-        self.shared.note_written_before(from_index);
+        self.shared.set_written_next(from_index);
         // Reset the checkpoint even if no segment is active: it may refer to a closed one.
-        self.shared.with_room(|| self.synced.forget())?;
+        self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
         let holds =
             |segment: &Segment| (segment.first_index..=segment.next_index()).contains(&from_index);
         if !self.shared.active().is_some_and(|active| holds(&active)) {
@@ -336,8 +337,8 @@ impl Writer {
 
     /// Persists which segment is now the newest. This must precede deleting a later segment, or
     /// recovery after a power failure would report acknowledged entries as missing.
-    fn note_newest(&mut self) -> io::Result<()> {
-        self.shared.with_room(|| self.synced.forget())?;
+    fn record_newest_segment(&mut self) -> io::Result<()> {
+        self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
         {
             let mut view = self.shared.view.write();
             view.meta.newest_segment = view.newest_segment();
@@ -348,18 +349,21 @@ impl Writer {
     fn reset(&mut self, position: LogPosition, keep_before: u64) -> io::Result<()> {
         self.truncate(keep_before.min(position.index))?;
         self.close_active()?;
-        self.shared.note_written_before(position.index + 1);
+        self.shared.set_written_next(position.index + 1);
         // Persist this last, so that startup repeats the reset after an earlier crash.
         self.shared.view.write().meta.purged = Some(position);
-        self.note_newest()
+        self.record_newest_segment()
     }
 
     fn insert(&mut self, path: &Path) -> io::Result<()> {
-        let first_index = segment::index_in_name(path).expect("a staged file has a segment name");
-        if let Some(active) = self.shared.active().filter(|it| it.first_index <= first_index) {
+        let first_index =
+            segment::parse_first_index(path).expect("a staged file has a segment name");
+        if let Some(active) =
+            self.shared.active().filter(|active| active.first_index <= first_index)
+        {
             if active.next_index() > first_index {
                 // A truncation made the old file active again, and it is receiving new entries.
-                return remove_file_if_there(path);
+                return remove_file_if_exists(path);
             }
             self.close_active()?;
         }
@@ -370,50 +374,52 @@ impl Writer {
         if fs::metadata(&to).is_ok_and(|found| found.is_dir()) {
             fs::remove_dir_all(&to)?;
         }
-        self.shared.with_room(|| fs::rename(path, &to))?;
+        self.shared.retry_on_disk_full(|| fs::rename(path, &to))?;
         self.shared.view.write().closed.insert(first_index, bytes);
         // New readers open the new file, while reads in progress finish on the old one.
-        self.shared.open.lock().pop(&first_index);
+        self.shared.open_segments.lock().pop(&first_index);
         File::open(directory)?.sync_all()
     }
 
     fn delete_before(&mut self, index: u64) -> io::Result<()> {
-        let last = self.shared.view.read().closed_ranges().take_while(|it| it.end <= index).last();
+        let last =
+            self.shared.view.read().closed_ranges().take_while(|range| range.end <= index).last();
         last.map_or(Ok(()), |range| self.delete(0..range.end))
     }
 
-    /// Deletes the closed segments whose first index is in `firsts`. A suffix of the log is deleted
+    /// Deletes the closed segments whose first index is in `first_indexes`. A suffix of the log is deleted
     /// newest first, so that a crash cannot leave a gap.
-    fn delete(&mut self, firsts: Range<u64>) -> io::Result<()> {
-        let backwards = firsts.end == u64::MAX;
-        let mut gone: Vec<u64> = {
+    fn delete(&mut self, first_indexes: Range<u64>) -> io::Result<()> {
+        let backwards = first_indexes.end == u64::MAX;
+        let mut deleted: Vec<u64> = {
             let mut view = self.shared.view.write();
-            let gone = view.closed.range(firsts).map(|(first, _)| *first).collect::<Vec<_>>();
-            for first in &gone {
+            let deleted =
+                view.closed.range(first_indexes).map(|(first, _)| *first).collect::<Vec<_>>();
+            for first in &deleted {
                 view.closed.remove(first);
             }
-            gone
+            deleted
         };
-        if gone.is_empty() {
+        if deleted.is_empty() {
             return Ok(());
         }
         if backwards {
-            gone.reverse();
+            deleted.reverse();
         }
         if self.shared.active().is_none() {
-            self.note_newest()?;
+            self.record_newest_segment()?;
         }
-        for first_index in gone {
-            self.shared.open.lock().pop(&first_index);
+        for first_index in deleted {
+            self.shared.open_segments.lock().pop(&first_index);
             let path = self.shared.config.directory.join(segment::file_name(first_index));
-            remove_file_if_there(&path)?;
+            remove_file_if_exists(&path)?;
         }
         File::open(&self.shared.config.directory)?.sync_all()
     }
 }
 
 /// Fails all pending callbacks with a copy of `error`.
-fn fail_all(waiting: Vec<Done>, last: Option<Done>, error: io::Error) -> io::Error {
+fn fail_all(waiting: Vec<Callback>, last: Option<Callback>, error: io::Error) -> io::Error {
     for done in waiting.into_iter().chain(last) {
         done(Err(io::Error::new(error.kind(), error.to_string())));
     }

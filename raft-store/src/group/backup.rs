@@ -8,12 +8,12 @@ use tonic::Status;
 use super::RaftHandle;
 use crate::manifest::State;
 use crate::network::ChunkStream;
-use crate::network::guarding;
-use crate::network::produce;
+use crate::network::guarded_stream;
+use crate::network::spawn_stream;
 use crate::segments;
 use crate::segments::CHUNK_BYTES;
+use crate::segments::FetchError;
 use crate::segments::Sources;
-use crate::segments::Unavailable;
 
 impl RaftHandle {
     /// Builds a snapshot and describes it in the only message of the returned stream. The node
@@ -36,11 +36,11 @@ impl RaftHandle {
             group_id: self.broker_group_id(),
             node_id: member.config.node_id,
             snapshot_id: snapshot.id(),
-            files: snapshot.all().map_err(|error| error.to_string())?,
+            files: snapshot.list_files().map_err(|error| error.to_string())?,
             log_bytes: member.log.disk_bytes(),
             ..Default::default()
         };
-        let source = self.look_up(move |store| {
+        let source = self.query_state(move |store| {
             let manifest = store.manifest();
             source.needed_first_index = manifest.first_index();
             source.message_first_index = manifest.first_local(source.needed_first_index);
@@ -51,7 +51,7 @@ impl RaftHandle {
             });
             source
         });
-        Ok(guarding(snapshot, source.await))
+        Ok(guarded_stream(snapshot, source.await))
     }
 
     /// Streams a file of a snapshot.
@@ -68,7 +68,7 @@ impl RaftHandle {
     /// Streams the requested entries up to the applied index. Accepted losses are placeholders.
     ///
     /// # Errors
-    /// Returns `Unavailable` while this node is installing a snapshot.
+    /// Returns `FetchError` while this node is installing a snapshot.
     pub fn read_backup_log(
         &self,
         request: wire::ReadLogRequest,
@@ -78,13 +78,13 @@ impl RaftHandle {
         }
         let mut entries = request.first_index..request.next_index.min(self.applied().next_index());
         let segments = self.member.segments.clone();
-        Ok(produce(move |chunks| async move {
+        Ok(spawn_stream(move |chunks| async move {
             while !entries.is_empty() {
-                let frames = match segments.obtain(entries.clone(), CHUNK_BYTES, Sources::All).await
+                let frames = match segments.fetch(entries.clone(), CHUNK_BYTES, Sources::All).await
                 {
                     Ok(frames) if frames.is_empty() => break,
                     Ok(frames) => frames,
-                    Err(Unavailable::Expired { before }) => {
+                    Err(FetchError::Expired { before }) => {
                         return chunks.send(segments::expired_chunk(before)).await;
                     }
                     Err(error) => {
@@ -95,7 +95,7 @@ impl RaftHandle {
                     }
                 };
                 entries.start += frames.len() as u64;
-                chunks.send(segments.chunk_of(&frames).await).await?;
+                chunks.send(segments.throttled_chunk(&frames).await).await?;
             }
             Ok(())
         }))

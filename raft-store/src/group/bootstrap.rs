@@ -35,14 +35,14 @@ use super::Leadership;
 use super::Member;
 use super::Metrics;
 use super::RaftConfig;
-use super::membership::CAUGHT_UP_ENTRIES;
+use super::membership::CAUGHT_UP_LAG_MAX;
 use super::membership::JoinError;
 use super::start;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FlushMode;
 use crate::commit_log::Identity;
 use crate::commit_log::LogPosition;
-use crate::network::Addressee;
+use crate::network::TargetIdentity;
 use crate::network::peer_client;
 use crate::start_clock::StartClock;
 use crate::types;
@@ -52,34 +52,34 @@ use raftmq_env::time::Instant;
 use tonic::Status;
 
 /// The interval between join attempts shortly after startup.
-const ASK_INTERVAL: Duration = Duration::from_millis(150);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// The duration of fast polling. It is limited so that a removed node does not load its peers.
-const EAGER: Duration = Duration::from_secs(10);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(10);
 /// The time in which another initial member is expected to discover a new group.
-const FIRST_JOIN: Duration = Duration::from_millis(500);
+const FIRST_JOIN_DELAY: Duration = Duration::from_millis(500);
 /// The interval between later join attempts, and between a member's routine checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without leader contact after which a node verifies that it is still a member.
-const SILENCE: Duration = Duration::from_secs(3);
-pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit of a status response, whose sender may not belong to the group.
 const STATUS_BYTES_MAX: usize = 64 << 10;
 /// The interval at which a running node increments its volume epoch. A copy of a live volume is
 /// detected once it is older than this.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// The key of this module's problem in the node status.
-const SOURCE: &str = "membership";
+const PROBLEM_SOURCE: &str = "membership";
 /// Allows the leader to wait until a node id's previous owner is gone and to commit two changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) async fn ask_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
-    let status = try_status(address, ASK_TIMEOUT).await;
-    status.map_err(|refusal| format!("{:?}: {}", refusal.code(), refusal.message()))
+pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
+    let status = request_status(address, STATUS_TIMEOUT).await;
+    status.map_err(|error| format!("{:?}: {}", error.code(), error.message()))
 }
 
 /// Requests a peer's status. A gRPC error may name the volume of a starting peer; see
-/// [`volume_of`](super::early_entries::volume_of).
-pub(super) async fn try_status(
+/// [`volume_from_error`](super::early_entries::volume_of).
+pub(super) async fn request_status(
     address: &str,
     timeout: Duration,
 ) -> Result<wire::NodeStatusResponse, Status> {
@@ -89,7 +89,7 @@ pub(super) async fn try_status(
     let mut request = tonic::Request::new(wire::NodeStatusRequest {});
     request.set_timeout(timeout);
     match tokio::time::timeout(timeout, client.node_status(request)).await {
-        Ok(answer) => answer.map(tonic::Response::into_inner),
+        Ok(result) => result.map(tonic::Response::into_inner),
         Err(_) => {
             let text = format!("no response within {} ms", timeout.as_millis());
             Err(Status::deadline_exceeded(text))
@@ -98,22 +98,22 @@ pub(super) async fn try_status(
 }
 
 /// Requests the status of all `addresses` concurrently. Returns the responses by address.
-pub(super) async fn ask_all(
+pub(super) async fn fetch_statuses(
     addresses: &BTreeSet<String>,
 ) -> BTreeMap<String, wire::NodeStatusResponse> {
-    let asked = addresses.iter().map(async |address| (address, ask_status(address).await));
-    let answers = futures::future::join_all(asked).await.into_iter();
-    answers.filter_map(|(address, answer)| Some((address.clone(), answer.ok()?))).collect()
+    let requests = addresses.iter().map(async |address| (address, fetch_status(address).await));
+    let results = futures::future::join_all(requests).await.into_iter();
+    results.filter_map(|(address, result)| Some((address.clone(), result.ok()?))).collect()
 }
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
-pub(super) async fn belong(member: Arc<Member>) {
+pub(super) async fn maintain_membership(member: Arc<Member>) {
     let mut clock = StartClock::read();
     let started = Instant::now();
     // A restarted member increments its epoch once the leader has checked it against the record.
     let mut epoch_due = started + if member.is_member() { Duration::ZERO } else { EPOCH_INTERVAL };
     loop {
-        if member.is_only_voter() && (member.is_confirmed() || is_no_copy(&member).await) {
+        if member.is_only_voter() && (member.is_confirmed() || is_sole_instance(&member).await) {
             member.confirm();
         }
         if !member.is_member() && member.is_logged_as_member() {
@@ -121,47 +121,47 @@ pub(super) async fn belong(member: Arc<Member>) {
         }
         let pause = if member.is_settled() {
             // Clear a rejection from a peer that probed this process before it was serving.
-            member.note_trouble(SOURCE, String::new());
+            member.set_problem(PROBLEM_SOURCE, String::new());
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
                 // A failed log write terminates the process.
-                let _ = member.log.raise_epoch().await;
+                let _ = member.log.increment_epoch().await;
                 continue;
             }
             if !clock.is_compared {
-                compare_clocks(&member, &mut clock, &ask_others(&member).await);
+                compare_clocks(&member, &mut clock, &fetch_peer_statuses(&member).await);
             }
-            LOOK_INTERVAL
-        } else if !member.is_member() && member.is_admitted() && member.is_in_touch() {
+            POLL_INTERVAL
+        } else if !member.is_member() && member.is_admitted() && member.has_leader_contact() {
             // This node is catching up as a learner.
-            ASK_INTERVAL
+            FAST_POLL_INTERVAL
         } else {
-            let leadership = ask_peers(&member, &mut clock).await;
-            *member.told_leadership.lock() = leadership;
-            member.was_told.notify_one();
-            if started.elapsed() < EAGER { ASK_INTERVAL } else { LOOK_INTERVAL }
+            let leadership = join_or_create(&member, &mut clock).await;
+            *member.reported_leadership.lock() = leadership;
+            member.leadership_notify.notify_one();
+            if started.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
         };
         tokio::time::sleep(pause).await;
     }
 }
 
 /// Returns whether this node, the sole voter, is not a copy of a node that is still running.
-async fn is_no_copy(member: &Member) -> bool {
-    let Err(JoinError(reason, why)) = member.check_moved(&join_request(member)).await else {
-        member.note_trouble(SOURCE, String::new());
+async fn is_sole_instance(member: &Member) -> bool {
+    let Err(JoinError(reason, message)) = member.check_moved(&join_request(member)).await else {
+        member.set_problem(PROBLEM_SOURCE, String::new());
         return true;
     };
     match reason {
-        Reason::MustEnd => member.give_up(why).await,
-        Reason::NotNow | Reason::NotAMember => member.note_trouble(SOURCE, why),
+        Reason::MustEnd => member.stop_permanently(message).await,
+        Reason::NotNow | Reason::NotAMember => member.set_problem(PROBLEM_SOURCE, message),
     }
     false
 }
 
 /// Restores the group id from a peer, for a node that lost the id but kept other group data.
-pub(super) async fn learn_group(config: &RaftConfig, log: &CommitLog) {
+pub(super) async fn restore_group_id(config: &RaftConfig, log: &CommitLog) {
     for (_, address) in &config.members {
-        if let Ok(status) = ask_status(address).await
+        if let Ok(status) = fetch_status(address).await
             && status.is_member
             && (&status.cluster, &status.group) == (&config.cluster, &config.group)
         {
@@ -174,24 +174,24 @@ pub(super) async fn learn_group(config: &RaftConfig, log: &CommitLog) {
 }
 
 /// Requests the status of all configured and recorded peers.
-async fn ask_others(member: &Member) -> BTreeMap<String, wire::NodeStatusResponse> {
+async fn fetch_peer_statuses(member: &Member) -> BTreeMap<String, wire::NodeStatusResponse> {
     let config = &member.config;
-    let recorded = member.directory.nodes();
+    let recorded = member.address_book.nodes();
     let recorded = recorded.iter().map(|(node_id, node)| (node_id, &node.peer_address));
     let configured = config.members.iter().map(|(node_id, address)| (node_id, address));
     let others = configured.chain(recorded).filter(|(node_id, _)| **node_id != config.node_id);
-    ask_all(&others.map(|(_, address)| address.clone()).collect()).await
+    fetch_statuses(&others.map(|(_, address)| address.clone()).collect()).await
 }
 
 /// Makes one attempt to join or create a group. Returns the leader that the peers report.
-async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
-    let answers = ask_others(member).await;
-    compare_clocks(member, clock, &answers);
-    let own_group = member.bound_to();
+async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
+    let statuses = fetch_peer_statuses(member).await;
+    compare_clocks(member, clock, &statuses);
+    let own_group = member.bound_group_id();
     let is_contact = |status: &wire::NodeStatusResponse| {
         status.is_member && (own_group == 0 || own_group == status.group_id)
     };
-    let contacts = answers.iter().filter(|(_, status)| is_contact(status));
+    let contacts = statuses.iter().filter(|(_, status)| is_contact(status));
     // Contact the leader last, so that its response takes precedence.
     let (leaders, others): (Vec<_>, Vec<_>) =
         contacts.partition(|(_, status)| status.role == "leader");
@@ -204,7 +204,7 @@ async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
         return leadership;
     }
     if !member.is_member() {
-        create_if_all_are_blank(member, &answers).await;
+        create_if_all_are_empty(member, &statuses).await;
     }
     Leadership::None
 }
@@ -214,14 +214,15 @@ async fn ask_peers(member: &Member, clock: &mut StartClock) -> Leadership {
 fn compare_clocks(
     member: &Member,
     clock: &mut StartClock,
-    answers: &BTreeMap<String, wire::NodeStatusResponse>,
+    statuses: &BTreeMap<String, wire::NodeStatusResponse>,
 ) {
-    let (config, own_group) = (&member.config, member.bound_to());
-    let others = answers
+    let (config, own_group) = (&member.config, member.bound_group_id());
+    let others = statuses
         .values()
-        .filter(|it| it.node_id != config.node_id && has_clock_of_voter(it, own_group));
+        .filter(|status| status.node_id != config.node_id && has_voter_clock(status, own_group));
     // Deduplicate by node id, because a node may respond at two addresses.
-    let clocks: BTreeMap<NodeId, u64> = others.map(|it| (it.node_id, it.clock_ms)).collect();
+    let clocks: BTreeMap<NodeId, u64> =
+        others.map(|status| (status.node_id, status.clock_ms)).collect();
     let metrics = member.server_metrics();
     let voters = match metrics.membership_config.voter_ids().count() {
         // Without a log, this node knows only the initial members.
@@ -234,54 +235,54 @@ fn compare_clocks(
              correct the system clock and restart the node",
             ahead_ms / 1000
         );
-        member.note_trouble("clock", text);
+        member.set_problem("clock", text);
     }
 }
 
 /// Returns whether `status` has the clock of a voter of group `group_id`. If the id is unknown (0),
 /// voters of any group and empty nodes count.
-fn has_clock_of_voter(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
+fn has_voter_clock(status: &wire::NodeStatusResponse, group_id: u64) -> bool {
     let is_voter = status.is_member && status.membership == "voter";
     let counts = match group_id {
-        0 => is_voter || is_blank(status),
+        0 => is_voter || is_empty_node(status),
         _ => is_voter && status.group_id == group_id,
     };
     counts && status.clock_ms > 0
 }
 
 /// Creates a group if all initial members are reachable and empty, and this node has the lowest id.
-async fn create_if_all_are_blank(
+async fn create_if_all_are_empty(
     member: &Member,
-    answers: &BTreeMap<String, wire::NodeStatusResponse>,
+    statuses: &BTreeMap<String, wire::NodeStatusResponse>,
 ) {
     let config = &member.config;
-    let mut nodes = BTreeMap::from([(config.node_id, member.own_node())]);
+    let mut nodes = BTreeMap::from([(config.node_id, member.local_node())]);
     let mut missing = Vec::new();
     for (node_id, address) in config.members.iter().filter(|(id, _)| *id != config.node_id) {
-        match answers.get(address) {
+        match statuses.get(address) {
             Some(status)
-                if is_blank(status)
+                if is_empty_node(status)
                     && !status.is_joining
                     && status.node_id == *node_id
                     && (&status.cluster, &status.group) == (&config.cluster, &config.group) =>
             {
-                let node = Node { peer_address: address.clone(), ..described_by(status) };
+                let node = Node { peer_address: address.clone(), ..node_from_status(status) };
                 nodes.insert(*node_id, node);
             }
             _ => missing.push(address.clone()),
         }
     }
     if !missing.is_empty() {
-        member.note_trouble(
-            SOURCE,
+        member.set_problem(
+            PROBLEM_SOURCE,
             format!(
                 "waiting for {}: a group is created when all initial members are up and empty",
                 missing.join(", ")
             ),
         );
-    } else if !is_blank(&member.status()) {
-        member.note_trouble(
-            SOURCE,
+    } else if !is_empty_node(&member.status()) {
+        member.set_problem(
+            PROBLEM_SOURCE,
             "this node has lost part of its log, and no member of its group is reachable"
                 .to_owned(),
         );
@@ -291,7 +292,7 @@ async fn create_if_all_are_blank(
 }
 
 /// Builds the membership record of the node that reported `status`.
-pub(super) fn described_by(status: &wire::NodeStatusResponse) -> Node {
+pub(super) fn node_from_status(status: &wire::NodeStatusResponse) -> Node {
     Node {
         peer_address: status.peer_address.clone(),
         client_address: status.client_address.clone(),
@@ -304,7 +305,7 @@ pub(super) fn described_by(status: &wire::NodeStatusResponse) -> Node {
 }
 
 /// Returns whether a node is empty: it is not a member and has no vote or log entries.
-pub(super) fn is_blank(status: &wire::NodeStatusResponse) -> bool {
+pub(super) fn is_empty_node(status: &wire::NodeStatusResponse) -> bool {
     !status.is_member && status.term == 0 && status.last_log_index == 0
 }
 
@@ -316,7 +317,7 @@ async fn create_group(member: &Member, nodes: BTreeMap<NodeId, Node>) {
     if !is_alone {
         // No peer can vote for this node yet, so let the first peer that joins win the election.
         member.raft.runtime_config().elect(false);
-        tokio::time::sleep(FIRST_JOIN).await;
+        tokio::time::sleep(FIRST_JOIN_DELAY).await;
         member.raft.runtime_config().elect(true);
     }
 }
@@ -345,27 +346,27 @@ const RANDOM_BITS: u32 = 22;
 /// Generates a group id. Older groups have smaller ids, so a name server can determine which of two
 /// unknown groups used a name first.
 pub(crate) fn new_group_id() -> u64 {
-    let age = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    group_id(age, rand::random())
+    let unix_time = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
+    group_id(unix_time, rand::random())
 }
 
-fn group_id(age: Duration, random: u32) -> u64 {
-    let part = (u64::from(age.subsec_nanos()) << 32) / 1_000_000_000;
-    let time = age.as_secs() << 32 | part;
+fn group_id(unix_time: Duration, random: u32) -> u64 {
+    let fraction = (u64::from(unix_time.subsec_nanos()) << 32) / 1_000_000_000;
+    let time = unix_time.as_secs() << 32 | fraction;
     // The id 0 is reserved for "no group".
     time >> RANDOM_BITS << RANDOM_BITS | u64::from(random >> (32 - RANDOM_BITS)).max(1)
 }
 
 /// Sends a join request to each of `contacts` and to the leader that they report.
 async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
-    let mut asked = BTreeSet::new();
+    let mut contacted = BTreeSet::new();
     let mut leadership = Leadership::None;
-    let mut trouble = String::new();
+    let mut problem = String::new();
     while let Some(contact) = contacts.pop_front() {
-        if !asked.insert(contact.clone()) {
+        if !contacted.insert(contact.clone()) {
             continue;
         }
-        match ask_to_join(member, &contact).await {
+        match send_join_request(member, &contact).await {
             Ok(response) => {
                 if !response.leader_peer_address.is_empty() {
                     contacts.push_back(response.leader_peer_address.clone());
@@ -375,18 +376,18 @@ async fn join(member: &Member, mut contacts: VecDeque<String>) -> Leadership {
                         peer_address: response.leader_peer_address.clone(),
                     };
                 }
-                trouble = response.refusal.clone();
-                heed(member, response).await;
+                problem = response.refusal.clone();
+                handle_join_response(member, response).await;
             }
             Err(error) => tracing::debug!(contact, error, "join request failed"),
         }
     }
-    member.note_trouble(SOURCE, trouble);
+    member.set_problem(PROBLEM_SOURCE, problem);
     leadership
 }
 
 fn join_request(member: &Member) -> wire::JoinRequest {
-    let own = member.own_node();
+    let own = member.local_node();
     wire::JoinRequest {
         cluster: member.config.cluster.clone(),
         group: member.config.group.clone(),
@@ -395,7 +396,7 @@ fn join_request(member: &Member) -> wire::JoinRequest {
         peer_address: own.peer_address,
         client_address: own.client_address,
         remoting_port: own.remoting_port,
-        group_id: member.bound_to(),
+        group_id: member.bound_group_id(),
         run_id: member.run_id,
         feature_level: own.feature_level,
         version: own.version,
@@ -403,7 +404,7 @@ fn join_request(member: &Member) -> wire::JoinRequest {
     }
 }
 
-async fn ask_to_join(member: &Member, contact: &str) -> Result<wire::JoinResponse, String> {
+async fn send_join_request(member: &Member, contact: &str) -> Result<wire::JoinResponse, String> {
     let mut client = peer_client(contact).map_err(|error| error.to_string())?;
     match tokio::time::timeout(JOIN_TIMEOUT, client.join(join_request(member))).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
@@ -412,15 +413,15 @@ async fn ask_to_join(member: &Member, contact: &str) -> Result<wire::JoinRespons
     }
 }
 
-async fn heed(member: &Member, response: wire::JoinResponse) {
+async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
     if member.is_member() && response.epoch > member.log.identity().epoch {
         return member.rejoin_after_rollback(response.epoch).await;
     }
     if !response.refusal.is_empty() {
         return match response.reason() {
             Reason::NotNow => (),
-            Reason::NotAMember => member.cease_to_be_member().await,
-            Reason::MustEnd => member.give_up(response.refusal).await,
+            Reason::NotAMember => member.leave_group().await,
+            Reason::MustEnd => member.stop_permanently(response.refusal).await,
         };
     }
     member.confirm();
@@ -428,7 +429,7 @@ async fn heed(member: &Member, response: wire::JoinResponse) {
         return;
     }
     let group_id = response.group_id;
-    if let Some(nodes) = founders(&response.founding_membership)
+    if let Some(nodes) = decode_initial_members(&response.founding_membership)
         && member.log.last().is_none()
     {
         return store_first_entry(member, group_id, nodes).await;
@@ -443,7 +444,7 @@ async fn heed(member: &Member, response: wire::JoinResponse) {
 }
 
 /// Decodes the initial members from the membership in a group's first entry.
-fn founders(membership: &[u8]) -> Option<BTreeMap<NodeId, Node>> {
+fn decode_initial_members(membership: &[u8]) -> Option<BTreeMap<NodeId, Node>> {
     if membership.is_empty() {
         return None;
     }
@@ -464,8 +465,9 @@ impl Member {
     fn is_settled(&self) -> bool {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&self.config.node_id);
-        let is_recorded = recorded.is_some_and(|node| types::is_up_to_date(node, &self.own_node()));
-        self.may_vote() && is_recorded && self.is_in_touch()
+        let is_recorded =
+            recorded.is_some_and(|node| types::is_up_to_date(node, &self.local_node()));
+        self.may_vote() && is_recorded && self.has_leader_contact()
     }
 
     /// Returns whether this node is the sole voter, in which case no peer may exist to confirm it.
@@ -475,22 +477,27 @@ impl Member {
     }
 
     /// Returns whether this node is the leader or had recent contact with one.
-    pub(super) fn is_in_touch(&self) -> bool {
+    pub(super) fn has_leader_contact(&self) -> bool {
         self.server_metrics().state == ServerState::Leader
-            || self.heard_leader.lock().is_some_and(|heard| heard.elapsed() < SILENCE)
+            || self
+                .last_leader_contact
+                .lock()
+                .is_some_and(|contact| contact.elapsed() < LEADER_CONTACT_TIMEOUT)
     }
 
     /// Returns why this node is not ready, or an empty string if it is. While it is not ready, it
     /// should get no clients, and no other node should be stopped.
-    pub(super) fn not_ready(&self, metrics: &Metrics) -> String {
+    pub(super) fn not_ready_reason(&self, metrics: &Metrics) -> String {
         let is_voter = metrics.membership_config.voter_ids().any(|id| id == self.config.node_id);
-        let is_followed = self.is_only_voter()
-            || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < SILENCE);
+        let has_quorum = self.is_only_voter()
+            || metrics
+                .last_quorum_acked
+                .is_some_and(|acked| acked.elapsed() < LEADER_CONTACT_TIMEOUT);
         // The group's commit index comes from the last heartbeat, and is unknown without one.
         let committed = metrics.cluster_committed.map(|id| id.index);
         let applied = self.shared.applied().index();
         let lag = committed.unwrap_or(0).saturating_sub(applied);
-        if let Some(full) = self.full_disk() {
+        if let Some(full) = self.disk_full_message() {
             full
         } else if self.is_quarantined() {
             "this node is rebuilding its state".to_owned()
@@ -498,11 +505,11 @@ impl Member {
             "this node is fetching segments".to_owned()
         } else if !is_voter || !self.is_member() {
             "this node is not a voter of its group".to_owned()
-        } else if metrics.state == ServerState::Leader && !is_followed {
+        } else if metrics.state == ServerState::Leader && !has_quorum {
             "this node is the leader, but a quorum has not responded recently".to_owned()
-        } else if committed.is_none() || !self.is_in_touch() {
+        } else if committed.is_none() || !self.has_leader_contact() {
             "this node has had no recent contact with a leader".to_owned()
-        } else if lag > CAUGHT_UP_ENTRIES {
+        } else if lag > CAUGHT_UP_LAG_MAX {
             format!("this node has yet to apply {lag} log entries")
         } else {
             String::new()
@@ -514,8 +521,8 @@ impl Member {
     /// own.
     fn is_logged_as_member(&self) -> bool {
         // The log of a removed node also contains such a membership.
-        let is_founder = self.log.last().is_some_and(|last| last.index == 0);
-        if !is_founder && !self.is_admitted() {
+        let is_initial_member = self.log.last().is_some_and(|last| last.index == 0);
+        if !is_initial_member && !self.is_admitted() {
             return false;
         }
         let metrics = self.metrics();
@@ -532,11 +539,12 @@ impl Member {
     /// Durably records that the group relies on this node's volume.
     async fn become_member(&self, group_id: u64) {
         let has_others = !self.is_only_voter();
-        let identity = Identity { group_id, is_member: true, has_others, ..self.log.identity() };
+        let identity =
+            Identity { group_id, is_member: true, has_peers: has_others, ..self.log.identity() };
         // A failed log write terminates the process.
         if self.log.store_identity(identity).await.is_ok() {
             tracing::info!(group_id = format!("{group_id:016x}"), "joined the group");
-            self.note_trouble(SOURCE, String::new());
+            self.set_problem(PROBLEM_SOURCE, String::new());
             self.raft.runtime_config().elect(self.may_lead());
         }
     }
@@ -554,12 +562,12 @@ impl Member {
         self.admitted.store(false, Ordering::Release);
         self.raft.runtime_config().elect(false);
         // A failed log write terminates the process.
-        let _ = self.log.give_up_identity().await;
+        let _ = self.log.reset_identity().await;
     }
 
     /// Clears the member flag and disables elections, so that a removed node does not disrupt the
     /// group (Raft thesis §4.2.3).
-    async fn cease_to_be_member(&self) {
+    async fn leave_group(&self) {
         self.raft.runtime_config().elect(false);
         self.admitted.store(false, Ordering::Release);
         let identity = Identity { is_member: false, ..self.log.identity() };
@@ -588,11 +596,11 @@ impl Member {
         let index = committed.index;
         let mut text = format!("the group has lost entries that were committed, up to {index}");
         if self.config.flush == FlushMode::Async {
-            let error = start::start_over(&self.config.directory).err();
+            let error = start::request_state_reset(&self.config.directory).err();
             text = format!("{text}; after a restart, this node follows the group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
-            self.note_trouble(
+            self.set_problem(
                 "history",
                 format!("{text}; delete the data of the node whose log is wrong"),
             );
@@ -601,10 +609,10 @@ impl Member {
     }
 
     /// Records why the process must exit, and stops Raft permanently.
-    async fn give_up(&self, why: String) {
-        tracing::error!(why, "this node was rejected and must exit");
+    async fn stop_permanently(&self, reason: String) {
+        tracing::error!(reason, "this node was rejected and must exit");
         // Keep the first reason.
-        let _ = self.refused.set(why);
+        let _ = self.exit_reason.set(reason);
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
@@ -612,19 +620,19 @@ impl Member {
 
     /// Returns the id of the group in which this node has votes or entries, or 0. An empty node
     /// ignores its stored id, because that group may have been lost with its creator.
-    fn bound_to(&self) -> u64 {
-        if is_blank(&self.status()) { 0 } else { self.log.identity().group_id }
+    fn bound_group_id(&self) -> u64 {
+        if is_empty_node(&self.status()) { 0 } else { self.log.identity().group_id }
     }
 
     /// Returns the record that the membership should have for this node.
-    pub(super) fn own_node(&self) -> Node {
-        self.config.own_node(self.log.identity())
+    pub(super) fn local_node(&self) -> Node {
+        self.config.local_node(self.log.identity())
     }
 
     /// Returns the identity that messages for this node must name.
-    pub(crate) fn addressee(&self) -> Addressee {
+    pub(crate) fn target_identity(&self) -> TargetIdentity {
         let identity = self.log.identity();
-        Addressee::new(identity.group_id, self.config.node_id, &identity.volume())
+        TargetIdentity::new(identity.group_id, self.config.node_id, &identity.volume())
     }
 }
 
@@ -634,21 +642,26 @@ mod tests {
 
     /// The first leader writes its time to the log immediately.
     #[test]
-    fn founders_compare_their_clocks_before_there_is_a_group() {
-        let founder = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
-        assert!(has_clock_of_voter(&founder, 0));
-        assert!(!has_clock_of_voter(&founder, 7), "an empty node is not a voter of group 7");
+    fn initial_members_compare_clocks_before_the_group_exists() {
+        let initial_member = wire::NodeStatusResponse { clock_ms: 1, ..Default::default() };
+        assert!(has_voter_clock(&initial_member, 0));
+        assert!(!has_voter_clock(&initial_member, 7), "an empty node is not a voter of group 7");
         let (membership, group_id, term) = ("voter".to_owned(), 7, 1);
-        let voter =
-            wire::NodeStatusResponse { membership, group_id, term, is_member: true, ..founder };
-        assert!(has_clock_of_voter(&voter, 0) && has_clock_of_voter(&voter, 7));
-        assert!(!has_clock_of_voter(&voter, 8));
+        let voter = wire::NodeStatusResponse {
+            membership,
+            group_id,
+            term,
+            is_member: true,
+            ..initial_member
+        };
+        assert!(has_voter_clock(&voter, 0) && has_voter_clock(&voter, 7));
+        assert!(!has_voter_clock(&voter, 8));
         let learner = wire::NodeStatusResponse { membership: "learner".to_owned(), ..voter };
-        assert!(!has_clock_of_voter(&learner, 7));
+        assert!(!has_voter_clock(&learner, 7));
     }
 
     #[test]
-    fn groups_of_one_second_have_ids_in_their_order() {
+    fn group_ids_are_ordered_within_one_second() {
         let id = |ms, random| group_id(Duration::from_millis(ms), random);
         assert!(id(5_000, u32::MAX) < id(5_002, 0) && id(5_998, u32::MAX) < id(6_000, 0));
         assert_ne!(id(5_000, 1 << 31), id(5_000, 0));

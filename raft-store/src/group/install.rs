@@ -20,7 +20,7 @@ use tonic::Status;
 use super::Member;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format;
-use crate::files::is_full;
+use crate::files::is_disk_full;
 use crate::segments::Peers;
 use crate::segments::Segments;
 use crate::snapshot::Incoming;
@@ -30,7 +30,7 @@ use crate::types;
 use crate::types::Vote;
 
 /// The interval between checks for an obsolete partial snapshot.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The current or most recent snapshot installation.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct Installation {
 type Outcome = Result<wire::Vote, (Code, String)>;
 
 impl Installation {
-    fn is_under_way(&self) -> bool {
+    fn is_in_progress(&self) -> bool {
         self.outcome.borrow().is_none()
     }
 
@@ -59,12 +59,12 @@ impl Installation {
 }
 
 /// Deletes the files of an uninstalled snapshot once this node has applied up to its last entry.
-pub(super) async fn tidy(member: Arc<Member>) {
+pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
         let applied = member.shared.applied().index();
         let incoming = member.incoming.clone();
-        let is_overtaken = move || incoming.is_overtaken(applied);
+        let is_overtaken = move || incoming.is_obsolete(applied);
         if !raftmq_env::task::spawn_blocking(is_overtaken).await.unwrap_or(false) {
             continue;
         }
@@ -72,7 +72,7 @@ pub(super) async fn tidy(member: Arc<Member>) {
         let (_sender, outcome) = watch::channel(None);
         {
             let mut installation = member.installation.lock();
-            if installation.as_ref().is_some_and(Installation::is_under_way) {
+            if installation.as_ref().is_some_and(Installation::is_in_progress) {
                 continue;
             }
             let snapshot = "that is being deleted".to_owned();
@@ -80,7 +80,7 @@ pub(super) async fn tidy(member: Arc<Member>) {
         }
         let incoming = member.incoming.clone();
         // An installation may have started and failed since the first check.
-        let remove = move || match incoming.is_overtaken(applied) {
+        let remove = move || match incoming.is_obsolete(applied) {
             true => incoming.remove(),
             false => Ok(()),
         };
@@ -96,7 +96,7 @@ impl Member {
     /// Returns whether an installation is in progress. An entry that is missing from the local log
     /// during that time may still exist in the group.
     pub(crate) fn is_installing(&self) -> bool {
-        self.installation.lock().as_ref().is_some_and(Installation::is_under_way)
+        self.installation.lock().as_ref().is_some_and(Installation::is_in_progress)
     }
 
     /// Returns the error of the last installation, until this node has caught up.
@@ -119,26 +119,26 @@ impl Member {
         let mut outcome = {
             let mut installation = self.installation.lock();
             match &*installation {
-                Some(other) if other.is_under_way() && other.snapshot != snapshot => {
+                Some(other) if other.is_in_progress() && other.snapshot != snapshot => {
                     let text = format!("busy with the snapshot {}", other.snapshot);
                     return Err(Status::unavailable(text));
                 }
-                Some(same) if same.is_under_way() => same.outcome.clone(),
+                Some(same) if same.is_in_progress() => same.outcome.clone(),
                 _ => {
                     let (sender, outcome) = watch::channel(None);
                     let member = self.clone();
                     // The installation blocks on file writes.
-                    raftmq_env::task::spawn_reading(async move {
+                    raftmq_env::task::spawn_blocking_future(async move {
                         let result = run(&member, vote, &offer).await;
-                        member.segments.request_survey();
+                        member.segments.request_scan();
                         let outcome = result.map_err(|error| match error.kind() {
                             io::ErrorKind::InvalidData => (Code::DataLoss, error.to_string()),
                             _ => (Code::Unavailable, error.to_string()),
                         });
                         sender.send_replace(Some(outcome));
                     });
-                    let begun = Installation { snapshot, last_index, outcome: outcome.clone() };
-                    *installation = Some(begun);
+                    let started = Installation { snapshot, last_index, outcome: outcome.clone() };
+                    *installation = Some(started);
                     outcome
                 }
             }
@@ -176,7 +176,7 @@ async fn run(
         member.incoming.remove()?;
     } else {
         // Another node has become the leader.
-        member.incoming.reopen()?;
+        member.incoming.unmark_complete()?;
     }
     Ok(types::vote_to_wire(&response.vote))
 }
@@ -189,9 +189,9 @@ pub(super) async fn fetch(
     offer: &wire::SnapshotOffer,
 ) -> io::Result<SnapshotFiles> {
     let last = LogPosition::from(offer.last_log_id.unwrap_or_default());
-    let keep_before = common_end(segments, &offer.source_address, last).await?;
+    let keep_before = common_prefix_end(segments, &offer.source_address, last).await?;
     tracing::info!(?last, keep_before, source = offer.source_address, "fetching a snapshot");
-    fetch_tables(&segments.peers, incoming, snapshots, offer).await?;
+    fetch_state(&segments.peers, incoming, snapshots, offer).await?;
     incoming.finish(offer, keep_before)
 }
 
@@ -202,16 +202,20 @@ pub(super) async fn fetch(
 /// # Errors
 /// Fails if the peer lacks entries that this node may have: they can be neither verified nor
 /// dropped.
-async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io::Result<u64> {
+async fn common_prefix_end(
+    segments: &Segments,
+    address: &str,
+    last: LogPosition,
+) -> io::Result<u64> {
     let log = &segments.log;
-    let mut differs = log.next_index().min(last.index + 1);
+    let mut high = log.next_index().min(last.index + 1);
     // Purged and applied entries are committed.
-    let mut common = log.raft_first().max(segments.applied_next());
+    let mut common = log.first_unpurged_index().max(segments.applied_next());
     // The search continues from `low`, after an entry that cannot be compared.
-    let (mut low, mut lacked) = (common, None);
+    let (mut low, mut missing_on_peer) = (common, None);
     // The logs usually match completely, so the search starts with the last entry.
-    let mut index = differs.saturating_sub(1);
-    while low < differs {
+    let mut index = high.saturating_sub(1);
+    while low < high {
         let request = wire::ReadLogRequest {
             first_index: index,
             next_index: index + 1,
@@ -219,19 +223,19 @@ async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io
             only_local: true,
         };
         let mut chunk = segments.peers.read(address, request).await?;
-        let own = log.fetch_range(index, index + 1, 0).await.unwrap_or_default();
-        let theirs = format::decode_frame(&mut chunk.frames).ok().map(|it| it.term);
-        match (own.first().map(|(own, _)| own.term), theirs) {
-            (Some(own), _) if Some(own) == theirs || own == last.term => {
-                (common, low, lacked) = (index + 1, index + 1, None)
+        let local = log.fetch_range(index, index + 1, 0).await.unwrap_or_default();
+        let peer_term = format::decode_frame(&mut chunk.frames).ok().map(|frame| frame.term);
+        match (local.first().map(|(local, _)| local.term), peer_term) {
+            (Some(local_term), _) if Some(local_term) == peer_term || local_term == last.term => {
+                (common, low, missing_on_peer) = (index + 1, index + 1, None)
             }
-            (Some(_), Some(_)) => differs = index,
-            (Some(_), None) if !chunk.expired => (low, lacked) = (index + 1, Some(index)),
+            (Some(_), Some(_)) => high = index,
+            (Some(_), None) if !chunk.expired => (low, missing_on_peer) = (index + 1, Some(index)),
             _ => low = index + 1,
         }
-        index = low.midpoint(differs);
+        index = low.midpoint(high);
     }
-    match lacked {
+    match missing_on_peer {
         Some(index) => Err(io::Error::other(format!(
             "{address} lacks log entry {index}, of which this node may have the last copy"
         ))),
@@ -240,7 +244,7 @@ async fn common_end(segments: &Segments, address: &str, last: LogPosition) -> io
 }
 
 /// Fetches the state store files of `offer`, and verifies them by reading them completely.
-pub(super) async fn fetch_tables(
+pub(super) async fn fetch_state(
     peers: &Peers,
     incoming: &Incoming,
     snapshots: &SnapshotDirectory,
@@ -252,10 +256,10 @@ pub(super) async fn fetch_tables(
     peers.progress.begin(0);
     fetched?;
     let Err(error) = snapshots.check(&incoming.describe(offer)?) else { return Ok(()) };
-    if is_full(&error) {
+    if is_disk_full(&error) {
         return Err(error);
     }
-    incoming.remove_tables()?;
+    incoming.remove_state_files()?;
     let text = format!("the state store from {} is corrupt: {error}", offer.source_address);
     Err(io::Error::new(io::ErrorKind::InvalidData, text))
 }
@@ -275,16 +279,16 @@ async fn fetch_files(
             snapshot_id: offer.snapshot_id.clone(),
             name: file.name.clone(),
         };
-        let answer = peers.response(client.read_snapshot_file(request)).await?;
-        let mut chunks = answer.into_inner();
-        while let Some(chunk) = peers.response(chunks.message()).await? {
+        let response = peers.with_timeout(client.read_snapshot_file(request)).await?;
+        let mut chunks = response.into_inner();
+        while let Some(chunk) = peers.with_timeout(chunks.message()).await? {
             if chunk.crc32c != crc32c::crc32c(&chunk.data) {
                 return Err(io::Error::other(format!("{} was corrupted in transit", file.name)));
             }
             peers.reserve(chunk.data.len())?;
             written.write_all(&chunk.data)?;
         }
-        incoming.complete(file, written)?;
+        incoming.finish_file(file, written)?;
     }
     Ok(())
 }
@@ -294,13 +298,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_until_the_node_has_what_it_lacked() {
+    fn failure_is_reported_until_the_node_catches_up() {
         let (sender, outcome) = watch::channel(None);
         let installation = Installation { snapshot: "a".to_owned(), last_index: 7, outcome };
         assert_eq!(installation.failure(3), None);
         sender.send_replace(Some(Err((Code::Unavailable, "the disk is nearly full".to_owned()))));
-        let told = installation.failure(3);
-        assert!(told.is_some_and(|told| told.ends_with("the disk is nearly full")));
+        let failure = installation.failure(3);
+        assert!(failure.is_some_and(|failure| failure.ends_with("the disk is nearly full")));
         assert_eq!(installation.failure(7), None);
     }
 }

@@ -17,21 +17,21 @@ use tokio::sync::watch;
 
 use super::Member;
 use super::RaftHandle;
-use super::membership::answers_as;
-use super::membership::matched;
-use crate::network::directory::STOP_TIME;
+use super::membership::fetch_verified_status;
+use super::membership::match_index;
+use crate::network::address_book::STOP_TIMEOUT;
 use crate::types;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
 
 /// The delay between successive candidates for a dead leader, which avoids split votes.
-const SUCCESSOR_STEP: Duration = Duration::from_millis(80);
+const ELECTION_STAGGER: Duration = Duration::from_millis(80);
 /// The timeout of a connection probe. A host that is down does not refuse connections.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The number of connection probes. A dying process closes its sockets one by one, so it may
 /// briefly accept new connections after dropping old ones.
-const PROBES: u32 = 5;
-/// The delay between probes. The delays must total less than [`SUCCESSOR_STEP`].
+const PROBE_ATTEMPTS: u32 = 5;
+/// The delay between probes. The delays must total less than [`ELECTION_STAGGER`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(15);
 /// The polling interval while no leader is known or this node is not admitted.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
@@ -68,14 +68,14 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     runtime.spawn(async move {
         let mut metrics = member.raft.server_metrics();
         loop {
-            let known = sender.borrow().clone();
-            let leadership = current(&member, &known).await;
-            sender.send_if_modified(|known| {
-                let changed = *known != leadership;
+            let published = sender.borrow().clone();
+            let leadership = current(&member, &published).await;
+            sender.send_if_modified(|published| {
+                let changed = *published != leadership;
                 if changed {
                     tracing::info!(?leadership, "leadership changed");
                     metrics::counter!("raftmq_leader_changes_total").increment(1);
-                    *known = leadership;
+                    *published = leadership;
                 }
                 changed
             });
@@ -89,7 +89,7 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
             let has_ended = tokio::select! {
                 biased;
                 changed = changed => matches!(changed, Ok(Err(_))),
-                () = member.was_told.notified() => false,
+                () = member.leadership_notify.notified() => false,
             };
             if has_ended || sender.is_closed() {
                 return;
@@ -99,14 +99,14 @@ pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     receiver
 }
 
-/// Returns the current leadership. `known` is the last published value.
-async fn current(member: &Member, known: &Leadership) -> Leadership {
+/// Returns the current leadership. `published` is the last published value.
+async fn current(member: &Member, published: &Leadership) -> Leadership {
     let metrics = member.server_metrics();
-    member.directory.follow(metrics.membership_config.membership());
-    member.note_others().await;
+    member.address_book.update_membership(metrics.membership_config.membership());
+    member.record_other_voters().await;
     if !member.is_admitted() {
         // Clients may still route to this node, which needs a leader to forward their requests to.
-        return member.told_leadership.lock().clone();
+        return member.reported_leadership.lock().clone();
     }
     let term = metrics.vote.leader_id.term;
     match metrics.current_leader {
@@ -114,7 +114,7 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
             if metrics.state != ServerState::Leader || member.is_quarantined() {
                 return Leadership::None;
             }
-            if *known == (Leadership::Local { term }) {
+            if *published == (Leadership::Local { term }) {
                 return Leadership::Local { term };
             }
             // Wait until the first entry of this term, and so every earlier entry, is applied.
@@ -130,14 +130,14 @@ async fn current(member: &Member, known: &Leadership) -> Leadership {
                 }
             }
         }
-        Some(leader) => match member.directory.get(leader) {
+        Some(leader) => match member.address_book.get(leader) {
             Some(node) => {
                 Leadership::Remote { term, node_id: leader, peer_address: node.peer_address }
             }
             // The leader's address is unknown until the membership has been replicated.
-            None => member.told_leadership.lock().clone(),
+            None => member.reported_leadership.lock().clone(),
         },
-        None if !member.is_member() => member.told_leadership.lock().clone(),
+        None if !member.is_member() => member.reported_leadership.lock().clone(),
         None => Leadership::None,
     }
 }
@@ -147,35 +147,37 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
     // Prepare before choosing the target: a follower that has those entries takes over sooner.
     prepare(member).await;
     let metrics = member.metrics();
-    let own = member.config.node_id;
-    if metrics.state != ServerState::Leader || to == Some(own) {
+    let own_id = member.config.node_id;
+    if metrics.state != ServerState::Leader || to == Some(own_id) {
         return Ok(());
     }
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let target = match to {
-        Some(wanted) if !voters.contains(&wanted) => {
-            return Err(format!("node {wanted} is not a voter of this broker group"));
+        Some(target) if !voters.contains(&target) => {
+            return Err(format!("node {target} is not a voter of this broker group"));
         }
-        Some(wanted) => {
+        Some(target) => {
             // Probe the target: a live node may not have responded to a new leader yet.
-            let node = member.directory.get(wanted).unwrap_or_default();
-            let answers = Box::pin(answers_as(&node)).await;
-            answers.map_err(|_| format!("node {wanted} is unreachable"))?;
-            wanted
+            let node = member.address_book.get(target).unwrap_or_default();
+            let status = Box::pin(fetch_verified_status(&node)).await;
+            status.map_err(|_| format!("node {target} is unreachable"))?;
+            target
         }
         // The unreachable set includes this node, so it is never chosen.
-        None => successor(&voters, &member.directory.silent(), |id| matched(&metrics, id))
-            .ok_or("no other voter is reachable")?,
+        None => choose_successor(&voters, &member.address_book.unreachable(), |id| {
+            match_index(&metrics, id)
+        })
+        .ok_or("no other voter is reachable")?,
     };
     member.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
     let wait = member.raft.wait(Some(TRANSFER_TIMEOUT));
-    let handed_over = wait
+    let transferred = wait
         .metrics(
-            |metrics| metrics.current_leader.is_some_and(|leader| leader != own),
+            |metrics| metrics.current_leader.is_some_and(|leader| leader != own_id),
             "another node is the leader",
         )
         .await;
-    handed_over.map(drop).map_err(|_| {
+    transferred.map(drop).map_err(|_| {
         format!("node {target} did not take over within {} s", TRANSFER_TIMEOUT.as_secs())
     })
 }
@@ -186,38 +188,38 @@ impl RaftHandle {
     ///
     /// # Errors
     /// Fails if another node is about to stop, because the group could lose its quorum.
-    pub fn let_stop(&self, node_id: NodeId) -> Result<(), String> {
+    pub fn approve_stop(&self, node_id: NodeId) -> Result<(), String> {
         let mut stopping = self.member.stopping.lock();
         if let Some((other, since)) = *stopping
             && other != node_id
-            && since.elapsed() < STOP_TIME
+            && since.elapsed() < STOP_TIMEOUT
         {
             return Err(format!("node {other} is about to stop"));
         }
         *stopping = Some((node_id, raftmq_env::time::Instant::now()));
-        self.member.directory.note_draining(node_id);
+        self.member.address_book.record_draining(node_id);
         Ok(())
     }
 }
 
 /// Returns the reachable voter with the longest log. A dead node's log can be just as long in an
 /// idle group, and choosing it would leave the group leaderless until the next election.
-fn successor(
+fn choose_successor(
     voters: &BTreeSet<NodeId>,
-    silent: &BTreeSet<NodeId>,
+    unreachable: &BTreeSet<NodeId>,
     matched: impl Fn(NodeId) -> Option<u64>,
 ) -> Option<NodeId> {
-    voters.difference(silent).copied().max_by_key(|node_id| matched(*node_id))
+    voters.difference(unreachable).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// Notifies the transfer subscriber and waits for it; see [`super::RaftHandle::hand_overs`].
+/// Notifies the transfer subscriber and waits for it; see [`super::RaftHandle::subscribe_to_transfers`].
 async fn prepare(member: &Member) {
-    let leads = member.metrics().state == ServerState::Leader;
-    let hand_overs = member.hand_overs.lock().clone();
-    let Some(hand_overs) = hand_overs.filter(|_| leads) else { return };
+    let is_leader = member.metrics().state == ServerState::Leader;
+    let subscriber = member.transfer_subscriber.lock().clone();
+    let Some(subscriber) = subscriber.filter(|_| is_leader) else { return };
     let (preparing, prepared) = oneshot::channel();
     let prepare = async {
-        if hand_overs.send(preparing).await.is_ok() {
+        if subscriber.send(preparing).await.is_ok() {
             // The subscriber signals completion by dropping the sender, which yields an error.
             let _ = prepared.await;
         }
@@ -229,7 +231,7 @@ async fn prepare(member: &Member) {
 
 impl Member {
     /// Handles a broken append stream from `leader`, which usually means that its process died.
-    pub(crate) fn leader_connection_broke(self: &Arc<Self>, leader: NodeId) {
+    pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
         tracing::info!(leader, "the leader's connection broke");
         let member = self.clone();
         self.runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
@@ -240,13 +242,13 @@ impl Member {
 async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     let before = member.metrics();
     let membership = before.membership_config.membership();
-    let own = member.config.node_id;
-    let Some(node) = member.directory.get(leader).filter(|_| member.may_lead()) else { return };
+    let own_id = member.config.node_id;
+    let Some(node) = member.address_book.get(leader).filter(|_| member.may_lead()) else { return };
     let mut successors: Vec<u64> = membership.voter_ids().filter(|id| *id != leader).collect();
     successors.sort_unstable();
-    let Some(rank) = successors.iter().position(|id| *id == own) else { return };
+    let Some(rank) = successors.iter().position(|id| *id == own_id) else { return };
 
-    if !refuses(&node.peer_address).await {
+    if !refuses_connections(&node.peer_address).await {
         return;
     }
     // Give up if the disk is too slow; the peers' disks probably are too. Reserve the term before
@@ -255,7 +257,7 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     if !matches!(tokio::time::timeout(member.config.election.0, reserved).await, Ok(Ok(()))) {
         return;
     }
-    tokio::time::sleep(SUCCESSOR_STEP * rank as u32).await;
+    tokio::time::sleep(ELECTION_STAGGER * rank as u32).await;
 
     let now = member.metrics();
     if now.vote != before.vote || now.current_leader != Some(leader) {
@@ -266,7 +268,7 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     // Simulate a leadership transfer, so that the leader's lease does not block the election.
     let request = TransferLeaderRequest::<TypeConfig>::new(
         now.vote,
-        own,
+        own_id,
         member.log.last().map(types::from_position),
     );
     match member.raft.handle_transfer_leader(request).await {
@@ -276,9 +278,9 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     }
 }
 
-/// Returns whether `address` refuses a connection within `PROBES` attempts.
-async fn refuses(address: &str) -> bool {
-    for _ in 0..PROBES {
+/// Returns whether `address` refuses a connection within `PROBE_ATTEMPTS` attempts.
+async fn refuses_connections(address: &str) -> bool {
+    for _ in 0..PROBE_ATTEMPTS {
         let connect = raftmq_env::net::Stream::connect(address);
         match tokio::time::timeout(PROBE_TIMEOUT, connect).await {
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => return true,
@@ -296,24 +298,24 @@ mod tests {
 
     /// In an idle group, a dead node's log is as long as the other logs.
     #[test]
-    fn no_dead_node_takes_over() {
+    fn unreachable_node_is_not_chosen_as_successor() {
         let voters = BTreeSet::from([1, 2, 3, 4]);
-        assert_eq!(successor(&voters, &BTreeSet::from([1, 4]), |_| Some(7)), Some(3));
-        assert_eq!(successor(&voters, &voters, |_| Some(7)), None);
+        assert_eq!(choose_successor(&voters, &BTreeSet::from([1, 4]), |_| Some(7)), Some(3));
+        assert_eq!(choose_successor(&voters, &voters, |_| Some(7)), None);
     }
 
     #[tokio::test]
-    async fn what_takes_one_more_connection_and_closes_its_port_refuses() {
+    async fn probe_detects_a_port_that_closes_after_one_accept() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let dying = tokio::spawn(async move { listener.accept().await.map(drop) });
-        assert!(refuses(&address).await);
+        assert!(refuses_connections(&address).await);
         dying.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn what_goes_on_listening_does_not_refuse() {
+    async fn probe_does_not_report_a_listening_port() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert!(!refuses(&listener.local_addr().unwrap().to_string()).await);
+        assert!(!refuses_connections(&listener.local_addr().unwrap().to_string()).await);
     }
 }

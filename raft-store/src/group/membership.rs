@@ -19,7 +19,7 @@ use openraft::errors::ClientWriteError;
 use openraft::errors::RaftError;
 use openraft::raft::Precondition;
 use prost::Message;
-use raftmq_proto::names::quoted;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
@@ -27,31 +27,31 @@ use tokio::sync::MutexGuard;
 use super::Member;
 use super::Metrics;
 use super::RaftHandle;
-use super::bootstrap::ASK_TIMEOUT;
-use super::bootstrap::ask_status;
-use super::bootstrap::described_by;
-use super::bootstrap::is_blank;
-use super::bootstrap::try_status;
-use super::early_entries::volume_of;
+use super::bootstrap::STATUS_TIMEOUT;
+use super::bootstrap::fetch_status;
+use super::bootstrap::is_empty_node;
+use super::bootstrap::node_from_status;
+use super::bootstrap::request_status;
 use super::leadership;
+use super::startup_log_server::volume_from_error;
 use crate::commit_log::Identity;
 use crate::feature_level;
 use crate::types;
 use crate::types::Node;
 use crate::types::NodeId;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum lag at which a node counts as caught up.
-pub(super) const CAUGHT_UP_ENTRIES: u64 = 256;
+pub(super) const CAUGHT_UP_LAG_MAX: u64 = 256;
 /// A learner has caught up when it has every entry that the leader had this many polls ago.
-const CAUGHT_UP_LOOKS: usize = 4;
+const CAUGHT_UP_POLLS: usize = 4;
 /// The time for which a process must be unreachable before a process at another address may take
 /// its node id. It is longer than a restart.
-const GONE: Duration = Duration::from_secs(10);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(10);
 /// The size limit of a join request, whose addresses become part of the membership.
 const JOIN_BYTES_MAX: usize = 4096;
 /// The maximum wait for a concurrent change to commit. Admin requests time out after 10 s.
-const CHANGE_WAIT: Duration = Duration::from_secs(5);
+const CHANGE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Change = ChangeMembers<NodeId, Node>;
 
@@ -66,22 +66,22 @@ pub enum ChangeError {
     Busy,
     /// Another node is still being added or removed.
     #[error("{0}; wait until that finishes (see `raftmq cluster status`), or remove that node")]
-    UnderWay(String),
+    InProgress(String),
     /// The new node is unreachable.
-    #[error("no node responds at {address}, which must be the peer port of the new node: {why}")]
+    #[error("no node responds at {address}, which must be the peer port of the new node: {reason}")]
     Unreachable {
         /// The address that was tried.
         address: String,
         /// The error of the status request.
-        why: String,
+        reason: String,
     },
     /// The new node is not eligible to join.
-    #[error("the node at {address} {why}")]
+    #[error("the node at {address} {reason}")]
     Unusable {
         /// The peer address of the node.
         address: String,
         /// The reason, worded as a predicate of "the node".
-        why: String,
+        reason: String,
     },
     /// The node is not a member.
     #[error("node {0} is not a member of this broker group")]
@@ -91,7 +91,7 @@ pub enum ChangeError {
         "without node {node_id} the group would have {voters} voters, of which {needed} must be up \
          to date, but only {serving} are: {missing}"
     )]
-    Majority {
+    NoQuorum {
         /// The node to remove.
         node_id: NodeId,
         /// The number of remaining voters.
@@ -110,7 +110,7 @@ pub enum ChangeError {
 
 /// The progress of a node that is being added.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Added {
+pub struct AddNodeProgress {
     /// The id of the node.
     pub node_id: NodeId,
     /// Whether the node is a voter and any node that it replaces has been removed.
@@ -126,8 +126,8 @@ pub(super) struct JoinError(pub(super) Reason, pub(super) String);
 
 impl Member {
     /// Handles a join request.
-    pub(crate) async fn admit(&self, request: wire::JoinRequest) -> wire::JoinResponse {
-        let result = self.judge(&request).await;
+    pub(crate) async fn handle_join(&self, request: wire::JoinRequest) -> wire::JoinResponse {
+        let result = self.process_join(&request).await;
         let (reason, refusal) = match result {
             Ok(()) => (Reason::NotNow, String::new()),
             Err(JoinError(reason, refusal)) => (reason, refusal),
@@ -135,9 +135,9 @@ impl Member {
         let metrics = self.server_metrics();
         let stored = &metrics.membership_config;
         let leader_id = metrics.current_leader.unwrap_or(0);
-        let leader = self.directory.get(leader_id).unwrap_or_default();
-        let is_founding = refusal.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
-        let founding = is_founding.then(|| types::membership_to_wire(stored.membership()));
+        let leader = self.address_book.get(leader_id).unwrap_or_default();
+        let is_initial = refusal.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
+        let initial_membership = is_initial.then(|| types::membership_to_wire(stored.membership()));
         let recorded = stored.membership().get_node(&request.node_id);
         wire::JoinResponse {
             is_voter: refusal.is_empty()
@@ -146,27 +146,33 @@ impl Member {
             leader_peer_address: leader.peer_address,
             group_id: self.log.identity().group_id,
             reason: reason.into(),
-            founding_membership: founding.map_or_else(Vec::new, |it| it.encode_to_vec()).into(),
+            founding_membership: initial_membership
+                .map_or_else(Vec::new, |membership| membership.encode_to_vec())
+                .into(),
             leader_id,
             leader_term: metrics.vote.leader_id.term,
-            epoch: recorded.filter(|it| it.volume_id == request.volume_id).map_or(0, |it| it.epoch),
+            epoch: recorded
+                .filter(|node| node.volume_id == request.volume_id)
+                .map_or(0, |node| node.epoch),
         }
     }
 
-    async fn judge(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
+    async fn process_join(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let (config, group_id) = (&self.config, self.log.identity().group_id);
-        let not_now = |text: String| Err(JoinError(Reason::NotNow, text));
+        let retry_later = |text: String| Err(JoinError(Reason::NotNow, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
-            return not_now(format!("join request exceeds the limit of {JOIN_BYTES_MAX} bytes"));
+            return retry_later(format!(
+                "join request exceeds the limit of {JOIN_BYTES_MAX} bytes"
+            ));
         }
         if (&request.cluster, &request.group) != (&config.cluster, &config.group) {
-            return not_now(format!(
+            return retry_later(format!(
                 "node {} belongs to group {} in cluster {}",
                 config.node_id, config.group, config.cluster
             ));
         }
         if !self.is_member() || ![0, group_id].contains(&request.group_id) {
-            return not_now(format!(
+            return retry_later(format!(
                 "node {} is not a member of group {:016x}",
                 config.node_id, request.group_id
             ));
@@ -174,33 +180,34 @@ impl Member {
         let metrics = self.metrics();
         let stored = &metrics.membership_config;
         let is_committed = metrics.committed_membership_config.log_id() == stored.log_id();
-        let leads = metrics.state == ServerState::Leader;
+        let is_leader = metrics.state == ServerState::Leader;
         match stored.membership().get_node(&request.node_id) {
             Some(known) if known.volume_id == request.volume_id => {
-                self.recognize(known, request).await?;
-                if leads && !types::is_up_to_date(known, &joining(request, known)) {
-                    self.record(request).await?;
+                self.verify_member(known, request).await?;
+                if is_leader && !types::is_up_to_date(known, &updated_node(request, known)) {
+                    self.record_member(request).await?;
                 }
                 Ok(())
             }
             Some(known) if is_one_of_two(stored.voter_ids().collect(), request.node_id) => {
-                let place = self.directory.get(request.node_id).unwrap_or_else(|| known.clone());
-                ask_owner(&place, request).await?;
-                not_now(format!(
+                let current =
+                    self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
+                probe_address(&current, request).await?;
+                retry_later(format!(
                     "node {} has lost its data, and a group of two nodes has no quorum without it; \
                      start it with its old data or, if that is permanently lost, stop both nodes \
                      and run `raftmq cluster recover --data-dir` on the data directory of node {}",
                     request.node_id, config.node_id
                 ))
             }
-            _ if !self.is_in_touch() => not_now(
+            _ if !self.has_leader_contact() => retry_later(
                 "the group has no leader and needs a quorum of nodes running with their data to \
                  elect one; if that data is permanently lost, run `raftmq cluster recover`"
                     .to_owned(),
             ),
-            _ if !leads => not_now(format!("node {} is not the leader", config.node_id)),
-            _ if !is_committed => not_now("a membership change is in progress".to_owned()),
-            Some(known) => self.replace_disk(known, request).await,
+            _ if !is_leader => retry_later(format!("node {} is not the leader", config.node_id)),
+            _ if !is_committed => retry_later("a membership change is in progress".to_owned()),
+            Some(known) => self.replace_volume(known, request).await,
             // The node has the group id, so it was a member before.
             None if request.group_id == group_id => Err(JoinError(
                 Reason::NotAMember,
@@ -214,7 +221,7 @@ impl Member {
                 format!(
                     "node {} is not a member of the group; add it with: raftmq cluster add-node {}",
                     request.node_id,
-                    quoted(&request.peer_address)
+                    shell_quote(&request.peer_address)
                 ),
             )),
         }
@@ -222,27 +229,31 @@ impl Member {
 
     /// Verifies the process of a member that restarted or lost leader contact. If the member has
     /// moved, this node connects to its new address from now on.
-    async fn recognize(&self, known: &Node, request: &wire::JoinRequest) -> Result<(), JoinError> {
-        let place = self.directory.get(request.node_id).unwrap_or_else(|| known.clone());
-        let moved = joining(request, known);
-        if place.peer_address != moved.peer_address {
-            ask_owner(&place, request).await?;
+    async fn verify_member(
+        &self,
+        known: &Node,
+        request: &wire::JoinRequest,
+    ) -> Result<(), JoinError> {
+        let current = self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
+        let moved = updated_node(request, known);
+        if current.peer_address != moved.peer_address {
+            probe_address(&current, request).await?;
         }
-        match ask_owner(&moved, request).await? {
-            Owner::Newcomer => (),
-            Owner::Gone | Owner::Another => {
+        match probe_address(&moved, request).await? {
+            AddressOwner::Requester => (),
+            AddressOwner::Unreachable | AddressOwner::Unrelated => {
                 let text =
                     format!("this node is unreachable at its address {}", moved.peer_address);
                 return Err(JoinError(Reason::NotNow, text));
             }
         }
-        if !types::is_same_place(&place, &moved) {
+        if !types::is_same_endpoint(&current, &moved) {
             tracing::info!(
                 node_id = request.node_id,
                 address = moved.peer_address,
                 "member address changed"
             );
-            self.directory.move_to(request.node_id, moved);
+            self.address_book.set_address(request.node_id, moved);
         }
         Ok(())
     }
@@ -252,50 +263,52 @@ impl Member {
     pub(super) async fn check_moved(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let metrics = self.server_metrics();
         let recorded = metrics.membership_config.membership().get_node(&request.node_id);
-        match recorded.filter(|place| place.peer_address != request.peer_address) {
-            Some(place) => ask_owner(place, request).await.map(drop),
+        match recorded.filter(|node| node.peer_address != request.peer_address) {
+            Some(node) => probe_address(node, request).await.map(drop),
             None => Ok(()),
         }
     }
 
     /// Readmits a member with a new volume, unless it is a second process with the same node id.
-    async fn replace_disk(
+    async fn replace_volume(
         &self,
         known: &Node,
         request: &wire::JoinRequest,
     ) -> Result<(), JoinError> {
-        let Ok(_one_at_a_time) = self.replacing.try_lock() else {
+        let Ok(_guard) = self.replacement_lock.try_lock() else {
             return Err(JoinError(Reason::NotNow, "another node is being replaced".to_owned()));
         };
-        let place = self.directory.get(request.node_id).unwrap_or_else(|| known.clone());
+        let current = self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
         let since = raftmq_env::time::Instant::now();
-        while since.elapsed() < GONE && ask_owner(&place, request).await? == Owner::Gone {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+        while since.elapsed() < TAKEOVER_DELAY
+            && probe_address(&current, request).await? == AddressOwner::Unreachable
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         tracing::warn!(node_id = request.node_id, "a member came back with another disk");
-        self.record(request).await
+        self.record_member(request).await
     }
 
     /// Records a member's volume, addresses and feature level in the membership.
-    async fn record(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
-        let not_now = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
-        let (_one_at_a_time, metrics) = self.begin_change().await.map_err(not_now)?;
+    async fn record_member(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
+        let retry_later = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
+        let (_guard, metrics) = self.begin_change().await.map_err(retry_later)?;
         let (node_id, stored) = (request.node_id, &metrics.membership_config);
         let Some(known) = stored.membership().get_node(&node_id) else {
-            return Err(not_now(ChangeError::Unknown(node_id)));
+            return Err(retry_later(ChangeError::Unknown(node_id)));
         };
-        let joining = joining(request, known);
-        feature_level::check(stored.membership(), node_id, &joining)
-            .map_err(|why| JoinError(Reason::MustEnd, why))?;
+        let updated = updated_node(request, known);
+        feature_level::check(stored.membership(), node_id, &updated)
+            .map_err(|reason| JoinError(Reason::MustEnd, reason))?;
         let mut based_on = *stored.log_id();
         // A member with a new volume is demoted to learner instead of removed, so that it remains a
         // member if this leader fails between the two changes.
         if known.volume_id != request.volume_id && stored.voter_ids().any(|id| id == node_id) {
             let change = ChangeMembers::RemoveVoters(BTreeSet::from([node_id]));
-            based_on = self.change(based_on, change).await.map_err(not_now)?;
+            based_on = self.change(based_on, change).await.map_err(retry_later)?;
         }
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, joining)]));
-        self.change(based_on, change).await.map(drop).map_err(not_now)
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, updated)]));
+        self.change(based_on, change).await.map(drop).map_err(retry_later)
     }
 
     /// Commits `change` if the current membership is still the entry `based_on`. Removed voters
@@ -326,7 +339,7 @@ fn is_one_of_two(voters: BTreeSet<NodeId>, node_id: NodeId) -> bool {
 }
 
 /// Returns the record `known`, updated from the member's join request.
-fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
+fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
     Node {
         peer_address: request.peer_address.clone(),
         client_address: request.client_address.clone(),
@@ -346,20 +359,23 @@ fn joining(request: &wire::JoinRequest, known: &Node) -> Node {
 
 /// The process found at a member's current or former address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Owner {
+enum AddressOwner {
     /// The process that sent the join request.
-    Newcomer,
+    Requester,
     /// No process responds.
-    Gone,
+    Unreachable,
     /// An unrelated process, which does not have the member's volume.
-    Another,
+    Unrelated,
 }
 
 /// Identifies the process at the address of `place`. Fails if a process other than the sender of
 /// `request` owns the node id, or may own it.
-async fn ask_owner(place: &Node, request: &wire::JoinRequest) -> Result<Owner, JoinError> {
-    let (node_id, address) = (request.node_id, &place.peer_address);
-    let asked = raftmq_env::time::Instant::now();
+async fn probe_address(
+    node: &Node,
+    request: &wire::JoinRequest,
+) -> Result<AddressOwner, JoinError> {
+    let (node_id, address) = (request.node_id, &node.peer_address);
+    let started = raftmq_env::time::Instant::now();
     let taken = || {
         let text = format!(
             "node id {node_id} is taken by the node at {address}; give this node a unique node_id \
@@ -367,36 +383,38 @@ async fn ask_owner(place: &Node, request: &wire::JoinRequest) -> Result<Owner, J
         );
         Err(JoinError(Reason::MustEnd, text))
     };
-    match try_status(address, ASK_TIMEOUT).await {
-        Ok(status) if status.run_id == request.run_id => Ok(Owner::Newcomer),
-        Ok(status) if status.volume_id == place.volume_id => taken(),
-        Ok(_) => Ok(Owner::Another),
-        Err(refusal) if volume_of(&refusal) == Some(place.volume_id.as_str()) => taken(),
+    match request_status(address, STATUS_TIMEOUT).await {
+        Ok(status) if status.run_id == request.run_id => Ok(AddressOwner::Requester),
+        Ok(status) if status.volume_id == node.volume_id => taken(),
+        Ok(_) => Ok(AddressOwner::Unrelated),
+        Err(error) if volume_from_error(&error) == Some(node.volume_id.as_str()) => taken(),
         // A stalled process still accepts connections.
-        Err(_) if asked.elapsed() >= ASK_TIMEOUT && connects(address).await => Err(JoinError(
-            Reason::NotNow,
-            format!(
-                "the process with node id {node_id} accepts connections at {address} but does not \
+        Err(_) if started.elapsed() >= STATUS_TIMEOUT && accepts_connections(address).await => {
+            Err(JoinError(
+                Reason::NotNow,
+                format!(
+                    "the process with node id {node_id} accepts connections at {address} but does not \
                  respond; stop it first"
-            ),
-        )),
-        Err(_) => Ok(Owner::Gone),
+                ),
+            ))
+        }
+        Err(_) => Ok(AddressOwner::Unreachable),
     }
 }
 
 /// Returns whether a connection to `address` can be established.
-pub(crate) async fn connects(address: &str) -> bool {
+pub(crate) async fn accepts_connections(address: &str) -> bool {
     let connect = raftmq_env::net::Stream::connect(address);
-    matches!(tokio::time::timeout(ASK_TIMEOUT, connect).await, Ok(Ok(_)))
+    matches!(tokio::time::timeout(STATUS_TIMEOUT, connect).await, Ok(Ok(_)))
 }
 
 /// Requests the status at the address of `node`, and verifies that it comes from that node.
-pub(super) async fn answers_as(node: &Node) -> Result<wire::NodeStatusResponse, String> {
+pub(super) async fn fetch_verified_status(node: &Node) -> Result<wire::NodeStatusResponse, String> {
     let address = &node.peer_address;
-    match ask_status(address).await {
+    match fetch_status(address).await {
         Ok(status) if status.volume_id == node.volume_id => Ok(status),
         Ok(status) => Err(format!("node {} responds at {address}", status.node_id)),
-        Err(why) => Err(format!("no response from {address}: {why}")),
+        Err(error) => Err(format!("no response from {address}: {error}")),
     }
 }
 
@@ -405,7 +423,7 @@ impl RaftHandle {
     /// caught up (Raft thesis §4.2.1). The node `replaces` is removed at the same time.
     ///
     /// Returns once the learner is committed; the leader completes the change in the background.
-    /// Call it again with `has_begun` to poll the progress.
+    /// Call it again with `has_started` to poll the progress.
     ///
     /// # Errors
     /// See [`ChangeError`].
@@ -413,16 +431,18 @@ impl RaftHandle {
         &self,
         address: &str,
         replaces: Option<NodeId>,
-        has_begun: bool,
-    ) -> Result<Added, ChangeError> {
+        has_started: bool,
+    ) -> Result<AddNodeProgress, ChangeError> {
         let member = &self.member;
-        let status = match ask_status(address).await {
+        let status = match fetch_status(address).await {
             Ok(status) => status,
-            Err(why) => return Err(ChangeError::Unreachable { address: address.to_owned(), why }),
+            Err(reason) => {
+                return Err(ChangeError::Unreachable { address: address.to_owned(), reason });
+            }
         };
         let node_id = status.node_id;
         let unusable =
-            |why: String| Err(ChangeError::Unusable { address: address.to_owned(), why });
+            |reason: String| Err(ChangeError::Unusable { address: address.to_owned(), reason });
         if (&status.cluster, &status.group) != (&member.config.cluster, &member.config.group) {
             return unusable(format!(
                 "is configured for group {} of cluster {}",
@@ -430,11 +450,11 @@ impl RaftHandle {
             ));
         }
         let replaces = replaces.unwrap_or(0);
-        let (_one_at_a_time, metrics) = member.begin_change().await?;
+        let (_guard, metrics) = member.begin_change().await?;
         let membership = metrics.membership_config.membership();
         if let Some(known) = membership.get_node(&node_id) {
             if known.volume_id == status.volume_id {
-                if replaces != 0 && !has_begun && known.replaces != replaces {
+                if replaces != 0 && !has_started && known.replaces != replaces {
                     return unusable(format!(
                         "is already a member (node {node_id}) and cannot replace another node; to \
                          remove node {replaces}, run: raftmq cluster remove-node {replaces}"
@@ -447,27 +467,25 @@ impl RaftHandle {
                 known.peer_address
             ));
         }
-        if !is_blank(&status) && status.group_id != member.log.identity().group_id {
+        if !is_empty_node(&status) && status.group_id != member.log.identity().group_id {
             return unusable(format!(
                 "has data of another group, with id {:016x}; empty its data directory first",
                 status.group_id
             ));
         }
         if status.is_member {
-            return unusable(
-                "has not learned of its removal yet; try again shortly".to_owned(),
-            );
+            return unusable("has not learned of its removal yet; try again shortly".to_owned());
         }
         if replaces != 0 && membership.get_node(&replaces).is_none() {
             return Err(ChangeError::Unknown(replaces));
         }
         member.check_idle(&metrics, replaces)?;
-        let node = Node { replaces, ..described_by(&status) };
-        if let Err(why) = feature_level::check(membership, node_id, &node) {
-            return unusable(format!("cannot be added: {why}"));
+        let node = Node { replaces, ..node_from_status(&status) };
+        if let Err(reason) = feature_level::check(membership, node_id, &node) {
+            return unusable(format!("cannot be added: {reason}"));
         }
-        if let Err(why) = answers_as(&node).await {
-            return unusable(format!("is not reachable at its advertised address: {why}"));
+        if let Err(reason) = fetch_verified_status(&node).await {
+            return unusable(format!("is not reachable at its advertised address: {reason}"));
         }
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
         member.change(*metrics.membership_config.log_id(), change).await?;
@@ -476,10 +494,10 @@ impl RaftHandle {
     }
 }
 
-fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> Added {
+fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> AddNodeProgress {
     let membership = metrics.membership_config.membership();
     let (log_entries, lag_entries) = lag(metrics, node_id);
-    Added {
+    AddNodeProgress {
         node_id,
         done: membership.voter_ids().any(|id| id == node_id)
             && membership.get_node(&replaces).is_none(),
@@ -491,11 +509,11 @@ fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> Added {
 /// Returns the length of the leader's log and the number of entries by which a node lags.
 fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
     let entries = metrics.last_log_index.map_or(0, |last| last + 1);
-    (entries, entries.saturating_sub(matched(metrics, node_id).map_or(0, |last| last + 1)))
+    (entries, entries.saturating_sub(match_index(metrics, node_id).map_or(0, |last| last + 1)))
 }
 
 /// Returns the highest index known to be replicated on a node (Raft's `matchIndex`).
-pub(super) fn matched(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
+pub(super) fn match_index(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
 }
 
@@ -507,7 +525,7 @@ impl RaftHandle {
     /// See [`ChangeError`].
     pub async fn remove_node(&self, node_id: NodeId) -> Result<(), ChangeError> {
         let member = &self.member;
-        let (_one_at_a_time, metrics) = member.begin_change().await?;
+        let (_guard, metrics) = member.begin_change().await?;
         let Some(node) = metrics.membership_config.membership().get_node(&node_id).cloned() else {
             return Err(ChangeError::Unknown(node_id));
         };
@@ -515,7 +533,7 @@ impl RaftHandle {
             return Ok(());
         }
         member.check_idle(&metrics, node_id)?;
-        check_majority_without(member, &metrics, node_id).await?;
+        check_quorum_without(member, &metrics, node_id).await?;
         let node = Node { leaving: true, ..node };
         let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
         member.change(*metrics.membership_config.log_id(), change).await?;
@@ -526,7 +544,7 @@ impl RaftHandle {
 
 impl Member {
     async fn lock_changes(&self) -> Result<MutexGuard<'_, ()>, ChangeError> {
-        let guard = tokio::time::timeout(CHANGE_WAIT, self.changing.lock()).await;
+        let guard = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.membership_lock.lock()).await;
         guard.map_err(|_| ChangeError::Busy)
     }
 
@@ -541,7 +559,7 @@ impl Member {
 
     /// Durably records whether the group has other voters, from which this node could recover lost
     /// data. Learners do not count, because they are still copying the log.
-    pub(super) async fn note_others(&self) {
+    pub(super) async fn record_other_voters(&self) {
         let metrics = self.server_metrics();
         let mut voters = metrics.membership_config.membership().voter_ids().peekable();
         let identity = self.log.identity();
@@ -556,25 +574,25 @@ impl Member {
             }
             false => "",
         };
-        self.note_trouble("members", text.to_owned());
-        if has_others != identity.has_others {
+        self.set_problem("members", text.to_owned());
+        if has_others != identity.has_peers {
             // A failed log write terminates the process.
-            let _ = self.log.store_identity(Identity { has_others, ..identity }).await;
+            let _ = self.log.store_identity(Identity { has_peers: has_others, ..identity }).await;
         }
     }
 
-    /// Rejects a change while any node other than `but` is being added or removed.
-    fn check_idle(&self, metrics: &Metrics, but: NodeId) -> Result<(), ChangeError> {
+    /// Rejects a change while any node other than `except` is being added or removed.
+    fn check_idle(&self, metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
         let membership = metrics.membership_config.membership();
         let is_learner = |node_id| membership.learner_ids().any(|id| id == node_id);
-        let changing = membership.nodes().filter(|(node_id, _)| **node_id != but).find_map(
+        let changing = membership.nodes().filter(|(node_id, _)| **node_id != except).find_map(
             |(node_id, node)| match (node.leaving, is_learner(*node_id)) {
                 (true, _) => Some(format!("node {node_id} is being removed")),
                 (false, true) => Some(format!("node {node_id} is being added")),
                 (false, false) => None,
             },
         );
-        changing.map_or(Ok(()), |text| Err(ChangeError::UnderWay(text)))
+        changing.map_or(Ok(()), |text| Err(ChangeError::InProgress(text)))
     }
 }
 
@@ -582,16 +600,17 @@ impl Member {
 pub(super) async fn reconcile(member: Arc<Member>) {
     let mut last_indexes = VecDeque::new();
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        let Ok((_one_at_a_time, metrics)) = member.begin_change().await else {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Ok((_guard, metrics)) = member.begin_change().await else {
             last_indexes.clear();
             continue;
         };
         member.track_followers(&metrics);
         last_indexes.push_back(metrics.last_log_index);
         let before =
-            if last_indexes.len() > CAUGHT_UP_LOOKS { last_indexes.pop_front() } else { None };
-        let has_caught_up = |node_id| before.is_some_and(|last| matched(&metrics, node_id) >= last);
+            if last_indexes.len() > CAUGHT_UP_POLLS { last_indexes.pop_front() } else { None };
+        let has_caught_up =
+            |node_id| before.is_some_and(|last| match_index(&metrics, node_id) >= last);
         match next_step(&member, &metrics, has_caught_up).await {
             Some(Step::Change(reason, change)) => {
                 tracing::info!(?change, reason, "changing the membership");
@@ -600,7 +619,7 @@ pub(super) async fn reconcile(member: Arc<Member>) {
                     tracing::warn!(%error, "failed to change the membership");
                 }
             }
-            Some(Step::HandOver) => {
+            Some(Step::TransferLeadership) => {
                 if let Err(error) = leadership::transfer(&member, None).await {
                     tracing::warn!(error, "failed to transfer leadership before leaving the group");
                 }
@@ -617,41 +636,42 @@ async fn check_serving(member: &Member, metrics: &Metrics, node_id: NodeId) -> R
         return if member.segments.is_fetching() { fetching() } else { Ok(()) };
     }
     // Probe the node, which may have just died: a change without a quorum cannot be undone.
-    let node = member.directory.get(node_id).unwrap_or_default();
-    let status = answers_as(&node).await.map_err(|_| format!("node {node_id} is unreachable"))?;
+    let node = member.address_book.get(node_id).unwrap_or_default();
+    let status =
+        fetch_verified_status(&node).await.map_err(|_| format!("node {node_id} is unreachable"))?;
     match lag(metrics, node_id) {
         // A snapshot has no message bodies, so the node is not a full copy yet.
         _ if status.is_fetching => fetching(),
-        (_, 0..=CAUGHT_UP_ENTRIES) => Ok(()),
+        (_, 0..=CAUGHT_UP_LAG_MAX) => Ok(()),
         (_, lag) => Err(format!("node {node_id} lags by {lag} entries")),
     }
 }
 
 /// Rejects the removal of a node if the remaining voters could not form a quorum.
-async fn check_majority_without(
+async fn check_quorum_without(
     member: &Member,
     metrics: &Metrics,
     node_id: NodeId,
 ) -> Result<(), ChangeError> {
-    let left: Vec<NodeId> =
+    let remaining: Vec<NodeId> =
         metrics.membership_config.voter_ids().filter(|id| *id != node_id).collect();
-    let checked = left.iter().map(|id| check_serving(member, metrics, *id));
+    let checked = remaining.iter().map(|id| check_serving(member, metrics, *id));
     let checked = futures::future::join_all(checked).await;
     let missing: Vec<String> = checked.into_iter().filter_map(Result::err).collect();
-    let (needed, serving) = (left.len() / 2 + 1, left.len() - missing.len());
+    let (needed, serving) = (remaining.len() / 2 + 1, remaining.len() - missing.len());
     if serving >= needed {
         return Ok(());
     }
     let missing =
-        if left.is_empty() { "it is the last voter".to_owned() } else { missing.join(", ") };
-    Err(ChangeError::Majority { node_id, voters: left.len(), needed, serving, missing })
+        if remaining.is_empty() { "it is the last voter".to_owned() } else { missing.join(", ") };
+    Err(ChangeError::NoQuorum { node_id, voters: remaining.len(), needed, serving, missing })
 }
 
 enum Step {
     /// A membership change, with a description for logging.
     Change(&'static str, Change),
     /// This node is leaving, so another leader must remove it.
-    HandOver,
+    TransferLeadership,
 }
 
 async fn next_step(
@@ -665,19 +685,19 @@ async fn next_step(
         let change = ChangeMembers::ReplaceAllVoters(target.clone());
         return Some(Step::Change("completing joint consensus", change));
     }
-    let own = member.config.node_id;
+    let own_id = member.config.node_id;
     let set =
         |node_id: NodeId, node: Node| ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
     for (&node_id, node) in membership.nodes() {
         let only = BTreeSet::from([node_id]);
         match (voters.contains(&node_id), node.leaving) {
-            (true, true) if check_majority_without(member, metrics, node_id).await.is_err() => {
+            (true, true) if check_quorum_without(member, metrics, node_id).await.is_err() => {
                 let stays = Node { leaving: false, ..node.clone() };
-                let why = "cancelling a removal that would leave no quorum";
-                return Some(Step::Change(why, set(node_id, stays)));
+                let reason = "cancelling a removal that would leave no quorum";
+                return Some(Step::Change(reason, set(node_id, stays)));
             }
-            (true, true) if node_id == own => return Some(Step::HandOver),
+            (true, true) if node_id == own_id => return Some(Step::TransferLeadership),
             (true, true) => {
                 let change = ChangeMembers::RemoveVoters(only);
                 return Some(Step::Change("demoting a leaving voter", change));
@@ -697,8 +717,8 @@ async fn next_step(
                     let change = ChangeMembers::AddVoterIds(only);
                     return Some(Step::Change("promoting a caught-up learner", change));
                 };
-                if node.replaces == own {
-                    return Some(Step::HandOver);
+                if node.replaces == own_id {
+                    return Some(Step::TransferLeadership);
                 }
                 let change = ChangeMembers::Batch(vec![
                     ChangeMembers::AddVoterIds(only),
@@ -706,30 +726,30 @@ async fn next_step(
                     set(node.replaces, Node { leaving: true, ..old.clone() }),
                     set(node_id, Node { replaces: 0, ..node.clone() }),
                 ]);
-                return Some(Step::Change(
-                    "replacing a voter with a caught-up learner",
-                    change,
-                ));
+                return Some(Step::Change("replacing a voter with a caught-up learner", change));
             }
-            (true, false) if node.replaces == own => return Some(Step::HandOver),
+            (true, false) if node.replaces == own_id => return Some(Step::TransferLeadership),
             (true, false) if node.replaces != 0 => {
-                let taken = set(node_id, Node { replaces: 0, ..node.clone() });
+                let clear_replaces = set(node_id, Node { replaces: 0, ..node.clone() });
                 let Some(old) = membership.get_node(&node.replaces) else {
-                    return Some(Step::Change("the replaced node is already removed", taken));
+                    return Some(Step::Change(
+                        "the replaced node is already removed",
+                        clear_replaces,
+                    ));
                 };
                 let leaves = set(node.replaces, Node { leaving: true, ..old.clone() });
-                let change = ChangeMembers::Batch(vec![leaves, taken]);
+                let change = ChangeMembers::Batch(vec![leaves, clear_replaces]);
                 return Some(Step::Change("marking a replaced node as leaving", change));
             }
             (_, false) => (),
         }
     }
-    let recorded = membership.get_node(&own)?;
-    let moved = member.own_node();
+    let recorded = membership.get_node(&own_id)?;
+    let moved = member.local_node();
     // A node below the group's feature level can lead until it applies the entry that stops it.
-    let fits = feature_level::check(membership, own, &moved).is_ok();
-    (fits && !types::is_up_to_date(recorded, &moved)).then(|| {
+    let is_compatible = feature_level::check(membership, own_id, &moved).is_ok();
+    (is_compatible && !types::is_up_to_date(recorded, &moved)).then(|| {
         let moved = Node { leaving: recorded.leaving, replaces: recorded.replaces, ..moved };
-        Step::Change("updating the leader's membership record", set(own, moved))
+        Step::Change("updating the leader's membership record", set(own_id, moved))
     })
 }

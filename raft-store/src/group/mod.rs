@@ -10,20 +10,20 @@
 //! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
 
 mod backup;
+mod ballast;
 mod bootstrap;
-mod early_entries;
 mod install;
 mod leadership;
-mod lost_mark;
 mod membership;
 mod propose;
 mod read;
 mod rebuild;
 mod reclaim;
-mod spare;
 mod start;
+mod startup_log_server;
 mod status;
 mod tiering;
+mod unverified_tail;
 mod watchdog;
 
 use std::collections::BTreeMap;
@@ -51,17 +51,17 @@ use tokio::sync::oneshot;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-pub(crate) use self::bootstrap::ask_status;
+pub(crate) use self::ballast::has_space_for;
+pub(crate) use self::bootstrap::fetch_status;
 pub(crate) use self::bootstrap::new_group_id;
-use self::early_entries::EarlyEntries;
 pub use self::leadership::Leadership;
-pub use self::membership::Added;
+pub use self::membership::AddNodeProgress;
 pub use self::membership::ChangeError;
-pub(crate) use self::membership::connects;
+pub(crate) use self::membership::accepts_connections;
 pub use self::propose::ProposeError;
-pub use self::read::RecordPlace;
-pub(crate) use self::spare::has_room_for;
+pub use self::read::RecordLocation;
 pub(crate) use self::start::lock;
+use self::startup_log_server::StartupLogServer;
 pub use self::status::MemberInfo;
 use crate::apply::Apply;
 use crate::commit_log::CommitLog;
@@ -73,7 +73,7 @@ use crate::commit_log::OpenError;
 use crate::feature_level;
 use crate::files;
 use crate::log_store::LogStore;
-use crate::network::Directory;
+use crate::network::AddressBook;
 use crate::network::Network;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::network::server::PeerService;
@@ -84,12 +84,12 @@ use crate::snapshot::SnapshotDirectory;
 use crate::state::Applied;
 use crate::state::StateStore;
 use crate::state_machine::Replica;
-use crate::state_machine::Shared;
+use crate::state_machine::SharedState;
 use crate::state_machine::StateMachine;
 use crate::types::Node;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
-use raftmq_env::task::Threads;
+use raftmq_env::task::DedicatedRuntime;
 
 /// The threads of the Raft runtime. One handles heartbeats while the other is in a slow read.
 const RAFT_THREADS: usize = 2;
@@ -143,9 +143,9 @@ pub struct RaftConfig {
 
 impl RaftConfig {
     /// Returns the record that the membership should have for this node.
-    fn own_node(&self, identity: Identity) -> Node {
+    fn local_node(&self, identity: Identity) -> Node {
         Node {
-            peer_address: self.own_peer_address(),
+            peer_address: self.local_peer_address(),
             client_address: self.client_address.clone(),
             remoting_port: self.remoting_port,
             volume_id: identity.volume(),
@@ -156,7 +156,7 @@ impl RaftConfig {
         }
     }
 
-    fn own_peer_address(&self) -> String {
+    fn local_peer_address(&self) -> String {
         let own = self.members.iter().find(|(id, _)| *id == self.node_id);
         own.map_or_else(String::new, |(_, address)| address.clone())
     }
@@ -190,14 +190,14 @@ pub enum StartError {
          peers cannot be moved into the log otherwise and its free space is not monitored",
         .0.display()
     )]
-    LogApart(PathBuf),
+    LogOnSeparateMount(PathBuf),
     /// The log has lost entries that the state store has applied, and the node has no peer.
     #[error(
         "flushed entries are missing: the commit log ends before index {next}, but the state store \
          has applied up to {applied}; nothing was changed, and no other node can supply the \
          entries; restore the data directory from a backup, or run `raftmq cluster recover`"
     )]
-    LogBehindTables {
+    LogBehindState {
         /// The index after the last entry of the log.
         next: u64,
         /// The last applied index.
@@ -205,7 +205,7 @@ pub enum StartError {
     },
     /// An entry that must be applied cannot be read, and the node has no peer.
     #[error(
-        "log entry {index} must be applied but cannot be read ({why}); nothing was changed, and no \
+        "log entry {index} must be applied but cannot be read ({reason}); nothing was changed, and no \
          other node can supply it; restore the data directory from a backup, or run \
          `raftmq cluster recover`"
     )]
@@ -213,7 +213,7 @@ pub enum StartError {
         /// The index of the entry.
         index: u64,
         /// The reason why the entry cannot be read.
-        why: String,
+        reason: String,
     },
     /// The log and the state store belong to different groups.
     #[error(
@@ -221,20 +221,20 @@ pub enum StartError {
          because this group has no other node; put the `log`, `state` and `snapshots` of one group \
          into the data directory"
     )]
-    Mixed(String),
+    GroupMismatch(String),
     /// The state store is unreadable and cannot be rebuilt.
     #[error(
-        "cannot read the state store in {} or a snapshot ({why}), and cannot rebuild it, because \
+        "cannot read the state store in {} or a snapshot ({reason}), and cannot rebuild it, because \
          the log no longer starts at its first entry and this group has no other node; the log was \
          not changed; if a newer raftmq version wrote the data, start that version again; \
          otherwise run `raftmq cluster recover`, with a backup if you have one",
         directory.display()
     )]
-    TablesLost {
+    StateLost {
         /// The directory of the state store.
         directory: PathBuf,
         /// The reason why the state store cannot be read.
-        why: String,
+        reason: String,
     },
     /// The group's feature level is higher than this node's.
     #[error("{0}")]
@@ -245,9 +245,9 @@ pub enum StartError {
 }
 
 impl StartError {
-    fn is_full_disk(&self) -> bool {
+    fn is_disk_full(&self) -> bool {
         match self {
-            Self::Io(error) | Self::Log(OpenError::Io(error)) => files::is_full(error),
+            Self::Io(error) | Self::Log(OpenError::Io(error)) => files::is_disk_full(error),
             Self::DiskFull(_) => true,
             _ => false,
         }
@@ -259,7 +259,7 @@ pub(crate) struct Member {
     pub(crate) config: RaftConfig,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: CommitLog,
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedState>,
     pub(crate) incoming: Incoming,
     pub(crate) snapshots: SnapshotDirectory,
     pub(crate) segments: Arc<Segments>,
@@ -275,10 +275,10 @@ pub(crate) struct Member {
     /// Whether this node's state is corrupt or has diverged, and is being rebuilt.
     is_quarantined: AtomicBool,
     /// The members whose state hash was equal to this node's in the last comparison.
-    same_state_as: Mutex<Vec<NodeId>>,
+    matching_peers: Mutex<Vec<NodeId>>,
     installation: Mutex<Option<install::Installation>>,
     pub(crate) runtime: raftmq_env::task::Handle,
-    pub(crate) directory: Directory,
+    pub(crate) address_book: AddressBook,
     /// A random id of this process, which distinguishes processes with copies of one volume.
     run_id: u64,
     /// Whether a peer has verified that this process is the one at the member's address. A process
@@ -289,23 +289,23 @@ pub(crate) struct Member {
     /// Whether the group has admitted this node and replicates the log to it.
     admitted: AtomicBool,
     /// Serializes membership changes.
-    changing: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
     /// Serializes the readmission of members that return with a new volume.
-    replacing: tokio::sync::Mutex<()>,
-    heard_leader: Mutex<Option<raftmq_env::time::Instant>>,
+    replacement_lock: tokio::sync::Mutex<()>,
+    last_leader_contact: Mutex<Option<raftmq_env::time::Instant>>,
     /// The highest last log position among the other voters, while the log tail is unverified.
-    furthest_end: Mutex<Option<LogPosition>>,
+    max_peer_position: Mutex<Option<LogPosition>>,
     /// The leader according to peers, used while this node is outside the group.
-    told_leadership: Mutex<Leadership>,
+    reported_leadership: Mutex<Leadership>,
     /// Wakes the task that publishes leadership on changes that Raft's metrics do not show. The
     /// metrics of a removed node, for example, no longer change.
-    was_told: tokio::sync::Notify,
+    leadership_notify: tokio::sync::Notify,
     /// The problems shown in the node status, by reporting component.
-    trouble: Mutex<BTreeMap<String, String>>,
+    problems: Mutex<BTreeMap<String, String>>,
     /// The reason why the group rejected this node, which must then exit.
-    refused: Arc<OnceLock<String>>,
-    /// Announces an imminent leadership transfer; see [`RaftHandle::hand_overs`].
-    hand_overs: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
+    exit_reason: Arc<OnceLock<String>>,
+    /// Announces an imminent leadership transfer; see [`RaftHandle::subscribe_to_transfers`].
+    transfer_subscriber: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
     /// The node that is about to stop, and the time at which this node approved the stop as leader
     /// or received that node's leadership transfer.
     pub(crate) stopping: Mutex<Option<(NodeId, raftmq_env::time::Instant)>>,
@@ -343,7 +343,7 @@ impl Member {
 
     /// Returns whether this node may start an election.
     pub(crate) fn may_lead(&self) -> bool {
-        self.may_vote() && !self.log.may_lack_end() && !self.is_quarantined()
+        self.may_vote() && !self.log.has_unverified_tail() && !self.is_quarantined()
     }
 
     fn is_quarantined(&self) -> bool {
@@ -353,7 +353,7 @@ impl Member {
     fn set_quarantined(&self, is_quarantined: bool) {
         self.is_quarantined.store(is_quarantined, Ordering::Release);
         self.raft.runtime_config().elect(self.may_lead());
-        self.was_told.notify_one();
+        self.leadership_notify.notify_one();
     }
 
     /// Marks this process as confirmed, which lets a member take part in elections.
@@ -375,8 +375,8 @@ impl Member {
         }
     }
 
-    pub(crate) fn hear_leader(&self) {
-        *self.heard_leader.lock() = Some(raftmq_env::time::Instant::now());
+    pub(crate) fn record_leader_contact(&self) {
+        *self.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
     }
 }
 
@@ -384,7 +384,7 @@ impl Member {
 pub struct RaftGroup {
     member: Arc<Member>,
     leadership: watch::Receiver<Leadership>,
-    threads: Threads,
+    threads: DedicatedRuntime,
     /// The lock on the data directory.
     _lock: raftmq_env::fs::File,
 }
@@ -409,37 +409,37 @@ impl RaftGroup {
     async fn open(config: RaftConfig, machine: Box<dyn Apply>) -> Result<Self, StartError> {
         let start::Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes } =
             start::open(&config).await?;
-        let own = config.own_node(log.identity());
+        let local_node = config.local_node(log.identity());
         // Check before loading the state, which may contain data that this version cannot read.
         let membership = shared.store.membership()?;
-        feature_level::check(membership.membership(), config.node_id, &own)
+        feature_level::check(membership.membership(), config.node_id, &local_node)
             .map_err(StartError::TooOld)?;
-        let refused = Arc::new(OnceLock::new());
+        let exit_reason = Arc::new(OnceLock::new());
         let state_machine = StateMachine::new(shared.clone(), machine, snapshots.clone())?
             .apply_after_flush(log.clone())
-            .for_node(config.node_id, own, refused.clone());
+            .for_node(config.node_id, local_node, exit_reason.clone());
         let replica = state_machine.replica.clone();
         let log_store =
             LogStore::new(log.clone(), Some(incoming.clone())).backed_by(segments.clone());
 
-        let threads = Threads::new("raft", RAFT_THREADS)?;
+        let threads = DedicatedRuntime::new("raft", RAFT_THREADS)?;
         let runtime = threads.handle().clone();
         let openraft_config = Arc::new(openraft_config(&config)?);
-        let directory = Directory::default();
+        let address_book = AddressBook::default();
         let network = Network {
             log: log.clone(),
-            directory: directory.clone(),
-            own_address: config.own_peer_address(),
-            damage: Arc::default(),
-            unsent: log_store.unsent.clone(),
+            address_book: address_book.clone(),
+            local_address: config.local_peer_address(),
+            corruption: Arc::default(),
+            unreadable_index: log_store.unreadable_index.clone(),
         };
-        let damage = network.damage.subscribe();
+        let corruption = network.corruption.subscribe();
         let node_id = config.node_id;
         let starting = runtime.spawn(async move {
             Raft::new(node_id, openraft_config, network, log_store, state_machine).await
         });
         // Raft reads entries at startup, and waits for a peer to supply any corrupt entry.
-        let raft = EarlyEntries::new(&config, &segments, shared.applied().next_index())
+        let raft = StartupLogServer::new(&config, &segments, shared.applied().next_index())
             .serve_during(starting)
             .await
             .map_err(|error| StartError::Raft(error.to_string()))?
@@ -459,37 +459,37 @@ impl RaftGroup {
             followers: Mutex::default(),
             backlog_end: OnceLock::new(),
             is_quarantined: AtomicBool::new(false),
-            same_state_as: Mutex::default(),
+            matching_peers: Mutex::default(),
             installation: Mutex::new(None),
             runtime: runtime.clone(),
-            directory,
+            address_book,
             run_id: rand::random(),
             confirmed: AtomicBool::new(false),
             joining: AtomicBool::new(false),
             admitted: AtomicBool::new(false),
-            changing: tokio::sync::Mutex::default(),
-            replacing: tokio::sync::Mutex::default(),
-            heard_leader: Mutex::default(),
-            furthest_end: Mutex::default(),
-            told_leadership: Mutex::default(),
-            was_told: tokio::sync::Notify::new(),
-            trouble: Mutex::default(),
-            refused,
-            hand_overs: Mutex::default(),
+            membership_lock: tokio::sync::Mutex::default(),
+            replacement_lock: tokio::sync::Mutex::default(),
+            last_leader_contact: Mutex::default(),
+            max_peer_position: Mutex::default(),
+            reported_leadership: Mutex::default(),
+            leadership_notify: tokio::sync::Notify::new(),
+            problems: Mutex::default(),
+            exit_reason,
+            transfer_subscriber: Mutex::default(),
             stopping: Mutex::default(),
         });
         let leadership = leadership::watch(member.clone());
-        runtime.spawn(bootstrap::belong(member.clone()));
-        runtime.spawn(lost_mark::settle(member.clone()));
+        runtime.spawn(bootstrap::maintain_membership(member.clone()));
+        runtime.spawn(unverified_tail::verify_tail(member.clone()));
         runtime.spawn(membership::reconcile(member.clone()));
-        member.segments.request_survey();
+        member.segments.request_scan();
         runtime.spawn(segments::repair_forever(member.segments.clone()));
         runtime
             .spawn(segments::scrub_forever(member.segments.clone(), member.config.scrub_interval));
         runtime.spawn(watchdog::watch_disk(member.clone()));
-        runtime.spawn(spare::watch(member.clone()));
-        runtime.spawn(install::tidy(member.clone()));
-        runtime.spawn(rebuild::verify_forever(member.clone(), damage));
+        runtime.spawn(ballast::watch(member.clone()));
+        runtime.spawn(install::remove_obsolete_snapshots(member.clone()));
+        runtime.spawn(rebuild::verify_forever(member.clone(), corruption));
         Ok(Self { member, leadership, threads, _lock: lock })
     }
 
@@ -507,7 +507,7 @@ impl RaftGroup {
         let service = PeerServer::new(PeerService::new(self.member.clone()))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let _inside = self.member.runtime.enter();
+        let _runtime_guard = self.member.runtime.enter();
         let incoming = raftmq_env::net::incoming(listener, connections_max)?;
         self.member.runtime.spawn(async move {
             let served = tonic::transport::Server::builder()
@@ -519,7 +519,7 @@ impl RaftGroup {
                 .http2_keepalive_interval(Some(Duration::from_secs(2)))
                 .http2_keepalive_timeout(Some(Duration::from_secs(3)))
                 .add_routes(extra_services)
-                .add_service(raftmq_env::net::of_this_node(service))
+                .add_service(raftmq_env::net::bind_service_to_node(service))
                 .serve_with_incoming(incoming)
                 .await;
             if let Err(error) = served {
@@ -542,15 +542,15 @@ impl RaftGroup {
     /// Stops Raft and closes the state store. The caller should transfer leadership first.
     pub async fn shutdown(self) {
         let Self { member, threads, .. } = self;
-        let until_full = async {
-            while member.full_disk().is_none() {
-                tokio::time::sleep(files::FULL_PAUSE).await;
+        let wait_for_disk_full = async {
+            while member.disk_full_message().is_none() {
+                tokio::time::sleep(files::DISK_FULL_RETRY_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
             // On a full disk, Raft and the log would wait for free space indefinitely.
-            () = until_full => tracing::warn!("disk full; stopping without a final flush"),
+            () = wait_for_disk_full => tracing::warn!("disk full; stopping without a final flush"),
             () = member.stop() => (),
         }
         // Stop the background tasks first, because they read the state store.
@@ -578,11 +578,11 @@ impl RaftHandle {
     }
 
     /// Returns the memory usage of the caches and the state store, as `(component, bytes)`.
-    pub fn memory(&self) -> [(&'static str, u64); 4] {
+    pub fn memory_usage(&self) -> [(&'static str, u64); 4] {
         let Member { log, shared, segments, .. } = &*self.member;
         [
             ("newest_entries", log.tail_bytes() as u64),
-            ("read_entries", shared.recent.bytes() as u64),
+            ("read_entries", shared.entry_cache.bytes() as u64),
             ("old_entries", segments.objects.cached_bytes()),
             ("tables", shared.store.memory_bytes()),
         ]
@@ -605,9 +605,9 @@ impl RaftHandle {
     /// Subscribes to leadership transfers, replacing any previous subscriber. Before each transfer,
     /// the receiver gets a sender. The transfer waits briefly for it to be dropped, so that the
     /// subscriber can write leader-only state to the log.
-    pub fn hand_overs(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
+    pub fn subscribe_to_transfers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(1);
-        *self.member.hand_overs.lock() = Some(sender);
+        *self.member.transfer_subscriber.lock() = Some(sender);
         receiver
     }
 
@@ -630,13 +630,13 @@ impl RaftHandle {
         if unavailable.is_empty() {
             return unavailable;
         }
-        self.look_up(move |store| {
+        self.query_state(move |store| {
             let manifest = store.manifest();
-            unavailable.retain(|it| {
+            unavailable.retain(|range| {
                 let is_accepted = manifest
-                    .next_lost(it.start)
-                    .is_some_and(|lost| lost.start <= it.start && it.end <= lost.end);
-                !is_accepted && it.end > manifest.first_index()
+                    .next_lost(range.start)
+                    .is_some_and(|lost| lost.start <= range.start && range.end <= lost.end);
+                !is_accepted && range.end > manifest.first_index()
             });
             unavailable
         })
@@ -663,7 +663,7 @@ impl RaftHandle {
     }
 
     /// Transfers leadership if this node is the leader and there is another voter. Logs a failure.
-    pub async fn hand_over(&self) {
+    pub async fn try_transfer_leader(&self) {
         if self.members().iter().filter(|member| member.voter).count() > 1
             && let Err(error) = self.transfer_leader(None).await
         {
@@ -672,24 +672,24 @@ impl RaftHandle {
     }
 
     /// Waits until Raft stops without a shutdown request, and returns the reason.
-    pub async fn failed(&self) -> RaftEnd {
+    pub async fn failed(&self) -> FatalError {
         // The full metrics change on every entry and tick, so watch the server metrics instead.
         let mut metrics = self.member.raft.server_metrics();
         while WatchReceiver::changed(&mut metrics).await.is_ok() {}
-        if let Some(why) = self.member.refused.get() {
-            return RaftEnd::Refused(why.clone());
+        if let Some(reason) = self.member.exit_reason.get() {
+            return FatalError::Rejected(reason.clone());
         }
         let fatal = self.member.metrics().running_state.err().map(|fatal| fatal.to_string());
-        RaftEnd::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
+        FatalError::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
     }
 }
 
 /// The reason why a node no longer takes part in its group. The process must exit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RaftEnd {
+pub enum FatalError {
     /// The group rejected the node: another process uses its node id, or its version is too old.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// Raft has stopped.
     #[error("{0}")]
     Failed(String),

@@ -22,7 +22,7 @@ pub enum ProposeError {
     /// Leadership was lost, and the entry may or may not commit. Retry on the leader only if the
     /// command is deduplicated (Raft thesis §6.3).
     #[error("leadership was lost before the outcome was known")]
-    Unknown,
+    OutcomeUnknown,
     /// The body exceeds the entry size limit. Nothing was appended; do not retry.
     #[error("proposal of {bytes} bytes exceeds the log entry limit of {BODY_BYTES_MAX} bytes")]
     TooLarge {
@@ -34,7 +34,7 @@ pub enum ProposeError {
         "this operation requires feature level {needed}, but the group has level {level}; upgrade \
          all its nodes first (see `raftmq cluster status`)"
     )]
-    NotYet {
+    UnsupportedFeatureLevel {
         /// The feature level that the proposal requires.
         needed: u32,
         /// The feature level of the group.
@@ -98,7 +98,9 @@ impl RaftHandle {
                     metrics::histogram!("raftmq_replicate_seconds").record(elapsed);
                     Ok(response.data)
                 }
-                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => Err(ProposeError::Unknown),
+                Ok(Err(ClientWriteError::LogEntryDiscarded(_))) => {
+                    Err(ProposeError::OutcomeUnknown)
+                }
                 Ok(Err(_)) => Err(ProposeError::NotLeader),
                 Err(_) => Err(ProposeError::Stopped("raft has stopped".to_owned())),
             }
@@ -108,13 +110,17 @@ impl RaftHandle {
     /// Checks that the group has reached the feature level `needed`.
     ///
     /// # Errors
-    /// Returns [`ProposeError::NotYet`] if the group's level is lower.
+    /// Returns [`ProposeError::UnsupportedFeatureLevel`] if the group's level is lower.
     pub fn require_feature_level(&self, needed: u32) -> Result<(), ProposeError> {
         // Every group has level 1, so most commands do not need to read the membership.
         if needed <= 1 {
             return Ok(());
         }
         let level = self.feature_level();
-        if needed <= level { Ok(()) } else { Err(ProposeError::NotYet { needed, level }) }
+        if needed <= level {
+            Ok(())
+        } else {
+            Err(ProposeError::UnsupportedFeatureLevel { needed, level })
+        }
     }
 }

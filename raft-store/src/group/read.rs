@@ -22,15 +22,15 @@ const OBJECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// poll, so a single slow record does not fail the whole batch.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent remote fetches per caller.
-const OBTAINED_TOGETHER: usize = 8;
+const CONCURRENT_FETCHES_MAX: usize = 8;
 /// The maximum number of concurrent blocking reads, which leaves threads for other work.
 const READS_MAX: usize = 64;
 
-static READS: Semaphore = Semaphore::const_new(READS_MAX);
+static READ_PERMITS: Semaphore = Semaphore::const_new(READS_MAX);
 
 /// The location of a record in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordPlace {
+pub struct RecordLocation {
     /// The log index of the entry.
     pub index: u64,
     /// The byte offset within the entry's body.
@@ -40,99 +40,104 @@ pub struct RecordPlace {
 }
 
 impl RaftHandle {
-    /// Reads the records at `places`, in order. Uncached records are read on a blocking thread, and
+    /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread, and
     /// records missing locally are fetched from the object store or a peer.
     ///
     /// # Errors
     /// Each record can fail as in [`Self::read_record`].
-    pub async fn read_records(&self, places: Vec<RecordPlace>) -> Vec<Result<Bytes, ReadError>> {
-        let bodies: Option<Vec<Bytes>> = places.iter().map(|it| self.in_memory(it.index)).collect();
+    pub async fn read_records(
+        &self,
+        locations: Vec<RecordLocation>,
+    ) -> Vec<Result<Bytes, ReadError>> {
+        let bodies: Option<Vec<Bytes>> =
+            locations.iter().map(|location| self.cached_body(location.index)).collect();
         if let Some(bodies) = bodies {
-            return places.iter().zip(bodies).map(|(place, body)| record(place, &body)).collect();
+            return locations
+                .iter()
+                .zip(bodies)
+                .map(|(location, body)| extract_record(location, &body))
+                .collect();
         }
-        self.look_up_records(|_| ((), places)).await.1
+        self.query_records(|_| ((), locations)).await.1
     }
 
     /// Runs a query like [`Self::look_up`], then reads the records at the returned locations like
     /// [`Self::read_records`], on the same blocking thread.
-    pub async fn look_up_records<T: Send + 'static>(
+    pub async fn query_records<T: Send + 'static>(
         &self,
-        look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordPlace>) + Send + 'static,
+        query: impl FnOnce(&StateStore) -> (T, Vec<RecordLocation>) + Send + 'static,
     ) -> (T, Vec<Result<Bytes, ReadError>>) {
         let handle = self.clone();
         let read = move || {
-            let (found, places) = look_up(handle.store());
-            let records = handle.read_all_local(&places);
-            (found, places, records)
+            let (found, locations) = query(handle.store());
+            let records = handle.read_all_local(&locations);
+            (found, locations, records)
         };
-        let (found, places, mut records) = on_reading_thread(read).await;
+        let (found, locations, mut records) = spawn_blocking_read(read).await;
         if records.iter().any(Result::is_err) {
-            Box::pin(self.obtain_records(&places, &mut records)).await;
+            Box::pin(self.obtain_records(&locations, &mut records)).await;
         }
         (found, records)
     }
 
     /// Runs a query against the state store on a blocking thread.
-    pub async fn look_up<T: Send + 'static>(
+    pub async fn query_state<T: Send + 'static>(
         &self,
-        look_up: impl FnOnce(&StateStore) -> T + Send + 'static,
+        query: impl FnOnce(&StateStore) -> T + Send + 'static,
     ) -> T {
         let group = self.clone();
-        on_reading_thread(move || look_up(group.store())).await
+        spawn_blocking_read(move || query(group.store())).await
     }
 
     /// Retries the failed reads in `records` from remote sources, with one shared deadline.
     async fn obtain_records(
         &self,
-        places: &[RecordPlace],
+        locations: &[RecordLocation],
         records: &mut [Result<Bytes, ReadError>],
     ) {
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         let mut failed = BTreeMap::<u64, Vec<usize>>::new();
-        for at in (0..places.len()).filter(|at| records[*at].is_err()) {
-            failed.entry(places[at].index).or_default().push(at);
+        for slot in (0..locations.len()).filter(|slot| records[*slot].is_err()) {
+            failed.entry(locations[slot].index).or_default().push(slot);
         }
         let indexes = Vec::from_iter(failed.keys().copied());
-        for together in indexes.chunks(OBTAINED_TOGETHER) {
+        for batch in indexes.chunks(CONCURRENT_FETCHES_MAX) {
             let mut reads = Vec::new();
-            for &index in together {
-                reads.push(self.obtain(index..index + 1, 0, begun));
+            for &index in batch {
+                reads.push(self.obtain(index..index + 1, 0, started));
             }
-            for (index, obtained) in together.iter().zip(futures::future::join_all(reads).await) {
-                for &at in &failed[index] {
+            for (index, obtained) in batch.iter().zip(futures::future::join_all(reads).await) {
+                for &slot in &failed[index] {
                     let body = obtained
                         .as_ref()
                         .map(|frames| &frames[0].0.body)
                         .map_err(ReadError::duplicate);
-                    let record = body.and_then(|body| record(&places[at], body));
+                    let record = body.and_then(|body| extract_record(&locations[slot], body));
                     // A slice would keep a whole object in memory.
-                    records[at] = record.map(|it| Bytes::copy_from_slice(&it));
+                    records[slot] = record.map(|bytes| Bytes::copy_from_slice(&bytes));
                 }
             }
         }
     }
 
-    /// Obtains at least the first of `entries`. The timeout counts from `begun`.
+    /// Obtains at least the first of `entries`. The timeout counts from `started`.
     async fn obtain(
         &self,
         entries: Range<u64>,
         bytes_max: usize,
-        begun: tokio::time::Instant,
+        started: tokio::time::Instant,
     ) -> Result<Frames, ReadError> {
         let (segments, index) = (&self.member.segments, entries.start);
-        let (timeout, slow) = match self.member.config.tier_to.is_some()
-            && index < segments.log.message_first()
-        {
-            true => (OBJECT_TIMEOUT, segments.objects.slow()),
-            false => {
-                (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))
-            }
-        };
-        let obtained = segments.obtain(entries, bytes_max, Sources::All);
-        match tokio::time::timeout_at(begun + timeout, obtained).await {
+        let (timeout, timeout_message) =
+            match self.member.config.tier_to.is_some() && index < segments.log.log_start_index() {
+                true => (OBJECT_TIMEOUT, segments.objects.timeout_message()),
+                false => (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers")),
+            };
+        let obtained = segments.fetch(entries, bytes_max, Sources::All);
+        match tokio::time::timeout_at(started + timeout, obtained).await {
             Ok(Ok(frames)) if frames.is_empty() => Err(ReadError::Absent { index }),
             Ok(obtained) => obtained.map_err(|error| error.into_read_error(index)),
-            Err(_) => Err(ReadError::Remote(slow)),
+            Err(_) => Err(ReadError::Remote(timeout_message)),
         }
     }
 
@@ -140,11 +145,11 @@ impl RaftHandle {
     ///
     /// # Errors
     /// See [`ReadError`]. A location outside its entry yields [`ReadError::Absent`].
-    pub fn read_record(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
-        self.read_local(place).or_else(|_| {
-            let frames = self.read_entries(place.index..place.index + 1, 0)?;
-            let (frame, _) = frames.first().ok_or(ReadError::Absent { index: place.index })?;
-            record(place, &frame.body).map(|record| Bytes::copy_from_slice(&record))
+    pub fn read_record(&self, location: &RecordLocation) -> Result<Bytes, ReadError> {
+        self.read_local(location).or_else(|_| {
+            let frames = self.read_entries(location.index..location.index + 1, 0)?;
+            let (frame, _) = frames.first().ok_or(ReadError::Absent { index: location.index })?;
+            extract_record(location, &frame.body).map(|record| Bytes::copy_from_slice(&record))
         })
     }
 
@@ -172,47 +177,47 @@ impl RaftHandle {
         })
     }
 
-    /// Reads `places` locally. One file read covers many small entries; the needed ones are cached.
-    fn read_all_local(&self, places: &[RecordPlace]) -> Vec<Result<Bytes, ReadError>> {
-        let mut indexes = Vec::from_iter(places.iter().map(|place| place.index));
+    /// Reads `locations` locally. One file read covers many small entries; the needed ones are cached.
+    fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
+        let mut indexes = Vec::from_iter(locations.iter().map(|location| location.index));
         indexes.sort_unstable();
         indexes.dedup();
         // Prefer memory: the file may still hold stale entries at the newest indexes.
-        indexes.retain(|index| self.in_memory(*index).is_none());
-        let read = |place: &RecordPlace| {
-            let onwards = &indexes[indexes.partition_point(|index| *index < place.index)..];
-            if onwards.len() > 1 && self.in_memory(place.index).is_none() {
-                for (index, frame) in onwards.iter().zip(self.member.log.read_neighbours(onwards)) {
-                    self.member.shared.recent.add(*index, frame.slice(FRAME_HEADER_BYTES..));
+        indexes.retain(|index| self.cached_body(*index).is_none());
+        let read = |location: &RecordLocation| {
+            let remaining = &indexes[indexes.partition_point(|index| *index < location.index)..];
+            if remaining.len() > 1 && self.cached_body(location.index).is_none() {
+                for (index, frame) in remaining.iter().zip(self.member.log.read_batch(remaining)) {
+                    self.member.shared.entry_cache.add(*index, frame.slice(FRAME_HEADER_BYTES..));
                 }
             }
-            self.read_local(place)
+            self.read_local(location)
         };
-        places.iter().map(read).collect()
+        locations.iter().map(read).collect()
     }
 
-    fn read_local(&self, place: &RecordPlace) -> Result<Bytes, ReadError> {
-        if let Some(body) = self.in_memory(place.index) {
-            return record(place, &body);
+    fn read_local(&self, location: &RecordLocation) -> Result<Bytes, ReadError> {
+        if let Some(body) = self.cached_body(location.index) {
+            return extract_record(location, &body);
         }
-        let body = self.member.log.read(place.index)?.slice(FRAME_HEADER_BYTES..);
-        self.member.shared.recent.add(place.index, body.clone());
-        record(place, &body)
+        let body = self.member.log.read(location.index)?.slice(FRAME_HEADER_BYTES..);
+        self.member.shared.entry_cache.add(location.index, body.clone());
+        extract_record(location, &body)
     }
 
     /// Returns the body of an entry from the in-memory log tail or the entry cache.
-    fn in_memory(&self, index: u64) -> Option<Bytes> {
-        let newest = self.member.log.read_newest(index);
+    fn cached_body(&self, index: u64) -> Option<Bytes> {
+        let newest = self.member.log.read_cached(index);
         let body = newest.map(|frame| frame.slice(FRAME_HEADER_BYTES..));
-        body.or_else(|| self.member.shared.recent.get(index))
+        body.or_else(|| self.member.shared.entry_cache.get(index))
     }
 }
 
-pub(super) async fn on_reading_thread<T: Send + 'static>(
+pub(super) async fn spawn_blocking_read<T: Send + 'static>(
     read: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     // Acquiring cannot fail, because the semaphore is never closed.
-    let permit = READS.acquire().await;
+    let permit = READ_PERMITS.acquire().await;
     let reading = raftmq_env::task::spawn_blocking(move || {
         let _permit = permit;
         read()
@@ -227,11 +232,11 @@ pub(super) async fn on_reading_thread<T: Send + 'static>(
     }
 }
 
-pub(super) fn record(place: &RecordPlace, body: &Bytes) -> Result<Bytes, ReadError> {
-    let start = place.offset as usize;
-    let end = start + place.length as usize;
+pub(super) fn extract_record(location: &RecordLocation, body: &Bytes) -> Result<Bytes, ReadError> {
+    let start = location.offset as usize;
+    let end = start + location.length as usize;
     if end > body.len() {
-        return Err(ReadError::Absent { index: place.index });
+        return Err(ReadError::Absent { index: location.index });
     }
     let record = body.slice(start..end);
     // A slice would keep the whole entry in memory until the client has read the response.
@@ -246,7 +251,8 @@ mod tests {
     #[test]
     fn a_small_record_does_not_keep_its_entry_in_memory() {
         let body = Bytes::from(vec![7; 1000]);
-        let read = |offset, length| record(&RecordPlace { index: 3, offset, length }, &body);
+        let read =
+            |offset, length| extract_record(&RecordLocation { index: 3, offset, length }, &body);
         let (small, large) = (read(990, 10).unwrap(), read(0, 900).unwrap());
         assert_eq!((small.len(), large.len()), (10, 900));
         assert!(!body.as_ptr_range().contains(&small.as_ptr()));

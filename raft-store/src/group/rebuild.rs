@@ -19,11 +19,11 @@ use tonic::Streaming;
 
 use super::Member;
 use super::RaftHandle;
-use super::bootstrap::ASK_TIMEOUT;
+use super::bootstrap::STATUS_TIMEOUT;
 use super::install;
 use super::leadership;
 use crate::network::ChunkStream;
-use crate::network::guarding;
+use crate::network::guarded_stream;
 use crate::segments::CHUNK_BYTES;
 use crate::segments::Peers;
 use crate::segments::Sources;
@@ -36,21 +36,25 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum wait for this node to reach a peer's applied index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The key of this module's problem in the node status.
-const SOURCE: &str = "state";
+const PROBLEM_SOURCE: &str = "state";
 
-/// Verifies the state until shutdown. `damage` reports local corruption that was found after a
+/// Verifies the state until shutdown. `corruption` reports local corruption that was found after a
 /// follower rejected a snapshot.
-pub(super) async fn verify_forever(member: Arc<Member>, mut damage: watch::Receiver<String>) {
+pub(super) async fn verify_forever(member: Arc<Member>, mut corruption: watch::Receiver<String>) {
     loop {
-        let verdict = match damage.has_changed() {
+        let verdict = match corruption.has_changed() {
             Ok(true) if member.log.can_rejoin() => {
-                let why = format!("its state store is corrupt ({})", *damage.borrow_and_update());
-                Some((why, Vec::from_iter(member.segments.peers.all().into_iter().map(|it| it.1))))
+                let reason =
+                    format!("its state store is corrupt ({})", *corruption.borrow_and_update());
+                Some((
+                    reason,
+                    Vec::from_iter(member.segments.peers.all().into_iter().map(|peer| peer.1)),
+                ))
             }
             _ => compare(&member).await,
         };
-        if let Some((why, sources)) = verdict {
-            quarantine(&member, &why, &sources).await;
+        if let Some((reason, sources)) = verdict {
+            quarantine(&member, &reason, &sources).await;
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -62,10 +66,10 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     let membership = member.server_metrics().membership_config;
     let (own_id, group_id) = (member.config.node_id, member.log.identity().group_id);
     let others = membership.nodes().filter(|(id, _)| **id != own_id && member.is_member());
-    let asked = others.filter_map(|(id, _)| member.directory.get(*id)).map(async |node| {
+    let requests = others.filter_map(|(id, _)| member.address_book.get(*id)).map(async |node| {
         let mut client = member.segments.peers.client(&node.peer_address);
         let status =
-            tokio::time::timeout(ASK_TIMEOUT, client.node_status(wire::NodeStatusRequest {}));
+            tokio::time::timeout(STATUS_TIMEOUT, client.node_status(wire::NodeStatusRequest {}));
         let status = status.await.ok()?.ok()?.into_inner();
         let is_member = status.group_id == group_id && status.volume_id == node.volume_id;
         let wait = member.raft.wait(Some(CATCH_UP_TIMEOUT));
@@ -76,10 +80,10 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         Some((status.node_id, (is_same, status)))
     });
     let compared = BTreeMap::from_iter(
-        futures::future::join_all(Vec::from_iter(asked)).await.into_iter().flatten(),
+        futures::future::join_all(Vec::from_iter(requests)).await.into_iter().flatten(),
     );
-    *member.same_state_as.lock() =
-        compared.iter().filter(|(_, it)| it.0).map(|(id, _)| *id).collect();
+    *member.matching_peers.lock() =
+        compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
 
     let voters = Vec::from_iter(membership.voter_ids());
     // A peer's list of matching nodes is from its previous round, so count only the nodes that
@@ -89,22 +93,28 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let differs = |id: &&NodeId| compared.get(id).is_some_and(|(is_same, _)| !is_same);
         voters.iter().filter(differs).filter(agrees).count() > voters.len() / 2
     };
-    let differing = Vec::from_iter(compared.values().filter(|it| !it.0).map(|(_, status)| status));
-    let trouble = differing.first().map(|it| {
-        format!("its state differs from node {} at entry {}", it.node_id, it.applied_index)
+    let differing = Vec::from_iter(
+        compared.values().filter(|comparison| !comparison.0).map(|(_, status)| status),
+    );
+    let problem = differing.first().map(|status| {
+        format!("its state differs from node {} at entry {}", status.node_id, status.applied_index)
     });
-    let sources =
-        Vec::from_iter(differing.into_iter().filter(is_quorum).map(|it| it.peer_address.clone()));
-    member.note_trouble(SOURCE, trouble.clone().unwrap_or_default());
-    metrics::gauge!("raftmq_state_differs").set(f64::from(trouble.is_some()));
-    Some((trouble?, sources)).filter(|(_, sources)| !sources.is_empty())
+    let sources = Vec::from_iter(
+        differing.into_iter().filter(is_quorum).map(|status| status.peer_address.clone()),
+    );
+    member.set_problem(PROBLEM_SOURCE, problem.clone().unwrap_or_default());
+    metrics::gauge!("raftmq_state_differs").set(f64::from(problem.is_some()));
+    Some((problem?, sources)).filter(|(_, sources)| !sources.is_empty())
 }
 
 /// Takes this node out of service until it has rebuilt its state from a peer.
-async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
-    tracing::error!(why, "this node is quarantined and is rebuilding its state");
+async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
+    tracing::error!(reason, "this node is quarantined and is rebuilding its state");
     metrics::counter!("raftmq_state_rebuilds_total").increment(1);
-    member.note_trouble(SOURCE, format!("this node is rebuilding its state, because {why}"));
+    member.set_problem(
+        PROBLEM_SOURCE,
+        format!("this node is rebuilding its state, because {reason}"),
+    );
     member.set_quarantined(true);
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
@@ -116,7 +126,7 @@ async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
         let sources = Vec::from_iter(sources.iter().cloned().chain(members));
         let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
         // The rebuild blocks on file writes.
-        let rebuilt = task::spawn_reading(rebuild(member.clone(), source.clone())).await;
+        let rebuilt = task::spawn_blocking_future(rebuild(member.clone(), source.clone())).await;
         match rebuilt.map_err(io::Error::other).and_then(|result| result) {
             Ok(()) => break,
             Err(error) => tracing::error!(source, %error, "failed to rebuild the state; retrying"),
@@ -124,7 +134,7 @@ async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
         tokio::time::sleep(INTERVAL).await;
     }
     tracing::warn!("this node has rebuilt its state and is serving again");
-    member.note_trouble(SOURCE, String::new());
+    member.set_problem(PROBLEM_SOURCE, String::new());
     member.set_quarantined(false);
 }
 
@@ -132,9 +142,9 @@ async fn quarantine(member: &Arc<Member>, why: &str, sources: &[String]) {
 async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
     // Use a separate directory, which startup never installs and the leader's offers do not touch.
-    let incoming = Incoming::new(member.config.directory.join(super::start::REBUILD));
+    let incoming = Incoming::new(member.config.directory.join(super::start::REBUILD_DIR));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
-    install::fetch_tables(&segments.peers, &incoming, snapshots, &offer).await?;
+    install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
     let snapshot = incoming.describe(&offer)?;
     // Raft must not see the state jump ahead of what it has applied.
     let last = snapshot.last().map(|last| last.index);
@@ -147,19 +157,19 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
         replica.install(snapshots, &snapshot)?;
         while shared.applied().next_index() < end {
             let next = shared.applied().next_index();
-            let frames = segments.obtain(next..end, CHUNK_BYTES, Sources::All).await;
+            let frames = segments.fetch(next..end, CHUNK_BYTES, Sources::All).await;
             for frame in frames.map_err(io::Error::other)? {
-                replica.apply(types::frame_entry(frame)?)?;
+                replica.apply(types::entry_from_frame(frame)?)?;
             }
         }
-        replica.machine.applied();
+        replica.machine.on_batch_applied();
         io::Result::Ok(())
     };
     // After a failure, the state is behind Raft's applied index, and only a restart can recover.
     replayed.await.inspect_err(|error| (member.config.on_fatal)(error))?;
     drop(replica);
-    snapshots.build_again(log, &shared.store).await?;
-    segments.request_survey();
+    snapshots.rebuild(log, &shared.store).await?;
+    segments.request_scan();
     incoming.remove()
 }
 
@@ -171,8 +181,8 @@ pub(super) async fn request_snapshot(
 ) -> io::Result<(wire::SnapshotOffer, Streaming<wire::SnapshotOffer>)> {
     let request = wire::OfferSnapshotRequest { min_index };
     let mut stream =
-        peers.response(peers.client(address).offer_snapshot(request)).await?.into_inner();
-    let offer = peers.response(stream.message()).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        peers.with_timeout(peers.client(address).offer_snapshot(request)).await?.into_inner();
+    let offer = peers.with_timeout(stream.message()).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     Ok((offer.verified().map_err(io::Error::other)?, stream))
 }
 
@@ -191,7 +201,7 @@ impl Member {
         }
         let snapshot = RaftHandle { member: self.clone() }.fresh_snapshot().await;
         let snapshot = snapshot.map_err(Status::unavailable)?;
-        let offer = snapshot.offer(self.config.own_peer_address()).sealed();
-        Ok(guarding(snapshot, offer))
+        let offer = snapshot.offer(self.config.local_peer_address()).with_checksum();
+        Ok(guarded_stream(snapshot, offer))
     }
 }

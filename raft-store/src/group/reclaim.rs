@@ -12,18 +12,18 @@ use raftmq_env::time::Instant;
 use super::Member;
 use super::Metrics;
 use super::RaftHandle;
-use super::bootstrap::ask_status;
-use super::membership::matched;
-use super::spare;
+use super::ballast;
+use super::bootstrap::fetch_status;
+use super::membership::match_index;
 use crate::manifest::State;
 use crate::types;
 use crate::types::TypeConfig;
 
 /// The maximum wait for a snapshot in one retention round.
-const SNAPSHOT_WAIT: Duration = Duration::from_secs(10);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leader keeps the entries needed by any follower that advanced within this time. Otherwise a
 /// follower that installs a snapshot under load would immediately need another.
-const ADVANCED_WITHIN: Duration = Duration::from_secs(10);
+const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The free space that a follower keeps for in-flight entries and a state store flush, capped at a
 /// quarter of the disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
@@ -35,7 +35,7 @@ impl RaftHandle {
     /// Fails if Raft has stopped or the snapshot is not complete within a minute.
     pub async fn snapshot(&self) -> Result<u64, String> {
         let applied = self.applied().index();
-        self.snapshot_of(applied, Duration::from_secs(60)).await?;
+        self.wait_for_snapshot(applied, Duration::from_secs(60)).await?;
         let snapshot = self.member.metrics().snapshot;
         snapshot.filter(|id| id.index >= applied).map(|id| id.index).ok_or_else(|| {
             "the snapshot is not ready after a minute; the build continues".to_owned()
@@ -46,7 +46,7 @@ impl RaftHandle {
     pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
         self.snapshot().await?;
         let snapshots = self.member.snapshots.clone();
-        let newest = task::spawn_blocking(move || snapshots.guard_newest()).await;
+        let newest = task::spawn_blocking(move || snapshots.pin_newest()).await;
         let newest = newest.map_err(std::io::Error::other).and_then(|newest| newest);
         newest
             .map_err(|error| error.to_string())?
@@ -54,7 +54,11 @@ impl RaftHandle {
     }
 
     /// Waits up to `wait` for a snapshot that covers `index`, starting a build if necessary.
-    pub(super) async fn snapshot_of(&self, index: u64, wait: Duration) -> Result<(), String> {
+    pub(super) async fn wait_for_snapshot(
+        &self,
+        index: u64,
+        timeout: Duration,
+    ) -> Result<(), String> {
         let covers = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= index);
         if !covers(&self.member.metrics()) {
             tokio::time::sleep(self.member.snapshots.pause()).await;
@@ -64,33 +68,34 @@ impl RaftHandle {
             let raft = &self.member.raft;
             raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             // The caller checks the result, so a timeout is not an error.
-            let _ = raft.wait(Some(wait)).metrics(covers, "snapshot built").await;
+            let _ = raft.wait(Some(timeout)).metrics(covers, "snapshot built").await;
         }
         Ok(())
     }
 
     /// Purges the entries before `index` that a snapshot covers and no reader needs, waiting up to
-    /// [`SNAPSHOT_WAIT`] for the snapshot. With `is_short`, only active snapshot readers can hold
+    /// [`SNAPSHOT_TIMEOUT`] for the snapshot. With `is_low_on_space`, only active snapshot readers can hold
     /// back the purge.
-    async fn purge_before(&self, index: u64, is_short: bool) -> Result<(), String> {
+    async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
         let Member { log, snapshots, raft, .. } = &*self.member;
         let needed_from = || {
-            let followers = if is_short { u64::MAX } else { self.member.needed_by_followers() };
-            snapshots.guarded_from(is_short).min(followers).min(index)
+            let followers =
+                if is_low_on_space { u64::MAX } else { self.member.needed_by_followers() };
+            snapshots.min_pinned_index(is_low_on_space).min(followers).min(index)
         };
-        if log.raft_first() >= needed_from() {
+        if log.first_unpurged_index() >= needed_from() {
             return Ok(());
         }
-        self.snapshot_of(needed_from().saturating_sub(1), SNAPSHOT_WAIT).await?;
+        self.wait_for_snapshot(needed_from().saturating_sub(1), SNAPSHOT_TIMEOUT).await?;
         // A guard taken after this point is on the newest snapshot, so this bound covers it.
         let covered = self.member.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
-        if end > log.raft_first() {
+        if end > log.first_unpurged_index() {
             raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
             // Raft defers the purge while replication reads the range; a later round then deletes
             // the files.
             let purged = async {
-                while log.raft_first() < end {
+                while log.first_unpurged_index() < end {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             };
@@ -100,16 +105,16 @@ impl RaftHandle {
     }
 
     /// Deletes the files of segments that are expired, lost, or remote and readable from this node.
-    /// Files that a reader still needs are left for a later call. Set `is_short` if disk space is
+    /// Files that a reader still needs are left for a later call. Set `is_low_on_space` if disk space is
     /// low, to stop waiting for followers and stalled readers.
     ///
     /// # Errors
     /// Fails if Raft has stopped or the log has failed.
-    pub async fn reclaim(&self, is_short: bool) -> Result<(), String> {
+    pub async fn reclaim(&self, is_low_on_space: bool) -> Result<(), String> {
         self.purge_past_gaps().await?;
-        let first_file = self.member.log.message_first();
+        let first_file = self.member.log.log_start_index();
         let (remote, mut end) = self
-            .look_up(move |store| {
+            .query_state(move |store| {
                 let (manifest, mut remote) = (store.manifest(), Vec::new());
                 let end = manifest.first_local(first_file);
                 manifest.scan(first_file, |segment| {
@@ -123,27 +128,28 @@ impl RaftHandle {
                 (remote, end)
             })
             .await;
-        for segment in remote.iter().filter(|it| self.member.log.has_file(it.first_index)) {
+        for segment in remote.iter().filter(|segment| self.member.log.has_file(segment.first_index))
+        {
             // If the `tier_to` directory is not mounted, the local file is this node's only copy.
             if self.check_uploaded(segment).await.is_err() {
                 end = segment.first_index;
                 break;
             }
         }
-        self.delete_files_before(end, is_short).await
+        self.delete_files_before(end, is_low_on_space).await
     }
 
     /// Purges past unavailable entries, which Raft cannot replicate, so that a follower that needs
     /// them receives a snapshot instead.
     async fn purge_past_gaps(&self) -> Result<(), String> {
-        let raft_first = self.member.log.raft_first();
+        let raft_first = self.member.log.first_unpurged_index();
         if self.unavailable_entries().await.len() < self.member.segments.unavailable().len() {
             // Some entries have expired, or their loss was accepted, so their repairs succeed now.
-            self.member.segments.objects.forget_read_failure();
-            self.member.segments.request_survey();
+            self.member.segments.objects.clear_read_failure();
+            self.member.segments.request_scan();
         }
         let unavailable = self.member.segments.missing_end();
-        let end = self.look_up(move |store| {
+        let end = self.query_state(move |store| {
             let mut end = raft_first.max(unavailable);
             while let Some(lost) = store.manifest().next_lost(end) {
                 end = lost.end;
@@ -153,21 +159,21 @@ impl RaftHandle {
         self.purge_before(end.await.min(self.applied().next_index()), true).await
     }
 
-    async fn delete_files_before(&self, index: u64, is_short: bool) -> Result<(), String> {
+    async fn delete_files_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
         let Member { log, snapshots, config, .. } = &*self.member;
         if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
-            self.purge_before(index, is_short).await?;
-            log.delete_before(index.min(log.raft_first()))
+            self.purge_before(index, is_low_on_space).await?;
+            log.delete_before(index.min(log.first_unpurged_index()))
                 .await
                 .map_err(|error| error.to_string())?;
         }
         let (directory, snapshots) = (config.directory.clone(), snapshots.clone());
-        let tidy = task::spawn_blocking(move || {
-            spare::keep(&directory);
+        let cleanup = task::spawn_blocking(move || {
+            ballast::ensure(&directory);
             snapshots.remove_unused()
         });
         // A join error means that the node is stopping.
-        tidy.await.unwrap_or(Ok(())).map_err(|error| error.to_string())
+        cleanup.await.unwrap_or(Ok(())).map_err(|error| error.to_string())
     }
 }
 
@@ -175,10 +181,10 @@ impl Member {
     /// Records which followers have advanced. The leader calls this periodically.
     pub(super) fn track_followers(&self, metrics: &Metrics) {
         let mut followers = self.followers.lock();
-        followers.retain(|node_id, _| matched(metrics, *node_id).is_some());
+        followers.retain(|node_id, _| match_index(metrics, *node_id).is_some());
         for (node_id, _) in metrics.membership_config.nodes() {
-            if let Some(index) = matched(metrics, *node_id)
-                && followers.get(node_id).is_none_or(|(known, _)| *known != index)
+            if let Some(index) = match_index(metrics, *node_id)
+                && followers.get(node_id).is_none_or(|(previous, _)| *previous != index)
             {
                 followers.insert(*node_id, (index, Instant::now()));
             }
@@ -188,8 +194,9 @@ impl Member {
     /// Returns the first entry that an advancing follower still needs from Raft's log.
     fn needed_by_followers(&self) -> u64 {
         self.track_followers(&self.metrics());
-        let (followers, raft_first) = (self.followers.lock(), self.log.raft_first());
-        let advancing = followers.values().filter(|(_, at)| at.elapsed() < ADVANCED_WITHIN);
+        let (followers, raft_first) = (self.followers.lock(), self.log.first_unpurged_index());
+        let advancing =
+            followers.values().filter(|(_, at)| at.elapsed() < FOLLOWER_PROGRESS_TIMEOUT);
         advancing
             .map(|(index, _)| index + 1)
             .filter(|next| *next >= raft_first)
@@ -219,22 +226,22 @@ impl Member {
             && last.log_id.index <= *self.backlog_end.get_or_init(|| committed.index)
         {
             let bytes =
-                request.entries.iter().map(|entry| types::entry_frame(entry).1.len() as u64);
+                request.entries.iter().map(|entry| types::entry_to_frame(entry).1.len() as u64);
             self.segments.throttle.acquire(bytes.sum()).await;
         }
         let directory = self.config.directory.clone();
         let space = task::spawn_blocking(move || fs::space(&directory)).await;
-        if matches!(space, Ok(Ok(space)) if is_short(space, self.log.unflushed_bytes() as u64))
-            && let Some(leader) = self.directory.get(types::vote_to_wire(&request.vote).node_id)
-            && let Err(error) = Box::pin(self.delete_like(&leader.peer_address)).await
+        if matches!(space, Ok(Ok(space)) if is_low_on_space(space, self.log.unflushed_bytes() as u64))
+            && let Some(leader) = self.address_book.get(types::vote_to_wire(&request.vote).node_id)
+            && let Err(error) = Box::pin(self.delete_expired_on_leader(&leader.peer_address)).await
         {
             tracing::warn!(error, "failed to free disk space for the replication backlog");
         }
     }
 
     /// Deletes the applied entries that the leader at `address` has expired.
-    async fn delete_like(self: &Arc<Self>, address: &str) -> Result<(), String> {
-        let leader = ask_status(address).await?;
+    async fn delete_expired_on_leader(self: &Arc<Self>, address: &str) -> Result<(), String> {
+        let leader = fetch_status(address).await?;
         // Another node may have taken over the address.
         if leader.role != "leader" || leader.group_id != self.log.identity().group_id {
             return Ok(());
@@ -245,6 +252,6 @@ impl Member {
 }
 
 /// Returns whether the free space, minus the bytes `in_transit`, is below the follower's reserve.
-fn is_short((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
+fn is_low_on_space((free_bytes, disk_bytes): (u64, u64), in_transit: u64) -> bool {
     free_bytes < FREE_BYTES_MIN.min(disk_bytes / 4) + in_transit
 }

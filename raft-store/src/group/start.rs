@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use super::RaftConfig;
 use super::StartError;
+use super::ballast;
 use super::bootstrap;
-use super::early_entries::EarlyEntries;
 use super::group_hash;
 use super::install;
 use super::rebuild;
-use super::spare;
+use super::startup_log_server::StartupLogServer;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FlushMode;
 use crate::commit_log::LogConfig;
@@ -31,20 +31,20 @@ use crate::group_file;
 use crate::log_store::LogStore;
 use crate::offline;
 use crate::segments::CHUNK_BYTES;
+use crate::segments::FetchError;
 use crate::segments::Segments;
 use crate::segments::Sources;
 use crate::segments::Throttle;
-use crate::segments::Unavailable;
-use crate::segments::object_store::ObjectStore;
+use crate::segments::object_store::TieredStorage;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::state;
-use crate::state_machine::Shared;
+use crate::state_machine::SharedState;
 use crate::types;
 use raftmq_env::fs;
 
 /// The interval between attempts to start on a full disk.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between attempts while no peer has the data that this node needs to start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The free space that RocksDB needs to open.
@@ -55,9 +55,9 @@ const SEGMENTS_PER_DISK: u64 = 64;
 /// The directories that can be rebuilt from the log or copied from a peer.
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
 /// The directory of the snapshot that a running node fetches to rebuild its state.
-pub(super) const REBUILD: &str = "rebuild";
+pub(super) const REBUILD_DIR: &str = "rebuild";
 /// The marker file that makes the next start delete the derived data.
-const START_OVER: &str = "start-over";
+const STATE_RESET_MARKER: &str = "start-over";
 
 /// The opened contents of the data directory.
 pub(super) struct Opened {
@@ -65,7 +65,7 @@ pub(super) struct Opened {
     pub(super) log: CommitLog,
     pub(super) incoming: Incoming,
     pub(super) snapshots: SnapshotDirectory,
-    pub(super) shared: Arc<Shared>,
+    pub(super) shared: Arc<SharedState>,
     pub(super) segments: Arc<Segments>,
     /// The size at which this node, as leader, seals a segment.
     pub(super) segment_bytes: u64,
@@ -73,35 +73,35 @@ pub(super) struct Opened {
 
 /// Opens the data directory, retrying while the disk is full.
 pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
-        match Box::pin(open_now(config)).await {
-            Err(error) if error.is_full_disk() => {
-                if !std::mem::replace(&mut is_told, true) {
+        match Box::pin(try_open(config)).await {
+            Err(error) if error.is_disk_full() => {
+                if !std::mem::replace(&mut is_logged, true) {
                     let directory = config.directory.display();
                     tracing::error!(%error, %directory, "disk full; startup waits for free space");
                 }
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(DISK_POLL_INTERVAL).await;
             }
             opened => return opened,
         }
     }
 }
 
-async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
-    let named = |error| files::with_path(&config.directory, error);
-    fs::create_dir_all(&config.directory).map_err(named)?;
+async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
+    let add_path = |error| files::with_path(&config.directory, error);
+    fs::create_dir_all(&config.directory).map_err(add_path)?;
     let Some(lock) = lock(&config.directory)? else {
         return Err(StartError::InUse(config.directory.clone()));
     };
     if !offline::finish_recovery(&config.directory)? {
         return Err(StartError::Restoring(config.directory.clone()));
     }
-    clear_places(&config.directory);
-    files::remove_if_there(&config.directory.join(REBUILD))?;
+    remove_stray_files(&config.directory);
+    files::remove_if_exists(&config.directory.join(REBUILD_DIR))?;
     let incoming = Incoming::new(config.directory.join("incoming"));
-    finish_start_over(&config.directory, &incoming)?;
-    spare::release(&config.directory, fs::space(&config.directory)?)?;
+    finish_state_reset(&config.directory, &incoming)?;
+    ballast::release(&config.directory, fs::space(&config.directory)?)?;
     let (free_bytes, disk_bytes) = fs::space(&config.directory)?;
     if free_bytes < FREE_BYTES_MIN {
         return Err(StartError::DiskFull(config.directory.clone()));
@@ -115,34 +115,43 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
         on_fatal: config.on_fatal.clone(),
     };
     let log = CommitLog::open(log_config)?;
-    if is_log_apart(&config.directory)? {
-        return Err(StartError::LogApart(config.directory.join("log")));
+    if is_log_on_separate_mount(&config.directory)? {
+        return Err(StartError::LogOnSeparateMount(config.directory.join("log")));
     }
     let snapshots = SnapshotDirectory::open(config.directory.join("snapshots"))?;
     finish_install(&log, &incoming, &snapshots).await?;
-    let tables = config.directory.join("state");
-    let all_tables = [
-        group_file::live_tables(&tables),
-        snapshots.newest()?.iter().map(|it| it.tables()).collect(),
+    let state_dir = config.directory.join("state");
+    let all_state_dirs = [
+        group_file::live_state_dirs(&state_dir),
+        snapshots.newest()?.iter().map(|snapshot| snapshot.state_directory()).collect(),
     ]
     .concat();
     if !log.can_rejoin() {
         // The log may be the misplaced part, and no peer has a copy of the state, so keep both.
-        let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
-        all_tables.iter().try_for_each(check).map_err(|why| StartError::Mixed(why.to_string()))?;
+        let check = |state_dir: &PathBuf| group_file::check(state_dir, log.identity().group_id);
+        all_state_dirs
+            .iter()
+            .try_for_each(check)
+            .map_err(|error| StartError::GroupMismatch(error.to_string()))?;
     } else if log.identity().group_id == 0
-        && all_tables.iter().any(|tables| group_file::read(tables) != 0)
+        && all_state_dirs.iter().any(|state_dir| group_file::read(state_dir) != 0)
     {
         // The log is gone, so get the group id from a peer to validate the state store.
-        Box::pin(bootstrap::learn_group(config, &log)).await;
+        Box::pin(bootstrap::restore_group_id(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;
     let throttle = Throttle::new(config.transfer_bytes_per_second.clone());
     let objects =
-        Arc::new(ObjectStore::new(config.tier_to.as_deref(), config.tier_cache_bytes, throttle)?);
-    let opening =
-        Opening { config, log: &log, snapshots: &snapshots, incoming: &incoming, objects, tables };
-    let (shared, segments) = Box::pin(opening.state()).await?;
+        Arc::new(TieredStorage::new(config.tier_to.as_deref(), config.tier_cache_bytes, throttle)?);
+    let recovery = StateRecovery {
+        config,
+        log: &log,
+        snapshots: &snapshots,
+        incoming: &incoming,
+        objects,
+        state_dir,
+    };
+    let (shared, segments) = Box::pin(recovery.recover()).await?;
     // Raft reads the terms of all unpurged entries at startup, but needs no applied entry.
     if let Some(applied) = shared.applied().position
         && !LogStore::new(log.clone(), None).has_terms().await
@@ -152,15 +161,19 @@ async fn open_now(config: &RaftConfig) -> Result<Opened, StartError> {
     }
     // Raft fails if its snapshot is older than the log's start, but replaces a missing snapshot.
     snapshots.remove_before(log.purged())?;
-    found_group(config, &log, &shared).await?;
-    spare::keep(&config.directory);
+    initialize_recovered_group(config, &log, &shared).await?;
+    ballast::ensure(&config.directory);
     let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
 
 /// Makes this node the only member of a recovered group, whose snapshot has no members. The
 /// appended entry corresponds to the first entry of a newly created group.
-async fn found_group(config: &RaftConfig, log: &CommitLog, shared: &Shared) -> io::Result<()> {
+async fn initialize_recovered_group(
+    config: &RaftConfig,
+    log: &CommitLog,
+    shared: &SharedState,
+) -> io::Result<()> {
     let has_members = shared.store.membership()?.nodes().next().is_some();
     let is_new =
         |last: &LogPosition| !has_members && !log.can_rejoin() && log.purged() == Some(*last);
@@ -168,11 +181,11 @@ async fn found_group(config: &RaftConfig, log: &CommitLog, shared: &Shared) -> i
     let node_id = config.node_id;
     // The vote ensures that the next term is higher than the term of every entry.
     log.store_vote(VoteRecord { term: last.term, node_id, committed: false }).await?;
-    let nodes = BTreeMap::from([(node_id, config.own_node(log.identity()))]);
+    let nodes = BTreeMap::from([(node_id, config.local_node(log.identity()))]);
     let membership = types::Membership::new(vec![BTreeSet::from([node_id])], nodes);
     let payload = openraft::EntryPayload::Membership(membership.map_err(io::Error::other)?);
     let entry = types::Entry { log_id: types::log_id(last.term, last.index + 1), payload };
-    log.append(vec![types::entry_frame(&entry)], |_| ()).await?;
+    log.append(vec![types::entry_to_frame(&entry)], |_| ()).await?;
     let group_id = format!("{:016x}", log.identity().group_id);
     let origin =
         fs::read_to_string(config.directory.join(format!("group-{group_id}"))).unwrap_or_default();
@@ -188,7 +201,7 @@ pub(crate) fn lock(directory: &Path) -> io::Result<Option<fs::File>> {
 }
 
 /// Deletes files and dangling symlinks at the paths of directories that can be recreated.
-fn clear_places(directory: &Path) {
+fn remove_stray_files(directory: &Path) {
     for name in ["snapshots", "repair", "incoming"] {
         let path = directory.join(name);
         let is_directory = fs::metadata(&path).is_ok_and(|found| found.is_dir());
@@ -199,7 +212,7 @@ fn clear_places(directory: &Path) {
 }
 
 /// Returns whether the log is on a separate mount, so that files cannot be renamed into it.
-fn is_log_apart(directory: &Path) -> io::Result<bool> {
+fn is_log_on_separate_mount(directory: &Path) -> io::Result<bool> {
     let (probe, moved) = (directory.join("probe"), directory.join("log").join("probe"));
     // This is the first new file of a start, so a read-only directory fails here.
     fs::File::create(&probe).map_err(|error| files::with_path(&probe, error))?;
@@ -215,21 +228,21 @@ fn is_log_apart(directory: &Path) -> io::Result<bool> {
 /// Makes the next start discard the state store, which reflects entries that the group has lost.
 /// The log is kept because peers may need it; Raft or a peer's snapshot truncates its divergent
 /// suffix.
-pub(super) fn start_over(directory: &Path) -> io::Result<()> {
-    let marker = directory.join(START_OVER);
+pub(super) fn request_state_reset(directory: &Path) -> io::Result<()> {
+    let marker = directory.join(STATE_RESET_MARKER);
     fs::File::create(&marker).map_err(|error| files::with_path(&marker, error))?.sync_all()?;
     fs::File::open(directory)?.sync_all()
 }
 
-fn finish_start_over(directory: &Path, incoming: &Incoming) -> io::Result<()> {
-    let marker = directory.join(START_OVER);
-    // `start_over` creates a regular file. A directory with this name is not a marker.
+fn finish_state_reset(directory: &Path, incoming: &Incoming) -> io::Result<()> {
+    let marker = directory.join(STATE_RESET_MARKER);
+    // `request_state_reset` creates a regular file. A directory with this name is not a marker.
     if !fs::metadata(&marker).is_ok_and(|found| found.is_file()) {
         return Ok(());
     }
     tracing::warn!("deleting the state store, which reflects entries that the group has lost");
     for name in DERIVED_DATA {
-        files::remove_if_there(&directory.join(name))?;
+        files::remove_if_exists(&directory.join(name))?;
     }
     incoming.remove()?;
     fs::remove_file(&marker)?;
@@ -243,7 +256,7 @@ async fn finish_install(
     incoming: &Incoming,
     snapshots: &SnapshotDirectory,
 ) -> io::Result<()> {
-    if let Some(arrived) = incoming.arrived()? {
+    if let Some(arrived) = incoming.received()? {
         tracing::info!(last = ?arrived.files.last(), "installing a received snapshot");
         snapshots.store_as_current(&arrived.files)?;
         if let Some(last) = arrived.files.last().filter(|last| log.purged() < Some(*last)) {
@@ -251,42 +264,42 @@ async fn finish_install(
         }
         return incoming.remove();
     }
-    incoming.reopen()
+    incoming.unmark_complete()
 }
 
 /// The search for a state store from which the log can be applied without skipping an entry.
-struct Opening<'a> {
+struct StateRecovery<'a> {
     config: &'a RaftConfig,
     log: &'a CommitLog,
     snapshots: &'a SnapshotDirectory,
     incoming: &'a Incoming,
-    objects: Arc<ObjectStore>,
-    tables: PathBuf,
+    objects: Arc<TieredStorage>,
+    state_dir: PathBuf,
 }
 
-impl Opening<'_> {
+impl StateRecovery<'_> {
     /// Returns a usable state. If there is none locally, waits for a peer's snapshot and deletes
     /// nothing until it arrives.
-    async fn state(&self) -> Result<(Arc<Shared>, Arc<Segments>), StartError> {
+    async fn recover(&self) -> Result<(Arc<SharedState>, Arc<Segments>), StartError> {
         let Self { config, log, objects, .. } = self;
         // A peer's recent snapshot is preferred to replaying a long log from the object store.
         let mut may_replay = !log.can_rejoin();
         loop {
-            let mut needed = log.message_first().saturating_sub(1);
-            if let Some(shared) = self.own_tables(may_replay).await?.map(Arc::new) {
+            let mut needed = log.log_start_index().saturating_sub(1);
+            if let Some(shared) = self.local_state(may_replay).await?.map(Arc::new) {
                 let segments = Segments::new(config, log, objects, Some(&shared));
                 let applied_next = shared.applied().next_index();
-                let early = EarlyEntries::new(config, &segments, applied_next);
+                let log_server = StartupLogServer::new(config, &segments, applied_next);
                 let checking = Box::pin(first_unobtainable(&segments, applied_next));
-                match early.serve_during(checking).await {
+                match log_server.serve_during(checking).await {
                     None => return Ok((shared, segments)),
-                    Some((index, why)) if !log.can_rejoin() => {
-                        return Err(StartError::EntryLost { index, why });
+                    Some((index, reason)) if !log.can_rejoin() => {
+                        return Err(StartError::EntryLost { index, reason });
                     }
-                    Some((index, why)) => {
+                    Some((index, reason)) => {
                         tracing::error!(
                             index,
-                            why,
+                            reason,
                             "cannot apply a log entry; a later snapshot is required"
                         );
                         needed = index;
@@ -301,8 +314,8 @@ impl Opening<'_> {
             }
             // The peer that has a state store may need this node's entries before it can start.
             let segments = Segments::new(&self.with_recorded_members(), log, objects, None);
-            let early = EarlyEntries::new(config, &segments, log.raft_first());
-            early.serve_during(Box::pin(self.copy_tables(&segments, needed))).await;
+            let log_server = StartupLogServer::new(config, &segments, log.first_unpurged_index());
+            log_server.serve_during(Box::pin(self.copy_peer_state(&segments, needed))).await;
             may_replay = true;
         }
     }
@@ -310,7 +323,9 @@ impl Opening<'_> {
     /// Returns the configuration extended by the last snapshot's members, which may be newer.
     fn with_recorded_members(&self) -> RaftConfig {
         let mut config = self.config.clone();
-        if let Ok(Some(Ok(last))) = self.snapshots.newest().map(|last| last.map(|it| it.meta())) {
+        if let Ok(Some(Ok(last))) =
+            self.snapshots.newest().map(|last| last.map(|snapshot| snapshot.meta()))
+        {
             let nodes = last.last_membership.membership().nodes();
             config.members.extend(nodes.map(|(id, node)| (*id, node.peer_address.clone())));
         }
@@ -318,10 +333,10 @@ impl Opening<'_> {
     }
 
     /// Requests a snapshot that covers `needed` from each peer in turn, and installs the first.
-    async fn copy_tables(&self, segments: &Segments, needed: u64) {
+    async fn copy_peer_state(&self, segments: &Segments, needed: u64) {
         let Self { log, snapshots, incoming, .. } = *self;
         if log.identity().group_id == 0 {
-            bootstrap::learn_group(&self.with_recorded_members(), log).await;
+            bootstrap::restore_group_id(&self.with_recorded_members(), log).await;
         }
         for (node_id, address) in segments.peers.all() {
             let copy = async {
@@ -343,30 +358,33 @@ impl Opening<'_> {
 
     /// Returns the newest state from which the log continues: the live store, the last snapshot or
     /// an empty store. Returns `None` if the state must come from a peer.
-    async fn own_tables(&self, may_replay: bool) -> Result<Option<Shared>, StartError> {
-        let Self { log, snapshots, tables, .. } = self;
-        let check = |tables: &PathBuf| group_file::check(tables, log.identity().group_id);
-        let checked = group_file::live_tables(tables).iter().try_for_each(check);
-        let live = unless_full(checked.and_then(|()| Shared::open(tables)))?;
+    async fn local_state(&self, may_replay: bool) -> Result<Option<SharedState>, StartError> {
+        let Self { log, snapshots, state_dir, .. } = self;
+        let check = |state_dir: &PathBuf| group_file::check(state_dir, log.identity().group_id);
+        let checked = group_file::live_state_dirs(state_dir).iter().try_for_each(check);
+        let live = propagate_disk_full(checked.and_then(|()| SharedState::open(state_dir)))?;
         let applied = live.as_ref().ok().and_then(|live| live.applied().position);
         let newest = snapshots.newest()?;
-        let is_newest = applied.is_some() && applied >= newest.as_ref().and_then(|it| it.last());
+        let is_newest =
+            applied.is_some() && applied >= newest.as_ref().and_then(|snapshot| snapshot.last());
         if is_newest && self.continue_after(applied, may_replay).await? {
             return Ok(Some(live?));
         }
-        let mut why =
+        let mut reason =
             live.as_ref().err().map_or_else(|| "none exists".to_owned(), io::Error::to_string);
         // The snapshot shares hard-linked files with the live store, so it may be corrupt too.
-        let snapshot =
-            match newest.map(|it| unless_full(snapshots.check(&it).map(|()| it))).transpose()? {
-                Some(Err(error)) => {
-                    tracing::warn!(%error, "failed to read the last snapshot");
-                    why = error.to_string();
-                    None
-                }
-                snapshot => snapshot.and_then(Result::ok),
-            };
-        let position = snapshot.as_ref().and_then(|it| it.last());
+        let snapshot = match newest
+            .map(|snapshot| propagate_disk_full(snapshots.check(&snapshot).map(|()| snapshot)))
+            .transpose()?
+        {
+            Some(Err(error)) => {
+                tracing::warn!(%error, "failed to read the last snapshot");
+                reason = error.to_string();
+                None
+            }
+            snapshot => snapshot.and_then(Result::ok),
+        };
+        let position = snapshot.as_ref().and_then(|snapshot| snapshot.last());
         let is_usable = position.is_some() && self.continue_after(position, may_replay).await?;
         if !is_usable
             && applied.is_some()
@@ -376,16 +394,16 @@ impl Opening<'_> {
             snapshots.remove_all()?;
             return Ok(Some(live?));
         } else if !is_usable && !self.continue_after(None, may_replay).await? {
-            let lost = StartError::TablesLost { directory: tables.clone(), why };
+            let lost = StartError::StateLost { directory: state_dir.clone(), reason };
             return if log.can_rejoin() { Ok(None) } else { Err(lost) };
         }
         let shared = match live {
             Ok(empty) if applied.is_none() => empty,
             unusable => {
                 drop(unusable);
-                tracing::warn!(?applied, snapshot = ?position, why, "rebuilding the state store");
-                state::discard(tables)?;
-                Shared::open(tables)?
+                tracing::warn!(?applied, snapshot = ?position, reason, "rebuilding the state store");
+                state::discard(state_dir)?;
+                SharedState::open(state_dir)?
             }
         };
         match snapshot.filter(|_| is_usable) {
@@ -409,7 +427,7 @@ impl Opening<'_> {
             if !log.can_rejoin() {
                 // With `flush = async`, a power loss can drop the log tail but not the identity.
                 let is_expected = self.config.flush == FlushMode::Async && log.identity().is_member;
-                let behind = StartError::LogBehindTables { next: end, applied: applied.index };
+                let behind = StartError::LogBehindState { next: end, applied: applied.index };
                 return if is_expected { Ok(false) } else { Err(behind) };
             }
             tracing::error!(
@@ -417,12 +435,13 @@ impl Opening<'_> {
                 applied = applied.index,
                 "the log lacks applied entries: this node rejoins as a learner"
             );
-            log.give_up_identity().await?;
+            log.reset_identity().await?;
             log.reset_after(applied, end).await?;
             return Ok(true);
         }
         // Raft's log starts too late if the vote file was lost or the state store is stale.
-        let raft_first = log.raft_first().max(log.message_first().min(log.next_index()));
+        let raft_first =
+            log.first_unpurged_index().max(log.log_start_index().min(log.next_index()));
         if position >= log.purged() && next >= raft_first {
             return Ok(true);
         }
@@ -435,7 +454,7 @@ impl Opening<'_> {
                 return Ok(false);
             }
         }
-        log.begin_after(position).await?;
+        log.set_purged(position).await?;
         Ok(true)
     }
 }
@@ -444,12 +463,12 @@ impl Opening<'_> {
 /// Returns the index of the first permanently unavailable entry and the reason.
 async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, String)> {
     while next < segments.log.next_index() {
-        match segments.obtain(next..u64::MAX, CHUNK_BYTES, Sources::All).await {
+        match segments.fetch(next..u64::MAX, CHUNK_BYTES, Sources::All).await {
             Ok(frames) => {
                 for (frame, raw) in frames {
                     if frame.kind == format::FrameKind::Placeholder {
                         return Some((next, "its loss was accepted".to_owned()));
-                    } else if format::is_origin(&raw) {
+                    } else if format::is_recovery_end(&raw) {
                         return Some((
                             next,
                             "it marks a recovery whose result is only in a snapshot".to_owned(),
@@ -458,7 +477,7 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
                     next += 1;
                 }
             }
-            Err(error @ Unavailable::Unreachable(_)) if segments.log.can_rejoin() => {
+            Err(error @ FetchError::Unreachable(_)) if segments.log.can_rejoin() => {
                 tracing::error!(index = next, %error, "log entry unavailable; retrying");
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -470,9 +489,9 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
 
 /// Moves a disk-full error to the outer result, so that the caller does not mistake it for
 /// corruption and delete the data.
-fn unless_full<T>(result: io::Result<T>) -> io::Result<io::Result<T>> {
+fn propagate_disk_full<T>(result: io::Result<T>) -> io::Result<io::Result<T>> {
     match result {
-        Err(error) if files::is_full(&error) => Err(error),
+        Err(error) if files::is_disk_full(&error) => Err(error),
         result => Ok(result),
     }
 }
@@ -482,28 +501,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_on_a_disk_of_its_own_is_noticed() {
+    fn log_on_a_separate_mount_is_detected() {
         let directory = tempfile::tempdir().unwrap();
         // `/dev/shm` is a separate file system, where it exists.
         let Ok(other) = tempfile::tempdir_in("/dev/shm") else { return };
         let log = directory.path().join("log");
         fs::create_dir_all(&log).unwrap();
-        assert!(!is_log_apart(directory.path()).unwrap());
+        assert!(!is_log_on_separate_mount(directory.path()).unwrap());
         fs::remove_dir_all(&log).unwrap();
         std::os::unix::fs::symlink(other.path(), log).unwrap();
-        assert!(is_log_apart(directory.path()).unwrap());
+        assert!(is_log_on_separate_mount(directory.path()).unwrap());
     }
 
     #[test]
-    fn a_directory_that_takes_no_files_is_named() {
+    fn unwritable_directory_is_named_in_the_error() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir_all(directory.path().join("probe")).unwrap();
-        let refused = is_log_apart(directory.path()).unwrap_err().to_string();
-        assert!(refused.contains(directory.path().to_str().unwrap()), "{refused}");
+        let error = is_log_on_separate_mount(directory.path()).unwrap_err().to_string();
+        assert!(error.contains(directory.path().to_str().unwrap()), "{error}");
     }
 
     #[test]
-    fn only_what_can_be_made_again_is_deleted_to_make_place() {
+    fn stray_files_are_removed_only_at_derived_paths() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         fs::create_dir_all(directory.join("snapshots")).unwrap();
@@ -511,34 +530,34 @@ mod tests {
             fs::write(directory.join(name), "a file in the place of a directory").unwrap();
         }
         std::os::unix::fs::symlink("/nowhere/at/all", directory.join("repair")).unwrap();
-        clear_places(directory);
+        remove_stray_files(directory);
         let left = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name());
         let mut left = Vec::from_iter(left);
         left.sort();
         assert_eq!(left, ["log", "snapshots"]);
 
         fs::create_dir_all(directory.join("lock")).unwrap();
-        let refused = lock(directory).err().unwrap().to_string();
-        assert!(refused.contains(directory.join("lock").to_str().unwrap()), "{refused}");
+        let error = lock(directory).err().unwrap().to_string();
+        assert!(error.contains(directory.join("lock").to_str().unwrap()), "{error}");
     }
 
     #[test]
-    fn a_node_that_has_what_its_group_lost_keeps_its_log() {
+    fn state_reset_keeps_the_log() {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         for name in ["log", "state", "snapshots", "incoming"] {
             fs::create_dir_all(directory.join(name)).unwrap();
         }
         fs::write(directory.join("repair"), "a file in the place of a directory").unwrap();
-        start_over(directory).unwrap();
-        finish_start_over(directory, &Incoming::new(directory.join("incoming"))).unwrap();
+        request_state_reset(directory).unwrap();
+        finish_state_reset(directory, &Incoming::new(directory.join("incoming"))).unwrap();
         let left = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name());
         assert_eq!(left.collect::<Vec<_>>(), ["log"]);
 
-        for name in ["state", START_OVER] {
+        for name in ["state", STATE_RESET_MARKER] {
             fs::create_dir_all(directory.join(name)).unwrap();
         }
-        finish_start_over(directory, &Incoming::new(directory.join("incoming"))).unwrap();
+        finish_state_reset(directory, &Incoming::new(directory.join("incoming"))).unwrap();
         assert!(fs::metadata(directory.join("state")).is_ok(), "a directory is not a marker");
     }
 }

@@ -24,7 +24,7 @@ pub struct MemberInfo {
     /// Whether the member is a voter rather than a learner.
     pub voter: bool,
     /// Whether the member has not responded to the leader recently.
-    pub silent: bool,
+    pub unreachable: bool,
     /// Whether the member is about to stop, so clients should avoid it. Never set for the leader.
     pub draining: bool,
     /// Whether the member is being removed.
@@ -39,14 +39,15 @@ impl RaftHandle {
         let metrics = self.member.metrics();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
-        let silent = match metrics.state {
-            openraft::ServerState::Leader => self.member.directory.silent(),
-            _ => self.member.directory.told_silent(),
+        let unreachable = match metrics.state {
+            openraft::ServerState::Leader => self.member.address_book.unreachable(),
+            _ => self.member.address_book.reported_unreachable(),
         };
         // The leader lists itself as unreachable, which becomes true if it dies with no successor.
-        let lives = [Some(self.member.config.node_id), metrics.current_leader];
-        let is_silent = |node_id: u64| silent.contains(&node_id) && !lives.contains(&Some(node_id));
-        let draining = self.member.directory.draining();
+        let known_alive = [Some(self.member.config.node_id), metrics.current_leader];
+        let is_unreachable =
+            |node_id: u64| unreachable.contains(&node_id) && !known_alive.contains(&Some(node_id));
+        let draining = self.member.address_book.draining();
         membership
             .nodes()
             .map(|(node_id, node)| MemberInfo {
@@ -55,7 +56,7 @@ impl RaftHandle {
                 client_address: node.client_address.clone(),
                 remoting_port: node.remoting_port,
                 voter: voters.contains(node_id),
-                silent: is_silent(*node_id),
+                unreachable: is_unreachable(*node_id),
                 draining: draining == Some(*node_id) && draining != metrics.current_leader,
                 leaving: node.leaving,
                 replaces: node.replaces,
@@ -67,7 +68,7 @@ impl RaftHandle {
     /// membership is not known yet.
     pub fn feature_level(&self) -> u32 {
         let metrics = self.member.server_metrics();
-        let known = feature_level::of_group(metrics.membership_config.membership());
+        let known = feature_level::group_level(metrics.membership_config.membership());
         known.unwrap_or(self.member.config.feature_level)
     }
 
@@ -77,23 +78,23 @@ impl RaftHandle {
     }
 
     /// Sets the problem that `source` reports in this node's status. An empty `text` clears it.
-    pub fn note_trouble(&self, source: &str, text: String) {
-        self.member.note_trouble(source, text);
+    pub fn set_problem(&self, source: &str, text: String) {
+        self.member.set_problem(source, text);
     }
 }
 
 impl Member {
-    pub(super) fn note_trouble(&self, source: &str, text: String) {
-        let mut trouble = self.trouble.lock();
-        if trouble.get(source).map_or("", String::as_str) == text {
+    pub(super) fn set_problem(&self, source: &str, text: String) {
+        let mut problems = self.problems.lock();
+        if problems.get(source).map_or("", String::as_str) == text {
             return;
         }
         if text.is_empty() {
             tracing::info!(source, "node problem resolved");
-            trouble.remove(source);
+            problems.remove(source);
         } else {
             tracing::warn!(source, problem = %text, "node problem detected");
-            trouble.insert(source.to_owned(), text);
+            problems.insert(source.to_owned(), text);
         }
     }
 
@@ -106,10 +107,10 @@ impl Member {
         let last = self.log.last();
         // Raft's metrics start at term 0 and lag behind the persisted vote. Until they reach its
         // term, this node is not the leader and does not know the leader.
-        let promised = self.log.vote().map_or(0, |vote| vote.term);
-        let behind = promised > metrics.current_term;
+        let persisted_term = self.log.vote().map_or(0, |vote| vote.term);
+        let is_stale = persisted_term > metrics.current_term;
         let role = match metrics.state {
-            openraft::ServerState::Leader if behind => "follower",
+            openraft::ServerState::Leader if is_stale => "follower",
             openraft::ServerState::Leader => "leader",
             openraft::ServerState::Candidate => "candidate",
             openraft::ServerState::Follower => "follower",
@@ -120,7 +121,7 @@ impl Member {
         let (disk_free_bytes, disk_total_bytes) =
             raftmq_env::fs::space(&self.config.directory).unwrap_or_default();
         let (certificate, certificate_ends_ms) =
-            raftmq_env::net::first_certificate_to_end().unwrap_or_default();
+            raftmq_env::net::earliest_certificate_expiry().unwrap_or_default();
         let clock = raftmq_env::time::wall().duration_since(UNIX_EPOCH);
         let progress = &self.segments.peers.progress;
         let fetched_bytes = progress.bytes.load(Ordering::Relaxed);
@@ -133,31 +134,32 @@ impl Member {
                 fetch_total_bytes >> 20
             ),
             Ok(()) => {
-                let found = self.failed_installation().into_iter().chain(self.segments.trouble());
-                let known = self.trouble.lock();
-                Vec::from_iter(known.values().cloned().chain(found)).join("; ")
+                let found =
+                    self.failed_installation().into_iter().chain(self.segments.failure_summary());
+                let reported = self.problems.lock();
+                Vec::from_iter(reported.values().cloned().chain(found)).join("; ")
             }
         };
         wire::NodeStatusResponse {
             node_id,
             volume_id: self.log.identity().volume(),
             role: role.to_owned(),
-            term: metrics.current_term.max(promised),
-            leader_id: metrics.current_leader.filter(|_| !behind).unwrap_or(0),
+            term: metrics.current_term.max(persisted_term),
+            leader_id: metrics.current_leader.filter(|_| !is_stale).unwrap_or(0),
             last_log_index: last.map_or(0, |last| last.index),
             last_log_term: last.map_or(0, |last| last.term),
             // Raft's metrics lag slightly behind the state store.
             commit_index: metrics.local_committed.map_or(0, |id| id.index).max(applied.index()),
             applied_index: applied.index(),
             state_hash: applied.state_hash,
-            raft_first_index: self.log.raft_first(),
-            message_first_index: self.log.message_first(),
+            raft_first_index: self.log.first_unpurged_index(),
+            message_first_index: self.log.log_start_index(),
             log_bytes: self.log.disk_bytes(),
             flush: self.config.flush.as_str().to_owned(),
             version: feature_level::VERSION.to_owned(),
             client_address: self.config.client_address.clone(),
             remoting_port: self.config.remoting_port,
-            peer_address: self.config.own_peer_address(),
+            peer_address: self.config.local_peer_address(),
             trouble,
             fetched_bytes,
             fetch_total_bytes,
@@ -176,7 +178,8 @@ impl Member {
                 (false, false) => "none",
             }
             .to_owned(),
-            disk_wait_ms: self.disk_wait(self.log.longest_wait()).as_millis() as u64,
+            disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
+                as u64,
             group_id: self.log.identity().group_id,
             is_member: self.is_member(),
             run_id: self.run_id,
@@ -189,17 +192,17 @@ impl Member {
             clock_ms: clock.map_or(0, |elapsed| elapsed.as_millis() as u64),
             settings: self.config.settings.clone(),
             feature_level: self.config.feature_level,
-            not_ready: self.not_ready(&metrics),
+            not_ready: self.not_ready_reason(&metrics),
             certificate: certificate.display().to_string(),
             certificate_ends_ms,
             // Without tiered storage, a node that has all its segments has deleted only expired
             // ones.
             deleted_before: match self.config.tier_to.is_none() && self.segments.is_complete() {
-                true => self.log.message_first(),
+                true => self.log.log_start_index(),
                 false => 0,
             },
             is_fetching: self.is_installing() || self.segments.is_fetching(),
-            same_state_as: self.same_state_as.lock().clone(),
+            same_state_as: self.matching_peers.lock().clone(),
         }
     }
 }

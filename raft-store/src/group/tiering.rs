@@ -10,7 +10,7 @@ use crate::manifest::SegmentRecord;
 use crate::manifest::State;
 use crate::segments;
 use crate::segments::Sources;
-use crate::segments::object_store::NOT_NAMED;
+use crate::segments::object_store::NOT_CONFIGURED;
 use crate::segments::object_store::OBJECT_BYTES;
 use crate::segments::object_store::Operation;
 
@@ -19,14 +19,15 @@ impl RaftHandle {
     /// but `tier_to` is not set.
     pub fn tier_failure(&self) -> Option<String> {
         match self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
-            true => Some(NOT_NAMED.to_owned()),
+            true => Some(NOT_CONFIGURED.to_owned()),
             false => self.member.segments.objects.failure(|_| true),
         }
     }
 
     /// Returns the most recent failure of an upload.
     pub fn tier_write_failure(&self) -> Option<String> {
-        let is_upload = |it| matches!(it, Operation::Find | Operation::Write | Operation::Check);
+        let is_upload =
+            |operation| matches!(operation, Operation::Find | Operation::Write | Operation::Check);
         self.member.segments.objects.failure(is_upload)
     }
 
@@ -51,13 +52,13 @@ impl RaftHandle {
                 if first_index == segment.next_index {
                     return io::Result::Ok(None);
                 }
-                let (object, content) = self.cut_object(first_index, segment.next_index).await?;
+                let (object, content) = self.build_object(first_index, segment.next_index).await?;
                 objects.write(object, content.clone()).await?;
                 Ok(Some((object, content)))
             };
             let check = async {
                 let Some((object, content)) = unchecked else { return Ok(()) };
-                objects.check(object, content).await
+                objects.verify(object, content).await
             };
             // Verify one object while uploading the next, because the link is full duplex.
             (unchecked, ()) = tokio::try_join!(write, check)?;
@@ -69,11 +70,11 @@ impl RaftHandle {
     }
 
     /// Builds the object that starts at `first_index`, in a segment that ends before `end`.
-    async fn cut_object(&self, first_index: u64, end: u64) -> io::Result<(StoredObject, Bytes)> {
+    async fn build_object(&self, first_index: u64, end: u64) -> io::Result<(StoredObject, Bytes)> {
         let (mut content, mut next_index) = (Vec::new(), first_index);
         while next_index < end && content.len() < OBJECT_BYTES {
             let budget = OBJECT_BYTES - content.len();
-            let obtained = self.member.segments.obtain(next_index..end, budget, Sources::All).await;
+            let obtained = self.member.segments.fetch(next_index..end, budget, Sources::All).await;
             let mut frames = obtained.map_err(io::Error::other)?;
             assert!(!frames.is_empty(), "the log ends within the sealed segment at {next_index}");
             // A peer sends whole chunks regardless of the budget.
@@ -92,15 +93,16 @@ impl RaftHandle {
     ///
     /// Returns whether there was such an object to check.
     async fn check_mounted(&self, index: u64) -> io::Result<bool> {
-        let last = self.look_up(move |store| {
+        let last = self.query_state(move |store| {
             let manifest = store.manifest();
-            let segment = manifest.segment(index).filter(|it| it.state() == State::Remote)?;
+            let segment =
+                manifest.segment(index).filter(|segment| segment.state() == State::Remote)?;
             let last = *segment.objects.last()?;
             (!manifest.has_loss_in(last.first_index..last.next_index)).then_some(last)
         });
         let last = last.await.filter(|last| last.group_id == self.broker_group_id());
         let Some(last) = last else { return Ok(false) };
-        let found = self.member.segments.objects.find(last).await;
+        let found = self.member.segments.objects.check_exists(last).await;
         // If the object is gone and no node has its entries, an operator can accept their loss.
         found.inspect_err(|_| self.member.segments.request_repair(last.first_index))?;
         Ok(true)
@@ -111,12 +113,12 @@ impl RaftHandle {
     pub(super) async fn check_uploaded(&self, segment: &SegmentRecord) -> io::Result<()> {
         let last = *segment.objects.last().expect("a remote segment has objects");
         let objects = &self.member.segments.objects;
-        let Err(error) = objects.find(last).await else { return Ok(()) };
+        let Err(error) = objects.check_exists(last).await else { return Ok(()) };
         if !self.check_mounted(segment.first_index.saturating_sub(1)).await? {
             return Err(error);
         }
         self.upload(segment).await?;
-        objects.find(last).await
+        objects.check_exists(last).await
     }
 
     /// Deletes the objects of the `expired` segments, except for objects written by another group,
@@ -125,7 +127,7 @@ impl RaftHandle {
     /// # Errors
     /// Fails if an object store request fails.
     pub async fn delete_objects(&self, expired: &[SegmentRecord]) -> io::Result<()> {
-        self.check_mounted(self.look_up(|store| store.manifest().first_index()).await).await?;
+        self.check_mounted(self.query_state(|store| store.manifest().first_index()).await).await?;
         for object in expired.iter().flat_map(|segment| &segment.objects) {
             if object.group_id == self.broker_group_id() {
                 self.member.segments.objects.delete(*object).await?;
@@ -142,15 +144,18 @@ impl RaftHandle {
     pub async fn delete_orphans(&self) -> io::Result<()> {
         let objects = &self.member.segments.objects;
         let mut listed = objects.list(self.broker_group_id()).await?;
-        let orphans = self.look_up(move |store| {
+        let orphans = self.query_state(move |store| {
             let (manifest, first_index) = (store.manifest(), store.manifest().first_index());
             listed.retain(|listed| match manifest.segment(listed.first_index) {
                 // A segment that is local or in another group's objects may still be uploaded.
                 Some(segment) => {
-                    let is_final =
-                        segment.objects.first().is_some_and(|it| it.group_id == listed.group_id);
-                    let is_named = |it: &StoredObject| StoredObject { bytes: 0, ..*it } == *listed;
-                    is_final && !segment.objects.iter().any(is_named)
+                    let is_final = segment
+                        .objects
+                        .first()
+                        .is_some_and(|object| object.group_id == listed.group_id);
+                    let is_referenced =
+                        |object: &StoredObject| StoredObject { bytes: 0, ..*object } == *listed;
+                    is_final && !segment.objects.iter().any(is_referenced)
                 }
                 None => listed.next_index <= first_index,
             });

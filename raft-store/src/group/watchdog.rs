@@ -10,34 +10,34 @@ use std::time::Duration;
 use openraft::ServerState;
 
 use super::Member;
-use super::bootstrap::try_status;
+use super::bootstrap::request_status;
 use super::leadership;
 use crate::types::NodeId;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The typical flush latency from which a disk is slow. It is well above a healthy latency.
-const SLOW_WAIT: Duration = Duration::from_millis(200);
+const SLOW_FLUSH_LATENCY: Duration = Duration::from_millis(200);
 /// The age from which a single unflushed append counts as a stall. Healthy disks pause for less.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
+const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// The minimum ratio of the local flush latency to a peer's worst latency. Equally slow disks
 /// differ by less, because an append waits for between one and two flushes.
-const BETTER_FACTOR: u32 = 3;
+const LATENCY_RATIO_MIN: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) async fn watch_disk(member: Arc<Member>) {
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let oldest = member.log.oldest_unflushed();
         metrics::gauge!("raftmq_log_oldest_unflushed_seconds").set(oldest.as_secs_f64());
-        let oldest = member.disk_wait(oldest);
-        let usual = member.log.usual_wait();
-        let wait = if oldest < STALLED_AFTER { usual } else { usual.max(oldest) };
-        let leads = member.server_metrics().state == ServerState::Leader;
-        if !leads || wait < SLOW_WAIT {
+        let oldest = member.effective_flush_latency(oldest);
+        let typical = member.log.typical_flush_latency();
+        let latency = if oldest < STALL_THRESHOLD { typical } else { typical.max(oldest) };
+        let is_leader = member.server_metrics().state == ServerState::Leader;
+        if !is_leader || latency < SLOW_FLUSH_LATENCY {
             continue;
         }
-        let Some(successor) = find_successor(&member, wait).await else { continue };
-        let wait_ms = wait.as_millis();
+        let Some(successor) = find_successor(&member, latency).await else { continue };
+        let wait_ms = latency.as_millis();
         tracing::error!(wait_ms, successor, "disk is slow or full; transferring leadership");
         metrics::counter!("raftmq_disk_stalls_total").increment(1);
         if let Err(error) = leadership::transfer(&member, Some(successor)).await {
@@ -48,23 +48,24 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
 
 impl Member {
     /// Returns the effective flush latency, treating a full disk as a stalled disk.
-    pub(super) fn disk_wait(&self, waited: Duration) -> Duration {
-        if self.full_disk().is_some() { waited.max(STALLED_AFTER) } else { waited }
+    pub(super) fn effective_flush_latency(&self, measured: Duration) -> Duration {
+        if self.disk_full_message().is_some() { measured.max(STALL_THRESHOLD) } else { measured }
     }
 }
 
 /// Returns the voter with the longest log among the voters with a much faster disk. Returns `None`
 /// unless they form a quorum, because every commit would still wait for a slow disk.
-async fn find_successor(member: &Member, wait: Duration) -> Option<NodeId> {
+async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     let metrics = member.server_metrics();
     let membership = metrics.membership_config.membership();
     let voters: Vec<NodeId> = membership.voter_ids().collect();
     let others = voters.iter().filter(|id| **id != member.config.node_id);
     let addresses = others.filter_map(|id| Some(membership.get_node(id)?.peer_address.clone()));
-    let asked = addresses.map(async |address| try_status(&address, STATUS_TIMEOUT).await.ok());
-    let answers = futures::future::join_all(asked).await;
-    let is_better = |wait_ms| Duration::from_millis(wait_ms) * BETTER_FACTOR < wait;
-    let better = answers.into_iter().flatten().filter(|status| is_better(status.disk_wait_ms));
+    let requests =
+        addresses.map(async |address| request_status(&address, STATUS_TIMEOUT).await.ok());
+    let statuses = futures::future::join_all(requests).await;
+    let is_better = |wait_ms| Duration::from_millis(wait_ms) * LATENCY_RATIO_MIN < latency;
+    let better = statuses.into_iter().flatten().filter(|status| is_better(status.disk_wait_ms));
     let better: Vec<_> = better.collect();
     if better.len() <= voters.len() / 2 {
         return None;

@@ -4,13 +4,13 @@
 //! thesis §10.2.2), one for heartbeats, which must not queue behind bulk data, and one for
 //! snapshots. Entries are sent in the frame format of the segment files.
 //!
-//! Each request names its recipient (`Addressee`), and connections follow address changes
-//! (`Directory`). The broker, not this module, forwards client requests.
+//! Each request names its recipient (`TargetIdentity`), and connections follow address changes
+//! (`AddressBook`). The broker, not this module, forwards client requests.
 
-mod addressee;
-pub(crate) mod directory;
+pub(crate) mod address_book;
 pub(crate) mod server;
 mod snapshot;
+mod target_identity;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -58,11 +58,11 @@ use tokio::time::Instant;
 use tokio::time::Sleep;
 use tonic::service::interceptor::InterceptedService;
 
-pub(crate) use self::addressee::Addressee;
-pub(crate) use self::directory::Directory;
+pub(crate) use self::address_book::AddressBook;
 pub(crate) use self::snapshot::ChunkStream;
-pub(crate) use self::snapshot::guarding;
-pub(crate) use self::snapshot::produce;
+pub(crate) use self::snapshot::guarded_stream;
+pub(crate) use self::snapshot::spawn_stream;
+pub(crate) use self::target_identity::TargetIdentity;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
@@ -80,14 +80,14 @@ use raftmq_env::net::Endpoint;
 pub const PEER_MESSAGE_BYTES_MAX: usize = 80 << 20;
 /// The timeout for the response to an in-flight append, which allows for several slow flushes.
 /// Until it expires, Raft cannot purge the entries being sent.
-const APPEND_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const APPEND_RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after a failed connection. It is short so that a restarted follower rejoins quickly.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum delay of a request that carries only the commit index. Such a request costs as much
 /// as a small entry, and the next entries carry the index too. A client that creates a topic
 /// through a follower sees this delay.
-const COMMIT_WAIT: Duration = Duration::from_millis(20);
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// The interval at which small appends advance a follower's commit index. The follower then applies
 /// entries in batches, which uses less CPU.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
@@ -95,22 +95,22 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 const LARGE_APPEND_BYTES: usize = 32 << 10;
 /// The timeout of a term reservation: enough for a healthy disk, and short compared with the random
 /// part of the election timeout.
-const RESERVATION_WAIT: Duration = Duration::from_millis(50);
+const RESERVATION_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The factory for connections to peers.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) log: CommitLog,
-    pub(crate) directory: Directory,
-    pub(crate) own_address: String,
+    pub(crate) address_book: AddressBook,
+    pub(crate) local_address: String,
     /// Reports corruption of the local state store. The value is empty until corruption is found.
-    pub(crate) damage: Arc<watch::Sender<String>>,
-    /// See [`crate::log_store::LogStore::unsent`].
-    pub(crate) unsent: Arc<AtomicU64>,
+    pub(crate) corruption: Arc<watch::Sender<String>>,
+    /// See [`crate::log_store::LogStore::unreadable_index`].
+    pub(crate) unreadable_index: Arc<AtomicU64>,
 }
 
 /// A peer client that names the intended recipient in each request.
-pub(crate) type RaftClient = PeerClient<InterceptedService<Channel, Addressee>>;
+pub(crate) type RaftClient = PeerClient<InterceptedService<Channel, TargetIdentity>>;
 
 /// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +140,7 @@ pub fn peer_client(address: &str) -> Result<PeerClient<Channel>, tonic::transpor
 }
 
 /// Returns a client for `addressee` at `address` (`host:port`).
-pub(crate) fn client(addressee: Addressee, address: &str) -> RaftClient {
+pub(crate) fn client(target: TargetIdentity, address: &str) -> RaftClient {
     let channel = match channel(address) {
         Ok(channel) => channel,
         // Addresses are validated when a node joins. Treat an invalid address as unreachable.
@@ -149,7 +149,7 @@ pub(crate) fn client(addressee: Addressee, address: &str) -> RaftClient {
             net::connect_lazy(&Endpoint::from_static("http://0.0.0.0:1"))
         }
     };
-    PeerClient::with_interceptor(channel, addressee)
+    PeerClient::with_interceptor(channel, target)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
 }
@@ -167,15 +167,15 @@ fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
 
 impl Network {
     fn connect(&self, node_id: NodeId, node: &Node, purpose: Purpose) -> Connection {
-        self.directory.note_peer(node_id);
-        let node = self.directory.get(node_id).unwrap_or_else(|| node.clone());
+        self.address_book.record_peer(node_id);
+        let node = self.address_book.get(node_id).unwrap_or_else(|| node.clone());
         let client = self.client(node_id, &node);
         Connection { network: self.clone(), node_id, node, client, purpose }
     }
 
     fn client(&self, node_id: NodeId, node: &Node) -> RaftClient {
         let group_id = self.log.identity().group_id;
-        client(Addressee::new(group_id, node_id, &node.volume_id), &node.peer_address)
+        client(TargetIdentity::new(group_id, node_id, &node.volume_id), &node.peer_address)
     }
 }
 
@@ -228,9 +228,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         if self.purpose == Purpose::Heartbeat {
-            return Box::pin(self.one_by_one(input, option));
+            return Box::pin(self.send_heartbeats(input, option));
         }
-        Box::pin(self.pipelined(input))
+        Box::pin(self.send_pipelined(input))
     }
 
     async fn vote(
@@ -238,7 +238,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(rpc, false, option).await
+        self.request_vote(rpc, false, option).await
     }
 
     async fn pre_vote(
@@ -246,7 +246,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(rpc, true, option).await
+        self.request_vote(rpc, true, option).await
     }
 
     async fn full_snapshot(
@@ -274,7 +274,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             last_log_id: request.last_log_id().map(types::log_id_to_wire),
             crc32c: 0,
         };
-        let mut message = tonic::Request::new(message.sealed());
+        let mut message = tonic::Request::new(message.with_checksum());
         message.set_timeout(option.hard_ttl());
         let response =
             self.client().transfer_leader(message).await.map_err(rpc_error)?.into_inner();
@@ -291,8 +291,8 @@ type AppendStream<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPC
 impl Connection {
     /// Returns the client, reconnecting if the peer's address or volume has changed.
     fn client(&mut self) -> &mut RaftClient {
-        if let Some(node) = self.network.directory.get(self.node_id)
-            && !types::is_same_place(&node, &self.node)
+        if let Some(node) = self.network.address_book.get(self.node_id)
+            && !types::is_same_endpoint(&node, &self.node)
         {
             self.client = self.network.client(self.node_id, &node);
             self.node = node;
@@ -300,7 +300,7 @@ impl Connection {
         &mut self.client
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         pre_vote: bool,
@@ -313,11 +313,11 @@ impl Connection {
             pre_vote,
             crc32c: 0,
         };
-        let mut request = tonic::Request::new(message.sealed());
+        let mut request = tonic::Request::new(message.with_checksum());
         request.set_timeout(option.hard_ttl());
         let response = self.client().vote(request).await.map_err(rpc_error)?.into_inner();
         let mut response = verified(response)?;
-        self.network.directory.note_answer(self.node_id);
+        self.network.address_book.record_response(self.node_id);
         if pre_vote && response.granted {
             // The election that follows also needs this node's vote, so reserve the term locally.
             response.granted =
@@ -329,7 +329,7 @@ impl Connection {
     }
 
     /// Sends each heartbeat as a separate RPC, so that a lost heartbeat does not block the next.
-    async fn one_by_one<'s, S>(
+    async fn send_heartbeats<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
@@ -337,13 +337,13 @@ impl Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        let directory = self.network.directory.clone();
+        let address_book = self.network.address_book.clone();
         let client = self.client().clone();
-        let answers = input.then(move |rpc| {
+        let responses = input.then(move |rpc| {
             let mut client = client.clone();
             let mut request = tonic::Request::new(append_to_wire(rpc));
             request.set_timeout(option.hard_ttl());
-            directory.tell_silent(request.metadata_mut());
+            address_book.write_heartbeat_headers(request.metadata_mut());
             async move {
                 match client.append_one(request).await {
                     Ok(response) => append_result(response.into_inner()),
@@ -351,11 +351,11 @@ impl Connection {
                 }
             }
         });
-        Ok(Box::pin(answers.inspect(self.note_answers())))
+        Ok(Box::pin(responses.inspect(self.response_recorder())))
     }
 
     /// Sends appends on one stream, with many requests in flight and responses in order.
-    async fn pipelined<'s, S>(
+    async fn send_pipelined<'s, S>(
         &'s mut self,
         input: S,
     ) -> Result<AppendStream<'s>, RPCError<TypeConfig>>
@@ -364,19 +364,20 @@ impl Connection {
     {
         let sent = Arc::new(AtomicU64::new(0));
         let counter = sent.clone();
-        let input = WithoutSpareCommits::new(input);
+        let input = CoalesceCommits::new(input);
         // End the request stream with the response stream. Otherwise it would consume requests
         // meant for the next stream.
         let (open, closed) = oneshot::channel::<()>();
         // Raft would retry an unreadable entry forever. After a stream error, it sends a snapshot
         // instead if that entry can be purged.
-        let (unsent, is_stuck) = (self.network.unsent.clone(), Arc::new(AtomicBool::new(false)));
+        let (unreadable_index, is_stuck) =
+            (self.network.unreadable_index.clone(), Arc::new(AtomicBool::new(false)));
         let stuck = is_stuck.clone();
         let requests = input.map(move |rpc| {
             counter.fetch_add(1, Ordering::Relaxed);
             let next = rpc.prev_log_id.map_or(0, |id| id.index + 1);
             if rpc.entries.is_empty()
-                && unsent
+                && unreadable_index
                     .compare_exchange(next, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
                     .is_ok()
             {
@@ -384,8 +385,8 @@ impl Connection {
             }
             append_to_wire(rpc)
         });
-        let requests = net::stream_of_this_node(requests.take_until(closed));
-        let answers = match self.client().append(requests).await {
+        let requests = net::bind_stream_to_node(requests.take_until(closed));
+        let responses = match self.client().append(requests).await {
             Ok(response) => response.into_inner(),
             Err(status) => {
                 // openraft backs off only after it has sent something, so it would retry a refused
@@ -394,13 +395,13 @@ impl Connection {
                 return Err(rpc_error(status));
             }
         };
-        let state = (answers, Some(open), sent, 0u64);
+        let state = (responses, Some(open), sent, 0u64);
         let results =
-            futures::stream::unfold(state, |(mut answers, open, sent, received)| async move {
+            futures::stream::unfold(state, |(mut responses, open, sent, received)| async move {
                 let open = open?;
                 let item = loop {
-                    match tokio::time::timeout(APPEND_ANSWER_TIMEOUT, answers.message()).await {
-                        Ok(Ok(Some(answer))) => break append_result(answer),
+                    match tokio::time::timeout(APPEND_RESPONSE_TIMEOUT, responses.message()).await {
+                        Ok(Ok(Some(response))) => break append_result(response),
                         Ok(Ok(None)) => return None,
                         Ok(Err(status)) => break Err(rpc_error(status)),
                         // A timeout is harmless if no request is in flight.
@@ -409,9 +410,9 @@ impl Connection {
                     }
                 };
                 let open = item.is_ok().then_some(open);
-                Some((item, (answers, open, sent, received + 1)))
+                Some((item, (responses, open, sent, received + 1)))
             });
-        let results = results.inspect(self.note_answers()).then(move |result| {
+        let results = results.inspect(self.response_recorder()).then(move |result| {
             let error = is_stuck
                 .load(Ordering::Relaxed)
                 .then(|| unreachable("the leader cannot read the next entry"));
@@ -421,13 +422,13 @@ impl Connection {
     }
 
     /// Returns a callback that marks the peer as reachable on each append response.
-    fn note_answers(
+    fn response_recorder(
         &self,
     ) -> impl Fn(&Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>) + use<> {
-        let (directory, node_id) = (self.network.directory.clone(), self.node_id);
-        move |answer| {
-            if answer.is_ok() {
-                directory.note_answer(node_id);
+        let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
+        move |response| {
+            if response.is_ok() {
+                address_book.record_response(node_id);
             }
         }
     }
@@ -436,26 +437,26 @@ impl Connection {
 /// An append stream that drops commit-only requests if entries follow soon. Small appends advance
 /// the commit index once per [`COMMIT_INTERVAL`]; Raft sends a commit-only request after the last
 /// of them commits.
-struct WithoutSpareCommits<S> {
+struct CoalesceCommits<S> {
     input: Fuse<S>,
     /// The commit index last sent with entries, and its time. It is `None` before the first
     /// request, which is never deferred because it may probe where the logs diverge.
-    told: Option<(Option<LogId>, Instant)>,
+    last_sent: Option<(Option<LogId>, Instant)>,
     /// The newest deferred commit-only request and its deadline.
-    held: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
-    /// The timer for `held`. It is reset only after it expires, because a reset for each entry
+    deferred: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
+    /// The timer for `deferred`. It is reset only after it expires, because a reset for each entry
     /// would wake a thread each time.
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S: Stream> WithoutSpareCommits<S> {
+impl<S: Stream> CoalesceCommits<S> {
     fn new(input: S) -> Self {
         let timer = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { input: input.fuse(), told: None, held: None, timer }
+        Self { input: input.fuse(), last_sent: None, deferred: None, timer }
     }
 }
 
-impl<S> Stream for WithoutSpareCommits<S>
+impl<S> Stream for CoalesceCommits<S>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
@@ -465,36 +466,38 @@ where
         let this = self.get_mut();
         loop {
             match this.input.poll_next_unpin(context) {
-                Poll::Ready(Some(request)) if request.entries.is_empty() && this.told.is_some() => {
-                    match &mut this.held {
-                        Some((held, _)) => *held = request,
-                        None => this.held = Some((request, Instant::now() + COMMIT_WAIT)),
+                Poll::Ready(Some(request))
+                    if request.entries.is_empty() && this.last_sent.is_some() =>
+                {
+                    match &mut this.deferred {
+                        Some((deferred, _)) => *deferred = request,
+                        None => this.deferred = Some((request, Instant::now() + COMMIT_DELAY_MAX)),
                     }
                 }
                 Poll::Ready(Some(mut request)) => {
-                    this.held = None;
-                    match this.told {
+                    this.deferred = None;
+                    match this.last_sent {
                         Some((index, at))
                             if at.elapsed() < COMMIT_INTERVAL && is_small(&request) =>
                         {
                             request.leader_commit = index;
                         }
-                        _ => this.told = Some((request.leader_commit, Instant::now())),
+                        _ => this.last_sent = Some((request.leader_commit, Instant::now())),
                     }
                     return Poll::Ready(Some(request));
                 }
                 Poll::Ready(None) => break,
                 Poll::Pending => {
-                    let Some((_, until)) = &this.held else { return Poll::Pending };
+                    let Some((_, deadline)) = &this.deferred else { return Poll::Pending };
                     ready!(this.timer.as_mut().poll(context));
-                    if Instant::now() >= *until {
+                    if Instant::now() >= *deadline {
                         break;
                     }
-                    this.timer.as_mut().reset(*until);
+                    this.timer.as_mut().reset(*deadline);
                 }
             }
         }
-        Poll::Ready(this.held.take().map(|(held, _)| held))
+        Poll::Ready(this.deferred.take().map(|(deferred, _)| deferred))
     }
 }
 
@@ -514,11 +517,11 @@ fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
 /// granted only once the reservation is durable. Waiting for the disk instead would respond to all
 /// candidates at the same moment and split the vote.
 async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
-    matches!(tokio::time::timeout(RESERVATION_WAIT, log.reserve_term(term)).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(RESERVATION_TIMEOUT, log.reserve_term(term)).await, Ok(Ok(())))
 }
 
 pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
-    let frames: Vec<_> = rpc.entries.iter().map(|entry| types::entry_frame(entry).1).collect();
+    let frames: Vec<_> = rpc.entries.iter().map(|entry| types::entry_to_frame(entry).1).collect();
     let frames = match &frames[..] {
         [only] => only.clone(),
         several => Bytes::from(several.concat::<u8>()),
@@ -530,13 +533,13 @@ pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::App
         frames,
         crc32c: 0,
     }
-    .sealed()
+    .with_checksum()
 }
 
 /// Verifies the checksum, and treats a corrupt response like a lost response.
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
-fn verified<M: Checksummed>(answer: M) -> Result<M, RPCError<TypeConfig>> {
-    answer.verified().map_err(|damaged| unreachable(&damaged.to_string()))
+fn verified<M: Checksummed>(response: M) -> Result<M, RPCError<TypeConfig>> {
+    response.verified().map_err(|error| unreachable(&error.to_string()))
 }
 
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
@@ -546,7 +549,9 @@ fn append_result(
     use wire::append_response::Result as Outcome;
     Ok(match verified(response)?.result {
         Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::log_id_from_wire)),
-        Some(Outcome::Conflict(id)) => Err(StreamAppendError::Conflict(types::log_id_from_wire(id))),
+        Some(Outcome::Conflict(id)) => {
+            Err(StreamAppendError::Conflict(types::log_id_from_wire(id)))
+        }
         Some(Outcome::HigherVote(vote)) => {
             Err(StreamAppendError::HigherVote(types::vote_from_wire(vote)))
         }
@@ -569,7 +574,7 @@ mod tests {
     use crate::commit_log::VoteRecord;
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_index_travels_with_entries_or_soon_alone() {
+    async fn commit_index_is_piggybacked_or_sent_after_a_delay() {
         let vote = types::vote_from_wire(VoteRecord { term: 1, node_id: 1, committed: true });
         let (sender, input) = futures::channel::mpsc::unbounded();
         let send = |committed, entries| {
@@ -582,7 +587,7 @@ mod tests {
             let payload = EntryPayload::Normal(types::Body::new(vec![0; bytes].into()));
             vec![types::Entry { log_id: types::log_id(1, 9), payload }]
         };
-        let mut sent = WithoutSpareCommits::new(input);
+        let mut sent = CoalesceCommits::new(input);
         let mut next = async || sent.next().await.unwrap().leader_commit.unwrap().index;
         send(1, vec![]);
         assert_eq!(next().await, 1);
@@ -593,11 +598,11 @@ mod tests {
             let started = Instant::now();
             send(committed, vec![]);
             assert_eq!(next().await, committed);
-            assert!(started.elapsed() >= COMMIT_WAIT);
+            assert!(started.elapsed() >= COMMIT_DELAY_MAX);
         }
-        for (committed, bytes, told) in [(7, 100, 7), (8, 100, 7), (9, LARGE_APPEND_BYTES, 9)] {
+        for (committed, bytes, expected) in [(7, 100, 7), (8, 100, 7), (9, LARGE_APPEND_BYTES, 9)] {
             send(committed, with_bytes(bytes));
-            assert_eq!(next().await, told);
+            assert_eq!(next().await, expected);
         }
     }
 }

@@ -46,9 +46,9 @@ impl PeerService {
     }
 
     /// Checks that a Raft message is addressed to this node and that the node is admitted.
-    fn admitted<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.member.addressee().check(request.metadata())?;
-        net::keep_connection(request);
+    fn check_admitted<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.member.target_identity().check(request.metadata())?;
+        net::protect_connection(request);
         if self.member.is_admitted() {
             return Ok(());
         }
@@ -59,9 +59,9 @@ impl PeerService {
     }
 
     /// Checks that a read request is addressed to this group and that this node is admitted.
-    fn may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.member.addressee().check_group(request.metadata())?;
-        net::keep_connection(request);
+    fn check_may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.member.target_identity().check_group(request.metadata())?;
+        net::protect_connection(request);
         match self.member.is_admitted() {
             true => Ok(()),
             false => Err(Status::unavailable("this node has no committed entries")),
@@ -69,8 +69,8 @@ impl PeerService {
     }
 
     /// Checks that an election message is addressed to this node and that the node may vote.
-    fn may_vote<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        self.admitted(request)?;
+    fn check_may_vote<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.check_admitted(request)?;
         if self.member.may_vote() {
             return Ok(());
         }
@@ -83,12 +83,12 @@ impl PeerService {
     /// Returns whether this node follows the leader with `vote`, after Raft has processed all
     /// earlier messages.
     async fn follows(&self, vote: types::Vote) -> bool {
-        let (sender, answer) = tokio::sync::oneshot::channel();
+        let (sender, receiver) = tokio::sync::oneshot::channel();
         // `Raft::with_raft_state` is equivalent, but logs an error if the caller is dropped.
-        let ask = self.member.raft.external_request(move |state| {
+        let request = self.member.raft.external_request(move |state| {
             let _ = sender.send(*state.vote_ref() == vote);
         });
-        ask.await.is_ok() && answer.await == Ok(true)
+        request.await.is_ok() && receiver.await == Ok(true)
     }
 }
 
@@ -100,12 +100,13 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        self.admitted(&request)?;
+        self.check_admitted(&request)?;
         let leader = ConnectedLeader { member: self.member.clone(), node_id: None };
         let state = (request.into_inner(), leader);
         let requests = futures::stream::unfold(state, |(mut incoming, mut leader)| async move {
             let message = incoming.message().await.ok()?;
-            leader.node_id = message.as_ref().and_then(|it| it.vote).map(|vote| vote.node_id);
+            leader.node_id =
+                message.as_ref().and_then(|append| append.vote).map(|vote| vote.node_id);
             match append_from_wire(&leader.member, message?) {
                 Ok(request) => {
                     leader.member.admit_backlog(&request).await;
@@ -118,22 +119,22 @@ impl Peer for PeerService {
                 }
             }
         });
-        let answers = self.member.raft.stream_append(requests).map(|result| match result {
-            Ok(result) => Ok(append_answer(result)),
+        let responses = self.member.raft.stream_append(requests).map(|result| match result {
+            Ok(result) => Ok(append_response(result)),
             Err(fatal) => Err(Status::internal(fatal.to_string())),
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn append_one(
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
-        self.admitted(&request)?;
+        self.check_admitted(&request)?;
         let (header, _, message) = request.into_parts();
         let request = append_from_wire(&self.member, message)?;
-        self.member.hear_leader();
-        self.member.directory.hear_silent(&header);
+        self.member.record_leader_contact();
+        self.member.address_book.read_heartbeat_headers(&header);
         let (previous, last) = (
             request.prev_log_id,
             request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
@@ -149,7 +150,7 @@ impl Peer for PeerService {
             }
             true = self.follows(vote), if is_heartbeat => Ok(last),
         };
-        Ok(Response::new(append_answer(result)))
+        Ok(Response::new(append_response(result)))
     }
 
     async fn vote(
@@ -157,9 +158,9 @@ impl Peer for PeerService {
         request: Request<wire::VoteRequest>,
     ) -> Result<Response<wire::VoteResponse>, Status> {
         self.member.check_candidate(request.get_ref().last_log_id)?;
-        self.may_vote(&request)?;
+        self.check_may_vote(&request)?;
         let message = verified(request.into_inner())?;
-        let vote = believable(&self.member, message.vote)?;
+        let vote = validate_vote(&self.member, message.vote)?;
         let last_log_id = message.last_log_id.map(types::log_id_from_wire);
         let mut request = VoteRequest::<TypeConfig>::new(vote, last_log_id);
         request.leadership_transfer = message.leadership_transfer;
@@ -173,27 +174,27 @@ impl Peer for PeerService {
         } else {
             self.member.raft.vote(request).await.map_err(internal)?
         };
-        let answer = wire::VoteResponse {
+        let wire_response = wire::VoteResponse {
             vote: Some(types::vote_to_wire(&response.vote)),
             granted: response.vote_granted,
             last_log_id: response.last_log_id.as_ref().map(types::log_id_to_wire),
             ..Default::default()
         };
-        Ok(Response::new(answer.sealed()))
+        Ok(Response::new(wire_response.with_checksum()))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
-        self.may_vote(&request)?;
+        self.check_may_vote(&request)?;
         if !self.member.may_lead() {
             return Err(Status::unavailable(
                 "this node cannot lead: its log tail may be lost, or its state has diverged",
             ));
         }
         let message = verified(request.into_inner())?;
-        let vote = believable(&self.member, message.from_leader)?;
+        let vote = validate_vote(&self.member, message.from_leader)?;
         // A leader usually transfers because it is about to stop, so approve no other stop now.
         let leader = types::vote_to_wire(&vote).node_id;
         *self.member.stopping.lock() = Some((leader, raftmq_env::time::Instant::now()));
@@ -202,8 +203,8 @@ impl Peer for PeerService {
             message.to_node_id,
             message.last_log_id.map(types::log_id_from_wire),
         );
-        let answer = self.member.raft.handle_transfer_leader(request).await.map_err(internal)?;
-        let refusal = answer.err().map_or_else(String::new, |error| error.to_string());
+        let result = self.member.raft.handle_transfer_leader(request).await.map_err(internal)?;
+        let refusal = result.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(wire::TransferLeaderResponse { refusal }))
     }
 
@@ -211,9 +212,9 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::SnapshotOffer>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
-        self.admitted(&request)?;
+        self.check_admitted(&request)?;
         let offer = verified(request.into_inner())?;
-        let vote = believable(&self.member, offer.vote)?;
+        let vote = validate_vote(&self.member, offer.vote)?;
         let last_log_id = offer.last_log_id.map(types::log_id_from_wire);
         self.member.check_history(last_log_id.iter().map(types::position))?;
         let own = self.member.log.vote().map(types::vote_from_wire);
@@ -230,7 +231,7 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::OfferSnapshotRequest>,
     ) -> Result<Response<Self::OfferSnapshotStream>, Status> {
-        self.may_read(&request)?;
+        self.check_may_read(&request)?;
         self.member.offer_snapshot(request.into_inner().min_index).await.map(Response::new)
     }
 
@@ -240,7 +241,7 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::ReadSnapshotFileRequest>,
     ) -> Result<Response<Self::ReadSnapshotFileStream>, Status> {
-        self.may_read(&request)?;
+        self.check_may_read(&request)?;
         self.member.read_snapshot_file(&request.into_inner()).map(Response::new)
     }
 
@@ -248,7 +249,7 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::ReadLogRequest>,
     ) -> Result<Response<wire::LogChunk>, Status> {
-        self.may_read(&request)?;
+        self.check_may_read(&request)?;
         // The state store is ahead of the log until the installation has reset the log.
         if self.member.is_installing() {
             return Err(Status::unavailable("this node is installing a snapshot"));
@@ -262,12 +263,12 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
-        let (asked, config) = (request.get_ref(), &self.member.config);
+        let (join, config) = (request.get_ref(), &self.member.config);
         // Keep the connection: the response may wait until the node id's previous owner is gone.
-        if (&asked.cluster, &asked.group) == (&config.cluster, &config.group) {
-            net::keep_connection(&request);
+        if (&join.cluster, &join.group) == (&config.cluster, &config.group) {
+            net::protect_connection(&request);
         }
-        Ok(Response::new(self.member.admit(request.into_inner()).await))
+        Ok(Response::new(self.member.handle_join(request.into_inner()).await))
     }
 
     async fn node_status(
@@ -288,17 +289,18 @@ struct ConnectedLeader {
 impl Drop for ConnectedLeader {
     fn drop(&mut self) {
         if let Some(node_id) = self.node_id {
-            self.member.leader_connection_broke(node_id);
+            self.member.on_leader_disconnected(node_id);
         }
     }
 }
 
 /// Decodes the vote of a message, and rejects a term that is implausibly far ahead.
-fn believable(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vote, Status> {
+fn validate_vote(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vote, Status> {
     let vote = vote.unwrap_or_default();
-    let known = member.log.vote().map_or(0, |vote| vote.term);
-    if vote.term > known.saturating_add(TERM_STEP_MAX) {
-        let text = format!("term {} is implausibly far ahead of the local term {known}", vote.term);
+    let local_term = member.log.vote().map_or(0, |vote| vote.term);
+    if vote.term > local_term.saturating_add(TERM_STEP_MAX) {
+        let text =
+            format!("term {} is implausibly far ahead of the local term {local_term}", vote.term);
         tracing::warn!(sender = vote.node_id, error = %text, "rejected a Raft message");
         return Err(Status::invalid_argument(text));
     }
@@ -306,7 +308,7 @@ fn believable(member: &Member, vote: Option<wire::Vote>) -> Result<types::Vote, 
 }
 
 fn verified<M: Checksummed>(message: M) -> Result<M, Status> {
-    message.verified().map_err(|damaged| Status::data_loss(damaged.to_string()))
+    message.verified().map_err(|error| Status::data_loss(error.to_string()))
 }
 
 fn append_from_wire(
@@ -319,7 +321,7 @@ fn append_from_wire(
     let sent = previous.into_iter().chain(entries.iter().map(|entry| entry.log_id));
     member.check_history(sent.map(|id| types::position(&id)))?;
     Ok(AppendEntriesRequest {
-        vote: believable(member, message.vote)?,
+        vote: validate_vote(member, message.vote)?,
         prev_log_id: previous,
         leader_commit: message.leader_commit.map(types::log_id_from_wire),
         entries,
@@ -329,11 +331,11 @@ fn append_from_wire(
 fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
     let frames =
         format::decode_frames(frames).map_err(|error| Status::data_loss(error.to_string()))?;
-    frames.into_iter().map(|frame| types::frame_entry(frame).map_err(internal)).collect()
+    frames.into_iter().map(|frame| types::entry_from_frame(frame).map_err(internal)).collect()
 }
 
-fn append_answer(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
-    let answer = match result {
+fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+    let outcome = match result {
         Ok(log_id) => Outcome::Flushed(wire::Flushed {
             log_id: log_id.as_ref().map(types::log_id_to_wire),
             partial: false,
@@ -341,7 +343,7 @@ fn append_answer(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse
         Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::log_id_to_wire(&id)),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(&vote)),
     };
-    wire::AppendResponse { result: Some(answer), crc32c: 0 }.sealed()
+    wire::AppendResponse { result: Some(outcome), crc32c: 0 }.with_checksum()
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

@@ -26,7 +26,7 @@ use crate::types::Vote;
 
 /// The number of messages that a stream buffers. With the chunk size, it bounds the memory of a
 /// transfer.
-const CHUNKS_AHEAD: usize = 4;
+const BUFFERED_CHUNKS_MAX: usize = 4;
 
 impl Connection {
     /// Offers `snapshot`, and waits until the follower has fetched and installed it. The snapshot's
@@ -38,9 +38,9 @@ impl Connection {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let files = snapshot.snapshot;
         let vote = Some(types::vote_to_wire(&vote));
-        let offer = wire::SnapshotOffer { vote, ..files.offer(self.network.own_address.clone()) };
+        let offer = wire::SnapshotOffer { vote, ..files.offer(self.network.local_address.clone()) };
         tracing::info!(snapshot = offer.snapshot_id, "offering a snapshot");
-        let status = match self.client().install_snapshot(offer.sealed()).await {
+        let status = match self.client().install_snapshot(offer.with_checksum()).await {
             Ok(response) => {
                 let vote = response.into_inner().vote.unwrap_or_default();
                 return Ok(SnapshotResponse::new(types::vote_from_wire(vote)));
@@ -50,8 +50,8 @@ impl Connection {
         if status.code() == Code::DataLoss {
             tracing::error!(%status, "a follower rejected the snapshot as corrupt");
             // If the local snapshot is corrupt, so is the state store, because they share files.
-            if let Ok(Err(damage)) = task::spawn_blocking(move || files.check()).await {
-                self.network.damage.send_replace(damage.to_string());
+            if let Ok(Err(error)) = task::spawn_blocking(move || files.check()).await {
+                self.network.corruption.send_replace(error.to_string());
             }
         }
         let text = format!("{:?}: {}", status.code(), status.message());
@@ -63,21 +63,23 @@ impl Connection {
 pub(crate) type ChunkStream<T> = ReceiverStream<Result<T, Status>>;
 
 /// The sending end of a [`ChunkStream`].
-pub(crate) struct Chunks<T>(mpsc::Sender<Result<T, Status>>);
+pub(crate) struct ChunkSender<T>(mpsc::Sender<Result<T, Status>>);
 
-impl<T> Chunks<T> {
+impl<T> ChunkSender<T> {
     pub(crate) async fn send(&self, chunk: T) -> io::Result<()> {
         self.0.send(Ok(chunk)).await.map_err(|_| io::Error::other("the reader disconnected"))
     }
 }
 
 /// Returns the stream that `producer` fills in a task. The task ends when the stream is dropped.
-pub(crate) fn produce<T: Send + 'static, F>(producer: impl FnOnce(Chunks<T>) -> F) -> ChunkStream<T>
+pub(crate) fn spawn_stream<T: Send + 'static, F>(
+    producer: impl FnOnce(ChunkSender<T>) -> F,
+) -> ChunkStream<T>
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
-    let producing = producer(Chunks(sender.clone()));
+    let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+    let producing = producer(ChunkSender(sender.clone()));
     task::spawn(async move {
         tokio::select! {
             biased;
@@ -92,8 +94,11 @@ where
 }
 
 /// Returns a stream that yields `message`, then keeps `snapshot` guarded until it is dropped.
-pub(crate) fn guarding<T: Send + 'static>(snapshot: SnapshotFiles, message: T) -> ChunkStream<T> {
-    produce(move |chunks| async move {
+pub(crate) fn guarded_stream<T: Send + 'static>(
+    snapshot: SnapshotFiles,
+    message: T,
+) -> ChunkStream<T> {
+    spawn_stream(move |chunks| async move {
         let _guard = snapshot;
         chunks.send(message).await?;
         std::future::pending().await
@@ -108,11 +113,11 @@ impl Member {
     ) -> Result<ChunkStream<wire::SnapshotFileChunk>, Status> {
         let wire::ReadSnapshotFileRequest { snapshot_id, name } = request;
         let snapshot =
-            self.snapshots.guarded(snapshot_id).filter(|snapshot| snapshot.has_file(name));
+            self.snapshots.find_pinned(snapshot_id).filter(|snapshot| snapshot.has_file(name));
         let absent = || Status::not_found(format!("no file {name} in snapshot {snapshot_id}"));
         let snapshot = snapshot.ok_or_else(absent)?;
         let (path, throttle) = (snapshot.path_of(name), self.segments.throttle.clone());
-        Ok(produce(move |chunks| async move {
+        Ok(spawn_stream(move |chunks| async move {
             let open = move || File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
             let (length, mut file) = task::spawn_blocking(open).await??;
             for offset in (0..length).step_by(CHUNK_BYTES) {
@@ -120,7 +125,7 @@ impl Member {
                 let read = move || file.read_exact_at(&mut data, offset).map(|()| (file, data));
                 (file, data) = task::spawn_blocking(read).await??;
                 throttle.acquire(data.len() as u64).await;
-                snapshot.note_read();
+                snapshot.record_read();
                 let crc32c = crc32c::crc32c(&data);
                 chunks.send(wire::SnapshotFileChunk { data: data.into(), crc32c }).await?;
             }

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use raftmq_env::fs;
 
-use crate::commit_log::DAMAGED;
+use crate::commit_log::CORRUPT_COPY_EXTENSION;
 use crate::commit_log::LogPosition;
 use crate::commit_log::StagedSegment;
 use crate::commit_log::format;
@@ -21,7 +21,7 @@ use crate::commit_log::format::FrameKind;
 use crate::commit_log::format::SegmentHeader;
 use crate::commit_log::inspect;
 use crate::commit_log::segment;
-use crate::objects::Objects;
+use crate::objects::ObjectStore;
 use crate::segments::Frames;
 use crate::segments::Throttle;
 
@@ -29,7 +29,7 @@ use crate::segments::Throttle;
 #[derive(Clone)]
 pub(super) enum Part {
     Segment(u64, PathBuf),
-    Object(u64, Arc<Objects>, String),
+    Object(u64, Arc<ObjectStore>, String),
 }
 
 impl Part {
@@ -45,7 +45,8 @@ impl Part {
             // both.
             Self::Segment(_, path) => segment::salvage(path).map(|mut frames| {
                 let next = frames.last().map_or(0, |(last, _)| last.index + 1);
-                let whole = segment::salvage(&path.with_extension(DAMAGED)).unwrap_or_default();
+                let whole = segment::salvage(&path.with_extension(CORRUPT_COPY_EXTENSION))
+                    .unwrap_or_default();
                 frames.extend(whole.into_iter().filter(|(frame, _)| frame.index >= next));
                 frames
             }),
@@ -55,9 +56,10 @@ impl Part {
         };
         match read {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => {
-                Ok(read?.into_iter().filter(|(it, _)| it.kind != FrameKind::Placeholder).collect())
-            }
+            read => Ok(read?
+                .into_iter()
+                .filter(|(frame, _)| frame.kind != FrameKind::Placeholder)
+                .collect()),
         }
     }
 }
@@ -79,7 +81,7 @@ impl Source {
     }
 
     /// Creates a source from the log `directory`, ignoring segments of another node or group.
-    pub(super) fn of_directory(directory: &Path) -> io::Result<Self> {
+    pub(super) fn from_directory(directory: &Path) -> io::Result<Self> {
         let parts = inspect::own_files(directory)?
             .into_iter()
             .map(|(first, path)| Part::Segment(first, path));
@@ -161,13 +163,16 @@ impl Merge {
                     self.throttle.acquire(bytes).await;
                 }
             }
-            let deciding = self.sources.first().and_then(|it| it.last.zip(it.frames.front()));
-            let Some((end, (next, _))) = deciding else { return Ok(None) };
-            let heads = self.sources.iter().filter_map(|it| Some((it, it.frames.front()?)));
+            let authoritative =
+                self.sources.first().and_then(|source| source.last.zip(source.frames.front()));
+            let Some((end, (next, _))) = authoritative else { return Ok(None) };
+            let heads =
+                self.sources.iter().filter_map(|source| Some((source, source.frames.front()?)));
             let index = heads.clone().map(|(_, (frame, _))| frame.index).fold(next.index, u64::min);
             self.next_index = index + 1;
             let mut candidates = heads.filter(|(_, (frame, _))| frame.index == index);
-            if let Some((_, entry)) = candidates.find(|(it, _)| it.agrees_with(next.term, end.term))
+            if let Some((_, entry)) =
+                candidates.find(|(source, _)| source.agrees_with(next.term, end.term))
             {
                 return Ok(Some(entry.clone()));
             }
@@ -195,7 +200,7 @@ impl LogWriter {
             return Ok(());
         }
         if let Some((file, last)) = self.open.take_if(|(_, open)| open.start != entries.start) {
-            file.fill(last.end.min(entries.start), last.end)?;
+            file.fill_placeholders(last.end.min(entries.start), last.end)?;
             file.finish()?;
         }
         let (first_index, group_id) = (entries.start, self.group_id);
@@ -206,7 +211,7 @@ impl LogWriter {
                 self.open.insert((StagedSegment::create(&self.directory, header)?, entries.clone()))
             }
         };
-        file.fill(entry.0.index, entries.end)?;
+        file.fill_placeholders(entry.0.index, entries.end)?;
         file.append(&[entry])
     }
 
@@ -226,7 +231,7 @@ mod tests {
     /// Merges logs given as the terms of their entries, where 0 is a corrupt or missing entry.
     async fn merged(logs: &[&[u64]]) -> Vec<u64> {
         let directory = tempfile::tempdir().unwrap();
-        let store = Arc::new(Objects::open(directory.path().to_str().unwrap()).unwrap());
+        let store = Arc::new(ObjectStore::open(directory.path().to_str().unwrap()).unwrap());
         let mut sources = Vec::new();
         for (number, terms) in logs.iter().enumerate() {
             let frames = terms.iter().zip(0..).map(|(term, index)| {

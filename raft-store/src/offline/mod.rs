@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use raftmq_env::Tables;
+use raftmq_env::KvStore;
 use raftmq_env::fs;
 use raftmq_proto::raftmq as wire;
 
@@ -42,19 +42,19 @@ use crate::group_file;
 use crate::manifest::Change;
 use crate::manifest::SegmentRecord;
 use crate::manifest::State;
-use crate::objects::Objects;
-use crate::objects::name_of;
+use crate::objects::ObjectStore;
+use crate::objects::object_name;
 use crate::segments::Throttle;
 use crate::snapshot;
 use crate::snapshot::SnapshotDirectory;
 use crate::state_machine::Replica;
-use crate::state_machine::Shared;
+use crate::state_machine::SharedState;
 use crate::types;
 use crate::types::StoredMembership;
 
 /// The working subdirectory of the target directory.
-const WORK: &str = "recovery";
-/// The commit marker in [`WORK`]. It names the directory that receives the replaced data.
+const WORK_DIRECTORY: &str = "recovery";
+/// The commit marker in [`WORK_DIRECTORY`]. It names the directory that receives the replaced data.
 const COMPLETE: &str = "COMPLETE";
 /// The parts of the target directory that a recovery replaces.
 const REPLACED: [&str; 5] = ["log", "state", "snapshots", "incoming", "start-over"];
@@ -78,14 +78,14 @@ pub struct Recovery {
     /// RocksDB directories of state stores and snapshots.
     states: Vec<PathBuf>,
     /// The object store, and the id of the group whose objects are read.
-    tier: Option<(Arc<Objects>, u64)>,
+    tier: Option<(Arc<ObjectStore>, u64)>,
     /// The index after the last entry that the sources should have.
     expected_end: u64,
     /// If set, entries written after this Unix time in milliseconds are omitted.
     pub until_ms: Option<u64>,
     /// If set, the Unix time in milliseconds given to unexpired segments to restart their
     /// retention.
-    pub renew_ms: Option<u64>,
+    pub retention_start_ms: Option<u64>,
     /// Whether the sources also hold the remote segments, so the new group needs no old objects.
     pub is_self_contained: bool,
     /// Whether to produce only a report, without writing segments.
@@ -158,12 +158,12 @@ impl Target {
     fn begin(directory: &Path, lock: Option<fs::File>) -> io::Result<Self> {
         let target = Self { directory: directory.to_owned(), _lock: lock };
         target.discard()?;
-        files::create_directory(&target.work().join("log"))?;
+        files::create_directory(&target.work_directory().join("log"))?;
         Ok(target)
     }
 
-    fn work(&self) -> PathBuf {
-        self.directory.join(WORK)
+    fn work_directory(&self) -> PathBuf {
+        self.directory.join(WORK_DIRECTORY)
     }
 
     /// Stores a file of a backup's snapshot, for [`Recovery::add_backup`].
@@ -171,7 +171,7 @@ impl Target {
     /// # Errors
     /// Returns an error if `snapshot_id` or `name` is not a plain file name, or if the write fails.
     pub fn add_snapshot_file(&self, snapshot_id: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let put = SnapshotDirectory::open(self.work().join("snapshots"))?.put_file(
+        let put = SnapshotDirectory::open(self.work_directory().join("snapshots"))?.put_file(
             snapshot_id,
             name,
             bytes,
@@ -184,7 +184,7 @@ impl Target {
     /// # Errors
     /// Returns an error if the working directory cannot be deleted.
     pub fn discard(&self) -> io::Result<()> {
-        files::remove_if_there(&self.work())
+        files::remove_if_exists(&self.work_directory())
     }
 
     /// Moves the new group into the data directory, and writes `origin` to the file `group-<id>`
@@ -195,10 +195,10 @@ impl Target {
     pub fn commit(self, report: &Report, origin: &str) -> io::Result<Option<PathBuf>> {
         let id = format!("{:016x}", report.group_id);
         files::write_durably(&self.directory.join(format!("group-{id}")), origin.as_bytes())?;
-        let (replaced, part) = (format!("before-{id}"), self.work().join("part"));
+        let (replaced, part) = (format!("before-{id}"), self.work_directory().join("part"));
         files::write_durably(&part, replaced.as_bytes())?;
-        fs::rename(part, self.work().join(COMPLETE))?;
-        fs::File::open(self.work())?.sync_all()?;
+        fs::rename(part, self.work_directory().join(COMPLETE))?;
+        fs::File::open(self.work_directory())?.sync_all()?;
         finish_recovery(&self.directory)?;
         let replaced = self.directory.join(replaced);
         Ok(fs::exists(&replaced)?.then_some(replaced))
@@ -208,7 +208,7 @@ impl Target {
 /// Installs a committed recovery in the data `directory`, if there is one. This is idempotent and
 /// resumes after a crash. Returns `false` if the directory holds only an incomplete recovery.
 pub(crate) fn finish_recovery(directory: &Path) -> io::Result<bool> {
-    let work = directory.join(WORK);
+    let work = directory.join(WORK_DIRECTORY);
     let Ok(replaced) = fs::read_to_string(work.join(COMPLETE)) else {
         return Ok(!fs::exists(&work)? || fs::exists(directory.join("log"))?);
     };
@@ -228,7 +228,7 @@ pub(crate) fn finish_recovery(directory: &Path) -> io::Result<bool> {
             fs::File::open(directory)?.sync_all()?;
         }
     }
-    files::remove_if_there(&work)?;
+    files::remove_if_exists(&work)?;
     Ok(true)
 }
 
@@ -238,17 +238,17 @@ impl Recovery {
     /// # Errors
     /// Returns an error if its log directory cannot be read or has an unsupported format version.
     pub fn add_survivor(&mut self, survivor: &Survivor) -> io::Result<()> {
-        self.sources.push(Source::of_directory(&survivor.directory.join("log"))?);
-        let mut states = group_file::live_tables(&survivor.directory.join("state"));
-        states.extend(snapshot::tables_in(&survivor.directory.join("snapshots")));
-        states.retain(|tables| group_file::check(tables, survivor.group_id).is_ok());
+        self.sources.push(Source::from_directory(&survivor.directory.join("log"))?);
+        let mut states = group_file::live_state_dirs(&survivor.directory.join("state"));
+        states.extend(snapshot::state_directories(&survivor.directory.join("snapshots")));
+        states.retain(|path| group_file::check(path, survivor.group_id).is_ok());
         self.states.extend(states);
         Ok(())
     }
 
     /// Adds the log of a backup. `parts` lists the index range and name of each of its files in
     /// `store`, in order. Add the snapshot with [`Target::add_snapshot_file`].
-    pub fn add_backup(&mut self, store: &Arc<Objects>, parts: Vec<(Range<u64>, String)>) {
+    pub fn add_backup(&mut self, store: &Arc<ObjectStore>, parts: Vec<(Range<u64>, String)>) {
         self.expected_end = parts.last().map_or(0, |(entries, _)| entries.end);
         let parts = parts
             .into_iter()
@@ -258,7 +258,7 @@ impl Recovery {
 
     /// Adds the objects that group `group_id` wrote to `store`. Objects older than all other
     /// sources are not copied, only checked for existence.
-    pub fn add_object_store(&mut self, store: Arc<Objects>, group_id: u64) {
+    pub fn add_object_store(&mut self, store: Arc<ObjectStore>, group_id: u64) {
         self.tier = Some((store, group_id));
     }
 
@@ -268,8 +268,8 @@ impl Recovery {
     /// Returns an error if no source has a state store or the first entry, if a source is
     /// unreachable, or if disk I/O fails.
     pub async fn run(mut self, target: &Target, machine: Box<dyn Recover>) -> io::Result<Report> {
-        let work = target.work();
-        self.states.extend(snapshot::tables_in(&work.join("snapshots")));
+        let work = target.work_directory();
+        self.states.extend(snapshot::state_directories(&work.join("snapshots")));
         let shared = Arc::new(newest_state(&self.states, &work)?);
         let mut replica = Replica::new(shared.clone(), machine)?;
         let manifest = shared.store.manifest();
@@ -281,9 +281,14 @@ impl Recovery {
                 .iter()
                 .filter_map(Source::first_index)
                 .fold(manifest.first_local(0), u64::min);
-            let objects =
-                store.list(*group_id).await?.into_iter().filter(|it| it.next_index > merged_from);
-            let parts = objects.map(|it| Part::Object(it.first_index, store.clone(), name_of(&it)));
+            let objects = store
+                .list(*group_id)
+                .await?
+                .into_iter()
+                .filter(|object| object.next_index > merged_from);
+            let parts = objects.map(|object| {
+                Part::Object(object.first_index, store.clone(), object_name(&object))
+            });
             self.sources.push(Source::committed(parts.collect()));
         }
         let mut report = Report { group_id: group::new_group_id(), ..Report::default() };
@@ -294,22 +299,25 @@ impl Recovery {
             .position
             .ok_or_else(|| io::Error::other("the sources hold no entries"))?;
         report.last_index = last.index;
-        report.missing = self.place_segments(&shared, &gaps, merged_from, &mut report).await?;
+        report.missing = self.localize_segments(&shared, &gaps, merged_from, &mut report).await?;
 
         // The last entry accepts the losses and seals the open segment.
         let (last, body) = (
             LogPosition { index: last.index + 1, ..last },
             replica.machine.accept_loss(&report.missing),
         );
-        let frames = format::decode_frames(format::encode_origin(last.term, last.index, &body));
+        let frames =
+            format::decode_frames(format::encode_recovery_end(last.term, last.index, &body));
         let frame = frames.map_err(io::Error::other)?.remove(0);
-        writer.append(frame.clone(), manifest.range_of(last.index))?;
+        writer.append(frame.clone(), manifest.segment_range(last.index))?;
         report.last_written_ms = replica.machine.time_ms(&body);
-        replica.apply(types::frame_entry(frame)?)?;
+        replica.apply(types::entry_from_frame(frame)?)?;
         report.losses = replica.machine.losses(&shared.store, last.index);
         let mut batch = shared.batch();
         manifest.scan(0, |segment| {
-            if let Some(time_ms) = self.renew_ms.filter(|_| segment.state() != State::Expired) {
+            if let Some(time_ms) =
+                self.retention_start_ms.filter(|_| segment.state() != State::Expired)
+            {
                 batch.manifest_changes.push(Change::Put(SegmentRecord { time_ms, ..segment }));
             }
             true
@@ -318,12 +326,12 @@ impl Recovery {
         shared.write(batch, last, Some(&StoredMembership::default()))?;
         if !self.is_dry_run {
             writer.finish(|first| {
-                manifest.segment(first).is_some_and(|it| it.state() == State::Local)
+                manifest.segment(first).is_some_and(|segment| segment.state() == State::Local)
             })?;
             commit_log::adopt(&work.join("log"), report.group_id, last)?;
             shared.store.flush()?;
-            for tables in group_file::live_tables(&work.join("state")) {
-                group_file::write(&tables, report.group_id)?;
+            for path in group_file::live_state_dirs(&work.join("state")) {
+                group_file::write(&path, report.group_id)?;
             }
             SnapshotDirectory::open(work.join("snapshots"))?
                 .add_recovered(&shared.store, report.group_id)?;
@@ -365,12 +373,12 @@ impl Recovery {
             }
             gaps.extend(Some(next..frame.index).filter(|gap| !gap.is_empty()));
             if !segment.contains(&frame.index) {
-                segment = manifest.range_of(frame.index);
+                segment = manifest.segment_range(frame.index);
             }
             let (index, seals) = (frame.index, frame.seals);
             writer.append(entry.clone(), segment.clone())?;
             if index >= applied_next {
-                replica.apply(types::frame_entry(entry)?)?;
+                replica.apply(types::entry_from_frame(entry)?)?;
             }
             next = index + 1;
             if seals {
@@ -386,9 +394,9 @@ impl Recovery {
     /// Marks a remote segment as local if its objects hold no further entries, so that the new
     /// group does not depend on them. Returns the `gaps` that are not expired, already lost or in
     /// an object.
-    async fn place_segments(
+    async fn localize_segments(
         &self,
-        shared: &Shared,
+        shared: &SharedState,
         gaps: &[Range<u64>],
         merged_from: u64,
         report: &mut Report,
@@ -401,7 +409,7 @@ impl Recovery {
         }
         let (mut remote, mut batch) = (Vec::new(), shared.batch());
         manifest.scan(0, |segment| {
-            remote.extend(Some(segment).filter(|it| it.state() == State::Remote));
+            remote.extend(Some(segment).filter(|segment| segment.state() == State::Remote));
             true
         });
         for segment in remote {
@@ -421,7 +429,9 @@ impl Recovery {
             missing = subtract(missing, &entries);
             for object in segment.objects {
                 match &self.tier {
-                    Some((store, _)) if !store.has(&name_of(&object), object.bytes).await? => {
+                    Some((store, _))
+                        if !store.exists_with_size(&object_name(&object), object.bytes).await? =>
+                    {
                         missing.push(object.first_index..object.next_index);
                     }
                     _ => report.objects.push(object),
@@ -436,38 +446,39 @@ impl Recovery {
 
 /// Returns the parts of `ranges` that are outside `other`.
 fn subtract(ranges: Vec<Range<u64>>, other: &Range<u64>) -> Vec<Range<u64>> {
-    let outside =
-        |it: Range<u64>| [it.start..it.end.min(other.start), it.start.max(other.end)..it.end];
+    let outside = |range: Range<u64>| {
+        [range.start..range.end.min(other.start), range.start.max(other.end)..range.end]
+    };
     ranges.into_iter().flat_map(outside).filter(|part| !part.is_empty()).collect()
 }
 
 /// Opens a copy in `work` of the most up-to-date fully readable state store among `states`, or an
 /// empty store if there is none.
-fn newest_state(states: &[PathBuf], work: &Path) -> io::Result<Shared> {
+fn newest_state(states: &[PathBuf], work: &Path) -> io::Result<SharedState> {
     let (best, candidate) = (work.join("state"), work.join("candidate"));
     let mut newest = None;
-    for tables in states {
+    for path in states {
         let open = || {
             // Work on a copy, because RocksDB writes to any directory that it opens.
-            snapshot::clone_tables(tables, &candidate.join("1"))?;
-            Tables::check(&candidate.join("1"))?;
-            io::Result::Ok(Shared::open(&candidate)?.applied().position)
+            snapshot::clone_state_files(path, &candidate.join("1"))?;
+            KvStore::check(&candidate.join("1"))?;
+            io::Result::Ok(SharedState::open(&candidate)?.applied().position)
         };
         match open() {
             Ok(position) if position > newest => {
-                files::remove_if_there(&best)?;
+                files::remove_if_exists(&best)?;
                 fs::rename(&candidate, &best)?;
                 newest = position;
             }
             Ok(_) => (),
-            Err(error) if files::is_full(&error) => return Err(error),
+            Err(error) if files::is_disk_full(&error) => return Err(error),
             Err(error) => {
-                tracing::warn!(path = %tables.display(), %error, "skipping unreadable state store")
+                tracing::warn!(path = %path.display(), %error, "skipping unreadable state store")
             }
         }
     }
-    files::remove_if_there(&candidate)?;
-    Shared::open(&best)
+    files::remove_if_exists(&candidate)?;
+    SharedState::open(&best)
 }
 
 #[cfg(all(test, not(feature = "simulation")))]
@@ -475,7 +486,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_node_starts_in_half_a_restore() {
+    fn incomplete_restore_prevents_startup() {
         let directory = tempfile::tempdir().unwrap();
         drop(Target::empty(directory.path()).unwrap());
         assert!(!finish_recovery(directory.path()).unwrap());
@@ -486,7 +497,7 @@ mod tests {
     #[test]
     fn an_interrupted_commit_is_finished_by_the_next_start() {
         let moves = [("", "old"), ("recovery", "")]
-            .map(|(from, to)| ["log", "snapshots", "state"].map(|it| (from, to, it)));
+            .map(|(from, to)| ["log", "snapshots", "state"].map(|name| (from, to, name)));
         for done in 0..=6 {
             let directory = tempfile::tempdir().unwrap();
             let path = |folder: &str, name: &str| directory.path().join(folder).join(name);
@@ -494,7 +505,7 @@ mod tests {
                 fs::create_dir_all(path(from, name)).unwrap();
                 fs::write(path(from, name).join("origin"), from).unwrap();
             }
-            fs::write(path(WORK, COMPLETE), "old").unwrap();
+            fs::write(path(WORK_DIRECTORY, COMPLETE), "old").unwrap();
             fs::create_dir_all(path("old", "")).unwrap();
             for (from, to, name) in &moves.concat()[..done] {
                 fs::rename(path(from, name), path(to, name)).unwrap();

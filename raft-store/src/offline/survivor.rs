@@ -12,8 +12,8 @@ use raftmq_proto::raftmq as wire;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format::FrameKind;
 use crate::commit_log::inspect;
-use crate::commit_log::inspect::Damage;
-use crate::commit_log::inspect::Inspected;
+use crate::commit_log::inspect::Corruption;
+use crate::commit_log::inspect::InspectedEntry;
 use crate::group;
 use crate::snapshot;
 use crate::types::NodeId;
@@ -39,7 +39,7 @@ pub struct Survivor {
     /// The total size of the entry bodies.
     pub bytes: u64,
     /// The corrupt or missing parts of the log.
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     _lock: fs::File,
 }
 
@@ -50,12 +50,12 @@ impl Survivor {
     /// # Errors
     /// Returns `ResourceBusy` if a node is running in the directory, `NotFound` if there is no log,
     /// or the I/O error if the log cannot be read.
-    pub fn read(directory: &Path, mut visit: impl FnMut(&Inspected)) -> io::Result<Self> {
+    pub fn read(directory: &Path, mut visit: impl FnMut(&InspectedEntry)) -> io::Result<Self> {
         let log = directory.join("log");
-        let nothing = || io::Error::new(io::ErrorKind::NotFound, "no commit log found");
+        let not_found = || io::Error::new(io::ErrorKind::NotFound, "no commit log found");
         if !fs::exists(&log)? {
             // Check before locking: a lock file would make the directory non-empty for a restore.
-            return Err(nothing());
+            return Err(not_found());
         }
         let Some(lock) = group::lock(directory)? else {
             let text = "a node is running in this directory; stop it first";
@@ -64,11 +64,12 @@ impl Survivor {
         super::finish_recovery(directory)?;
         let identity = inspect::identity(&log).map_err(io::Error::other)?;
         let header = inspect::newest_header(&log)?;
-        let group_id = identity.map(|it| it.group_id).or(header.map(|it| it.group_id));
-        let group_id = group_id.ok_or_else(nothing)?;
+        let group_id =
+            identity.map(|source| source.group_id).or(header.map(|source| source.group_id));
+        let group_id = group_id.ok_or_else(not_found)?;
         let (mut first_index, mut last, mut last_commands) = (None, None, Bytes::new());
         let (mut membership, mut bytes) = (None, 0);
-        let mut damages = inspect::inspect(&log, |entry| {
+        let mut corruptions = inspect::inspect(&log, |entry| {
             visit(&entry);
             bytes += entry.body.len() as u64;
             first_index = first_index.or(Some(entry.index));
@@ -79,20 +80,21 @@ impl Survivor {
                 FrameKind::Blank | FrameKind::Placeholder => (),
             }
         })?;
-        if identity.is_some_and(|it| !it.is_member) {
-            let what = "the node was not admitted to its group yet and may lack entries".to_owned();
-            damages.push(Damage {
+        if identity.is_some_and(|identity| !identity.is_member) {
+            let reason =
+                "the node was not admitted to its group yet and may lack entries".to_owned();
+            corruptions.push(Corruption {
                 path: log.clone(),
                 offset: 0,
                 corrupt_bytes: 0,
                 entries: 0..0,
-                what,
+                reason,
             });
         }
         if membership.is_none() {
             // Retention has deleted the last membership entry, so use the snapshot's membership.
-            let newest = snapshot::all_in(&directory.join("snapshots")).pop();
-            membership = newest.and_then(|it| it.manifest.membership?.membership);
+            let newest = snapshot::list_snapshots(&directory.join("snapshots")).pop();
+            membership = newest.and_then(|snapshot| snapshot.manifest.membership?.membership);
         }
         let nodes = membership.unwrap_or_default().nodes;
         let own = nodes.iter().find(|node| match identity {
@@ -103,30 +105,32 @@ impl Survivor {
             directory: directory.to_owned(),
             node_id: own.map_or(0, |own| own.node_id),
             group_id,
-            group_hash: header.map(|it| it.group_hash),
-            members: nodes.iter().map(|it| (it.node_id, it.peer_address.clone())).collect(),
+            group_hash: header.map(|header| header.group_hash),
+            members: nodes.iter().map(|node| (node.node_id, node.peer_address.clone())).collect(),
             first_index: first_index.unwrap_or(0),
             last: last.unwrap_or(LogPosition { term: 0, index: 0 }),
             last_commands,
             bytes,
-            damages,
+            corruptions,
             _lock: lock,
         })
     }
 
     /// Probes the peer `address` of a former member. Returns the reason why the node running there
     /// prevents creating a new group, or `None` if it does not.
-    pub async fn objection(&self, address: &str) -> Option<&'static str> {
-        let has_name = |status: &wire::NodeStatusResponse| {
+    pub async fn find_conflict(&self, address: &str) -> Option<&'static str> {
+        let has_same_name = |status: &wire::NodeStatusResponse| {
             self.group_hash == Some(group::group_hash(&status.cluster, &status.group))
         };
-        match group::ask_status(address).await {
+        match group::fetch_status(address).await {
             Ok(status) if status.group_id == self.group_id => Some("is running in this group"),
-            Ok(status) if status.is_member && has_name(&status) => {
+            Ok(status) if status.is_member && has_same_name(&status) => {
                 Some("belongs to a group that has already replaced this group")
             }
             Ok(_) => None,
-            Err(_) => group::connects(address).await.then_some("does not report its status"),
+            Err(_) => {
+                group::accepts_connections(address).await.then_some("does not report its status")
+            }
         }
     }
 }

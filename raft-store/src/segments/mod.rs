@@ -1,6 +1,6 @@
 //! Fetches log entries from the local disk, the object store or a peer.
 //!
-//! [`Segments::obtain`] is the only way to read an entry that may be missing locally. Consumers,
+//! [`Segments::fetch`] is the only way to read an entry that may be missing locally. Consumers,
 //! Raft, repair, snapshot catch-up, tiered storage and backups all use it. It returns consecutive
 //! entries or an error, and never skips one. An entry whose loss an operator has accepted is
 //! returned as a placeholder, so callers that copy segments need no special case.
@@ -20,7 +20,7 @@ use bytes::Bytes;
 use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 
-use self::object_store::ObjectStore;
+use self::object_store::TieredStorage;
 pub(crate) use self::peers::Peers;
 use self::repair::Repairs;
 pub(crate) use self::repair::repair_forever;
@@ -36,7 +36,7 @@ use crate::commit_log::format::FrameKind;
 use crate::group::RaftConfig;
 use crate::manifest::State;
 use crate::state::StateStore;
-use crate::state_machine::Shared;
+use crate::state_machine::SharedState;
 
 /// The approximate size of one message of a bulk transfer.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
@@ -44,7 +44,7 @@ pub(crate) const CHUNK_BYTES: usize = 1 << 20;
 /// Consecutive entries, each both decoded and encoded.
 pub(crate) type Frames = Vec<(Frame, Bytes)>;
 
-/// Whether [`Segments::obtain`] may send requests to peers.
+/// Whether [`Segments::fetch`] may send requests to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sources {
     All,
@@ -54,7 +54,7 @@ pub(crate) enum Sources {
 
 /// An error fetching a log entry.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unavailable {
+pub(crate) enum FetchError {
     /// Retention has deleted all entries before this index across the broker group.
     #[error("log entries before index {before} have expired")]
     Expired { before: u64 },
@@ -71,7 +71,7 @@ pub(crate) enum Unavailable {
     Unreachable(String),
 }
 
-impl Unavailable {
+impl FetchError {
     /// Converts to a `ReadError` for the entry at `index`. Only an expired entry maps to `Absent`,
     /// which consumers may skip.
     pub(crate) fn into_read_error(self, index: u64) -> ReadError {
@@ -101,14 +101,14 @@ enum Location {
 }
 
 impl Location {
-    fn of(store: &StateStore, index: u64) -> Self {
+    fn lookup(store: &StateStore, index: u64) -> Self {
         let manifest = store.manifest();
         let before = manifest.first_index();
         if index < before {
             return Self::Expired { before };
         }
         if let Some(lost) = manifest.next_lost(index).filter(|lost| lost.contains(&index)) {
-            let segment_end = manifest.range_of(index).end;
+            let segment_end = manifest.segment_range(index).end;
             return Self::Lost { until: lost.end.min(segment_end), segment_end };
         }
         let remote = manifest.segment(index).filter(|segment| segment.state() == State::Remote);
@@ -121,10 +121,10 @@ impl Location {
 pub(crate) struct Segments {
     pub(crate) log: CommitLog,
     pub(crate) peers: Peers,
-    pub(crate) objects: Arc<ObjectStore>,
+    pub(crate) objects: Arc<TieredStorage>,
     pub(crate) throttle: Arc<Throttle>,
     /// `None` while a starting node has no state store, and therefore no manifest.
-    shared: Option<Arc<Shared>>,
+    shared: Option<Arc<SharedState>>,
     /// The directory in which repairs write replacement files.
     staging: PathBuf,
     repairs: Repairs,
@@ -134,8 +134,8 @@ impl Segments {
     pub(crate) fn new(
         config: &RaftConfig,
         log: &CommitLog,
-        objects: &Arc<ObjectStore>,
-        shared: Option<&Arc<Shared>>,
+        objects: &Arc<TieredStorage>,
+        shared: Option<&Arc<SharedState>>,
     ) -> Arc<Self> {
         let throttle = objects.throttle.clone();
         Arc::new(Self {
@@ -165,24 +165,24 @@ impl Segments {
     /// Returns consecutive entries from the start of `range`, up to about `bytes_max`. The result
     /// is empty only if the range is empty or starts past the end of the log. A missing or corrupt
     /// local copy is repaired in the background.
-    pub(crate) async fn obtain(
+    pub(crate) async fn fetch(
         &self,
         range: Range<u64>,
         bytes_max: usize,
         sources: Sources,
-    ) -> Result<Frames, Unavailable> {
+    ) -> Result<Frames, FetchError> {
         let (index, end) = (range.start, range.end.min(self.log.next_index()));
         let local_error = match self.log.fetch_range(index, end, bytes_max).await {
             Ok(frames) => return Ok(frames),
             Err(error) => error,
         };
-        let location = self.with_store(move |store| Location::of(store, index)).await;
+        let location = self.with_store(move |store| Location::lookup(store, index)).await;
         let object = match location.unwrap_or(Location::Local) {
-            Location::Expired { before } => return Err(Unavailable::Expired { before }),
+            Location::Expired { before } => return Err(FetchError::Expired { before }),
             Location::Lost { until, segment_end } => {
                 let indexes = (index..end.min(until)).take(bytes_max / FRAME_HEADER_BYTES + 1);
                 return Ok(indexes
-                    .map(|it| Frame::placeholder(it, it + 1 == segment_end))
+                    .map(|lost_index| Frame::placeholder(lost_index, lost_index + 1 == segment_end))
                     .collect());
             }
             Location::Remote(object) => Some(object),
@@ -193,19 +193,19 @@ impl Segments {
         };
         let Some(object) = object else {
             let until = local_gap_end(&self.log, index, &local_error).min(end);
-            return self.ask_peers(index..end, sources, until, local_error).await;
+            return self.fetch_from_peers(index..end, sources, until, local_error).await;
         };
         let read = self.objects.read(object, index, self.shared.clone()).await;
         let (until, text) = match read {
-            Ok(frames) => return Ok(first_of(&frames, index..end, bytes_max)),
+            Ok(frames) => return Ok(take_consecutive(&frames, index..end, bytes_max)),
             Err(object_store::ReadFailure::Missing { until, text }) => (until, text),
             Err(object_store::ReadFailure::Unreachable(text)) => {
-                return Err(Unavailable::Unreachable(text));
+                return Err(FetchError::Unreachable(text));
             }
         };
         // Fall back to peers, which keep their files until they have verified the objects.
         let cause = ReadError::Remote(text);
-        let obtained = self.ask_peers(index..end, sources, until.min(end), cause).await;
+        let obtained = self.fetch_from_peers(index..end, sources, until.min(end), cause).await;
         if sources == Sources::All && obtained.is_err() {
             self.repairs.schedule(index);
         }
@@ -214,18 +214,18 @@ impl Segments {
 
     /// Requests `range` from each peer in order. `cause` is the reason why the entries before
     /// `until` are unavailable locally.
-    async fn ask_peers(
+    async fn fetch_from_peers(
         &self,
         range: Range<u64>,
         sources: Sources,
         mut until: u64,
         cause: ReadError,
-    ) -> Result<Frames, Unavailable> {
-        let asks = sources == Sources::All && self.log.can_rejoin();
-        let peers = if asks { self.peers.all() } else { Vec::new() };
-        let mut silent = BTreeSet::from_iter(peers.iter().map(|(node_id, _)| *node_id));
-        let (peer_count, index) = (silent.len(), range.start);
-        let following = if asks { self.following(index).await } else { None };
+    ) -> Result<Frames, FetchError> {
+        let use_peers = sources == Sources::All && self.log.can_rejoin();
+        let peers = if use_peers { self.peers.all() } else { Vec::new() };
+        let mut unreachable_peers = BTreeSet::from_iter(peers.iter().map(|(node_id, _)| *node_id));
+        let (peer_count, index) = (unreachable_peers.len(), range.start);
+        let following = if use_peers { self.following_entry(index).await } else { None };
         let request = wire::ReadLogRequest {
             first_index: index,
             next_index: range.end,
@@ -237,26 +237,26 @@ impl Segments {
             match chunk.and_then(|chunk| Ok((decode_chunk(&chunk, index)?, chunk))) {
                 Ok((frames, _)) if !frames.is_empty() => return Ok(frames),
                 Ok((_, chunk)) if chunk.expired => {
-                    return Err(Unavailable::Expired { before: chunk.first_index });
+                    return Err(FetchError::Expired { before: chunk.first_index });
                 }
                 Ok((_, chunk)) => {
                     until = until.min(chunk.first_index);
-                    silent.remove(&node_id);
+                    unreachable_peers.remove(&node_id);
                 }
                 Err(error) => {
                     tracing::debug!(node_id, address, index, %error, "failed to read from peer")
                 }
             }
         }
-        if peer_count > 0 && silent.len() == peer_count {
+        if peer_count > 0 && unreachable_peers.len() == peer_count {
             let text = format!(
                 "failed to read log entry {index} locally ({cause}), and no peer is reachable"
             );
-            return Err(Unavailable::Unreachable(text));
+            return Err(FetchError::Unreachable(text));
         }
-        Err(Unavailable::Missing {
+        Err(FetchError::Missing {
             until: until.max(index + 1),
-            is_confirmed: silent.is_empty(),
+            is_confirmed: unreachable_peers.is_empty(),
             cause,
         })
     }
@@ -264,13 +264,16 @@ impl Segments {
     /// Returns a local entry that follows `index`, unless `index` is applied. By the Log Matching
     /// Property (Raft thesis, section 3.5), a peer with that entry has the same preceding entries
     /// and can serve them without knowing that they are committed.
-    async fn following(&self, index: u64) -> Option<wire::LogId> {
+    async fn following_entry(&self, index: u64) -> Option<wire::LogId> {
         if index < self.applied_next() {
             return None;
         }
         let log = self.log.clone();
-        let read =
-            move || log.file_after(index).and_then(|it| log.position(it).ok()).or(log.last());
+        let read = move || {
+            log.file_after(index)
+                .and_then(|first_index| log.position(first_index).ok())
+                .or(log.last())
+        };
         task::spawn_blocking(read).await.ok()?.map(wire::LogId::from)
     }
 
@@ -282,26 +285,31 @@ impl Segments {
         committed_next: u64,
     ) -> io::Result<wire::LogChunk> {
         let (index, mut end) = (request.first_index, committed_next);
-        let is_elsewhere = move |store: &_| !matches!(Location::of(store, index), Location::Local);
-        if request.only_local && self.with_store(is_elsewhere).await == Some(true) {
+        let is_not_local =
+            move |store: &_| !matches!(Location::lookup(store, index), Location::Local);
+        if request.only_local && self.with_store(is_not_local).await == Some(true) {
             return Ok(expired_chunk(index + 1));
         }
         if let Some(following) = request.following.map(LogPosition::from) {
-            let own =
+            let local =
                 self.log.fetch_range(following.index, following.index.saturating_add(1), 0).await;
-            if own.is_ok_and(|own| own.first().is_some_and(|(it, _)| it.term == following.term)) {
+            if local.is_ok_and(|local| {
+                local.first().is_some_and(|(frame, _)| frame.term == following.term)
+            }) {
                 end = end.max(following.index + 1);
             }
         }
         let range = request.first_index..request.next_index.min(end);
-        let mut frames = match self.obtain(range, CHUNK_BYTES, Sources::NoPeers).await {
+        let mut frames = match self.fetch(range, CHUNK_BYTES, Sources::NoPeers).await {
             Ok(frames) => frames,
-            Err(Unavailable::Expired { before }) => return Ok(expired_chunk(before)),
-            Err(Unavailable::Missing { until, .. }) => return Ok(empty_chunk(until)),
-            Err(Unavailable::Unreachable(text)) => return Err(io::Error::other(text)),
+            Err(FetchError::Expired { before }) => return Ok(expired_chunk(before)),
+            Err(FetchError::Missing { until, .. }) => return Ok(empty_chunk(until)),
+            Err(FetchError::Unreachable(text)) => return Err(io::Error::other(text)),
         };
         // Omit placeholders: a peer that has not applied the loss would mistake them for entries.
-        if let Some(lost) = frames.iter().position(|(it, _)| it.kind == FrameKind::Placeholder) {
+        if let Some(lost) =
+            frames.iter().position(|(frame, _)| frame.kind == FrameKind::Placeholder)
+        {
             let until = frames[lost].0.index + 1;
             frames.truncate(lost);
             if frames.is_empty() {
@@ -310,12 +318,12 @@ impl Segments {
         }
         Ok(match frames.is_empty() {
             true => empty_chunk(request.next_index),
-            false => self.chunk_of(&frames).await,
+            false => self.throttled_chunk(&frames).await,
         })
     }
 
     /// Waits for the rate limit and packs `frames` into a `LogChunk`.
-    pub(crate) async fn chunk_of(&self, frames: &[(Frame, Bytes)]) -> wire::LogChunk {
+    pub(crate) async fn throttled_chunk(&self, frames: &[(Frame, Bytes)]) -> wire::LogChunk {
         let first_index = frames.first().map_or(0, |(frame, _)| frame.index);
         let frames = Bytes::from(concat(frames));
         self.throttle.acquire(frames.len() as u64).await;
@@ -360,13 +368,13 @@ fn local_gap_end(log: &CommitLog, index: u64, error: &ReadError) -> u64 {
 }
 
 /// Returns the consecutive frames from the start of `range`, up to about `bytes_max`.
-fn first_of(frames: &[(Frame, Bytes)], range: Range<u64>, bytes_max: usize) -> Frames {
+fn take_consecutive(frames: &[(Frame, Bytes)], range: Range<u64>, bytes_max: usize) -> Frames {
     let rest = &frames[frames.partition_point(|(frame, _)| frame.index < range.start)..];
     let mut bytes = 0;
     let wanted = rest.iter().zip(range).take_while(|((frame, raw), index)| {
-        let has_room = bytes == 0 || bytes < bytes_max;
+        let fits = bytes == 0 || bytes < bytes_max;
         bytes += raw.len();
-        has_room && frame.index == *index
+        fits && frame.index == *index
     });
     wanted.map(|(frame, _)| frame.clone()).collect()
 }

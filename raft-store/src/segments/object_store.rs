@@ -22,14 +22,14 @@ use super::Throttle;
 use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
 use crate::manifest::Manifest;
-use crate::objects::Objects;
-use crate::objects::name_of;
-use crate::state_machine::Shared;
+use crate::objects::ObjectStore;
+use crate::objects::object_name;
+use crate::state_machine::SharedState;
 
 /// The target size of an object, exceeded by its last entry. Any read downloads a whole object.
 pub(crate) const OBJECT_BYTES: usize = 4 << 20;
 /// The maximum number of objects to prefetch.
-const AHEAD_MAX: usize = 8;
+const PREFETCH_MAX: usize = 8;
 /// The maximum number of concurrent requests to the store. Each occupies a thread.
 const REQUESTS_MAX: usize = 16;
 /// The timeout for checking that an object exists.
@@ -37,8 +37,8 @@ const FIND_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum time from the start of a failed download to its retry.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The time for which a failure is reported if the operation is not retried.
-const FAILURE_KEPT: Duration = Duration::from_secs(600);
-pub(crate) const NOT_NAMED: &str =
+const FAILURE_TTL: Duration = Duration::from_secs(600);
+pub(crate) const NOT_CONFIGURED: &str =
     "older messages are in an object store, but tier_to is not set";
 
 /// A shared download that yields the intact frames of an object.
@@ -78,13 +78,13 @@ impl Operation {
 }
 
 /// The tiered storage client, with its cache and request limits.
-pub(crate) struct ObjectStore {
+pub(crate) struct TieredStorage {
     /// `None` if no object store is configured.
-    objects: Option<Arc<Objects>>,
+    objects: Option<Arc<ObjectStore>>,
     pub(super) throttle: Arc<Throttle>,
     cache_bytes_max: u64,
     /// Downloads, keyed by group id and first index.
-    cache: Mutex<LruCache<(u64, u64), Cached>>,
+    cache: Mutex<LruCache<(u64, u64), CacheEntry>>,
     /// Listed objects, keyed by the index after their last entry. A node whose state store is older
     /// than its log needs them before they appear in its manifest.
     discovered: Mutex<BTreeMap<u64, StoredObject>>,
@@ -94,32 +94,32 @@ pub(crate) struct ObjectStore {
 }
 
 /// A cached or in-flight download.
-struct Cached {
+struct CacheEntry {
     object: StoredObject,
-    begun: Instant,
+    started: Instant,
     /// Whether a reader has requested the object, as opposed to only prefetching it.
     is_read: bool,
     frames: Fetch,
 }
 
-impl Cached {
+impl CacheEntry {
     fn is_usable(&self) -> bool {
         let count = (self.object.next_index - self.object.first_index) as usize;
-        let is_whole =
-            |read: &Result<Arc<Frames>, _>| read.as_ref().is_ok_and(|it| it.len() == count);
-        self.frames.peek().is_none_or(is_whole) || self.begun.elapsed() < RETRY_AFTER
+        let is_complete =
+            |read: &Result<Arc<Frames>, _>| read.as_ref().is_ok_and(|frames| frames.len() == count);
+        self.frames.peek().is_none_or(is_complete) || self.started.elapsed() < RETRY_AFTER
     }
 }
 
-impl ObjectStore {
-    /// Creates a client for the store at `place` without sending a request; see [`Objects::open`].
+impl TieredStorage {
+    /// Creates a client for the store at `place` without sending a request; see [`ObjectStore::open`].
     pub(crate) fn new(
-        place: Option<&str>,
+        url: Option<&str>,
         cache_bytes_max: u64,
         throttle: Throttle,
     ) -> io::Result<Self> {
         Ok(Self {
-            objects: place.map(Objects::open).transpose()?.map(Arc::new),
+            objects: url.map(ObjectStore::open).transpose()?.map(Arc::new),
             throttle: Arc::new(throttle),
             cache_bytes_max,
             cache: Mutex::new(LruCache::unbounded()),
@@ -134,11 +134,12 @@ impl ObjectStore {
         self.cache.lock().iter().map(|(_, cached)| cached.object.bytes).sum()
     }
 
-    /// Returns the most recent failure among the operations that match `is_meant`.
-    pub(crate) fn failure(&self, is_meant: impl Fn(Operation) -> bool) -> Option<String> {
+    /// Returns the most recent failure among the operations that match `predicate`.
+    pub(crate) fn failure(&self, predicate: impl Fn(Operation) -> bool) -> Option<String> {
         let failures = self.failures.lock();
-        let meant = failures.iter().filter(|(operation, _)| is_meant(**operation));
-        let recent = meant.map(|(_, it)| it).filter(|(at, _)| at.elapsed() < FAILURE_KEPT);
+        let matching = failures.iter().filter(|(operation, _)| predicate(**operation));
+        let recent =
+            matching.map(|(_, failure)| failure).filter(|(at, _)| at.elapsed() < FAILURE_TTL);
         recent.max_by_key(|(at, _)| *at).map(|(_, text)| text.clone())
     }
 
@@ -148,7 +149,7 @@ impl ObjectStore {
         self: &Arc<Self>,
         object: StoredObject,
         index: u64,
-        shared: Option<Arc<Shared>>,
+        shared: Option<Arc<SharedState>>,
     ) -> Result<Arc<Frames>, ReadFailure> {
         let (fetch, is_sequential) = self.fetch(object, true);
         if let Some(shared) = shared.filter(|_| is_sequential) {
@@ -163,8 +164,8 @@ impl ObjectStore {
             until => {
                 let text = format!(
                     "log entry {index} is corrupt in {} in {}",
-                    name_of(&object),
-                    self.place()
+                    object_name(&object),
+                    self.url()
                 );
                 Err(ReadFailure::Missing { until, text })
             }
@@ -175,7 +176,7 @@ impl ObjectStore {
     /// positions do not evict each other's prefetched objects.
     fn prefetch(self: &Arc<Self>, objects: Vec<StoredObject>) {
         for object in objects {
-            let unread = |cached: &Cached| if cached.is_read { 0 } else { cached.object.bytes };
+            let unread = |cached: &CacheEntry| if cached.is_read { 0 } else { cached.object.bytes };
             let unread: u64 = self.cache.lock().iter().map(|(_, cached)| unread(cached)).sum();
             if unread + object.bytes > self.cache_bytes_max / 2 {
                 return;
@@ -188,38 +189,42 @@ impl ObjectStore {
     /// sequential: the first read of an object whose predecessor was read.
     fn fetch(self: &Arc<Self>, object: StoredObject, is_read: bool) -> (Fetch, bool) {
         let (mut cache, key) = (self.cache.lock(), (object.group_id, object.first_index));
-        let (frames, is_first) =
-            match cache.get_mut(&key).filter(|it| it.object == object && it.is_usable()) {
-                Some(known) => {
-                    let is_first = is_read && !known.is_read;
-                    known.is_read |= is_read;
-                    (known.frames.clone(), is_first)
+        let (frames, is_first) = match cache
+            .get_mut(&key)
+            .filter(|cached| cached.object == object && cached.is_usable())
+        {
+            Some(cached) => {
+                let is_first = is_read && !cached.is_read;
+                cached.is_read |= is_read;
+                (cached.frames.clone(), is_first)
+            }
+            None => {
+                let frames = self.clone().download(object).boxed().shared();
+                // Spawn the download so that it progresses even if no reader awaits it.
+                task::spawn(frames.clone());
+                cache.put(
+                    key,
+                    CacheEntry { object, started: Instant::now(), is_read, frames: frames.clone() },
+                );
+                let mut sum: u64 = cache.iter().map(|(_, cached)| cached.object.bytes).sum();
+                while sum > self.cache_bytes_max && cache.len() > 1 {
+                    sum -= cache.pop_lru().map_or(sum, |(_, oldest)| oldest.object.bytes);
                 }
-                None => {
-                    let frames = self.clone().download(object).boxed().shared();
-                    // Spawn the download so that it progresses even if no reader awaits it.
-                    task::spawn(frames.clone());
-                    cache.put(
-                        key,
-                        Cached { object, begun: Instant::now(), is_read, frames: frames.clone() },
-                    );
-                    let mut sum: u64 = cache.iter().map(|(_, cached)| cached.object.bytes).sum();
-                    while sum > self.cache_bytes_max && cache.len() > 1 {
-                        sum -= cache.pop_lru().map_or(sum, |(_, oldest)| oldest.object.bytes);
-                    }
-                    (frames, is_read)
-                }
-            };
-        let precedes = |it: &Cached| it.is_read && it.object.next_index == object.first_index;
+                (frames, is_read)
+            }
+        };
+        let precedes =
+            |cached: &CacheEntry| cached.is_read && cached.object.next_index == object.first_index;
         (frames, is_first && cache.iter().any(|(_, cached)| precedes(cached)))
     }
 
     async fn download(self: Arc<Self>, object: StoredObject) -> Result<Arc<Frames>, ReadFailure> {
-        let name = name_of(&object);
-        let read = move |objects: Arc<Objects>| async move {
+        let name = object_name(&object);
+        let read = move |objects: Arc<ObjectStore>| async move {
             // Include the name, which an operator needs to restore the object.
-            let named = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
-            let bytes = objects.read(&name).await.map_err(named)?;
+            let add_name =
+                |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+            let bytes = objects.read(&name).await.map_err(add_name)?;
             Ok((bytes.len() as u64, format::salvage(&bytes.into(), object.first_index)))
         };
         let (bytes, mut frames) =
@@ -229,7 +234,9 @@ impl ObjectStore {
                 }
                 _ => ReadFailure::Unreachable(error.to_string()),
             })?;
-        frames.retain(|(it, _)| it.kind != FrameKind::Placeholder && it.index < object.next_index);
+        frames.retain(|(frame, _)| {
+            frame.kind != FrameKind::Placeholder && frame.index < object.next_index
+        });
         metrics::counter!("raftmq_tier_read_bytes_total").increment(bytes);
         self.throttle.acquire(bytes).await;
         Ok(Arc::new(frames))
@@ -242,20 +249,20 @@ impl ObjectStore {
         content: bytes::Bytes,
     ) -> io::Result<()> {
         self.throttle.acquire(object.bytes).await;
-        let write = move |objects: Arc<Objects>| async move {
-            objects.write(&name_of(&object), &content).await
+        let write = move |objects: Arc<ObjectStore>| async move {
+            objects.write(&object_name(&object), &content).await
         };
         self.request(Operation::Write, write).await
     }
 
     /// Reads `object` back and compares it with `content`, because it will become the only copy.
-    pub(crate) async fn check(
+    pub(crate) async fn verify(
         &self,
         object: StoredObject,
         content: bytes::Bytes,
     ) -> io::Result<()> {
-        let name = name_of(&object);
-        let check = move |objects: Arc<Objects>| async move {
+        let name = object_name(&object);
+        let check = move |objects: Arc<ObjectStore>| async move {
             match objects.read(&name).await? == content {
                 true => Ok(()),
                 false => Err(io::Error::other(format!("{name} differs from the uploaded data"))),
@@ -268,16 +275,17 @@ impl ObjectStore {
 
     /// Deletes `object`, if it exists.
     pub(crate) async fn delete(&self, object: StoredObject) -> io::Result<()> {
-        let delete =
-            move |objects: Arc<Objects>| async move { objects.delete(&name_of(&object)).await };
+        let delete = move |objects: Arc<ObjectStore>| async move {
+            objects.delete(&object_name(&object)).await
+        };
         self.request(Operation::Delete, delete).await
     }
 
     /// Checks that `object` is visible to this node and has the expected size.
-    pub(crate) async fn find(&self, object: StoredObject) -> io::Result<()> {
-        let (name, bytes) = (name_of(&object), object.bytes);
-        let find = move |objects: Arc<Objects>| async move {
-            match objects.has(&name, bytes).await? {
+    pub(crate) async fn check_exists(&self, object: StoredObject) -> io::Result<()> {
+        let (name, bytes) = (object_name(&object), object.bytes);
+        let find = move |objects: Arc<ObjectStore>| async move {
+            match objects.exists_with_size(&name, bytes).await? {
                 true => Ok(()),
                 false => Err(io::Error::other(format!(
                     "this node does not see {name} with {bytes} bytes; mount the object store or \
@@ -286,7 +294,9 @@ impl ObjectStore {
             }
         };
         let found = tokio::time::timeout(FIND_TIMEOUT, self.request(Operation::Find, find)).await;
-        found.unwrap_or_else(|_| self.record(Operation::Find, Err(io::Error::other(self.slow()))))
+        found.unwrap_or_else(|_| {
+            self.record(Operation::Find, Err(io::Error::other(self.timeout_message())))
+        })
     }
 
     /// Lists the objects of a group, without their sizes. Failures are not reported in the node
@@ -321,7 +331,7 @@ impl ObjectStore {
     async fn request<T, F>(
         &self,
         operation: Operation,
-        work: impl FnOnce(Arc<Objects>) -> F,
+        work: impl FnOnce(Arc<ObjectStore>) -> F,
     ) -> io::Result<T>
     where
         T: Send + 'static,
@@ -329,12 +339,12 @@ impl ObjectStore {
     {
         let result = match self.objects.clone() {
             Some(objects) => self.run(&objects, work(objects.clone())).await.map_err(|error| {
-                let (place, done) = (self.place(), operation.participle());
+                let (url, done) = (self.url(), operation.participle());
                 let text =
-                    format!("older messages could not be {done} in object store {place}: {error}");
+                    format!("older messages could not be {done} in object store {url}: {error}");
                 io::Error::new(error.kind(), text)
             }),
-            None => Err(io::Error::other(NOT_NAMED)),
+            None => Err(io::Error::other(NOT_CONFIGURED)),
         };
         self.record(operation, result)
     }
@@ -352,14 +362,14 @@ impl ObjectStore {
     }
 
     /// Clears the read failure after an operator has accepted the loss.
-    pub(crate) fn forget_read_failure(&self) {
+    pub(crate) fn clear_read_failure(&self) {
         self.failures.lock().remove(&Operation::Read);
     }
 
     /// Runs `work` on a transfer thread, within the concurrency limit. Fails if progress stalls.
     async fn run<T: Send + 'static>(
         &self,
-        objects: &Objects,
+        objects: &ObjectStore,
         work: impl Future<Output = io::Result<T>> + Send + 'static,
     ) -> io::Result<T> {
         let requests = self.requests.clone();
@@ -372,15 +382,15 @@ impl ObjectStore {
             };
             task::spawn_transfer(work).await.map_err(io::Error::other)?
         };
-        objects.while_moving(running).await?
+        objects.with_progress_timeout(running).await?
     }
 
-    pub(crate) fn slow(&self) -> String {
-        format!("older messages are in {}, which is slow to respond", self.place())
+    pub(crate) fn timeout_message(&self) -> String {
+        format!("older messages are in {}, which is slow to respond", self.url())
     }
 
-    fn place(&self) -> &str {
-        self.objects.as_ref().map_or("an object store", |objects| objects.place())
+    fn url(&self) -> &str {
+        self.objects.as_ref().map_or("an object store", |objects| objects.location())
     }
 }
 
@@ -389,10 +399,12 @@ fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObje
     let mut ahead = Vec::new();
     manifest.scan(object.next_index, |segment| {
         let continues = !segment.objects.is_empty();
-        ahead.extend(segment.objects.into_iter().filter(|it| it.first_index >= object.next_index));
-        continues && ahead.len() < AHEAD_MAX
+        ahead.extend(
+            segment.objects.into_iter().filter(|later| later.first_index >= object.next_index),
+        );
+        continues && ahead.len() < PREFETCH_MAX
     });
-    ahead.truncate(AHEAD_MAX);
+    ahead.truncate(PREFETCH_MAX);
     ahead
 }
 
@@ -406,9 +418,9 @@ mod tests {
 
     const OBJECTS: u64 = 20;
 
-    fn open(place: &std::path::Path, cache_bytes_max: u64) -> Arc<ObjectStore> {
+    fn open(directory: &std::path::Path, cache_bytes_max: u64) -> Arc<TieredStorage> {
         let throttle = Throttle::new(Arc::default());
-        Arc::new(ObjectStore::new(place.to_str(), cache_bytes_max, throttle).unwrap())
+        Arc::new(TieredStorage::new(directory.to_str(), cache_bytes_max, throttle).unwrap())
     }
 
     /// Returns the object that holds `index`. Every test object has two entries.
@@ -428,10 +440,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sequential_reader_finds_the_next_objects_prefetched_up_to_a_limit() {
+    async fn sequential_reads_prefetch_up_to_half_of_the_cache() {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&directory.path().join("objects"), 12 * OBJECT_BYTES as u64);
-        let shared = Arc::new(Shared::open(&directory.path().join("state")).unwrap());
+        let shared = Arc::new(SharedState::open(&directory.path().join("state")).unwrap());
         let objects = Vec::from_iter((0..OBJECTS).map(|number| object(number * 2)));
         for object in &objects {
             store.write(*object, content(object.first_index).into()).await.unwrap();
@@ -469,7 +481,7 @@ mod tests {
         let Err(ReadFailure::Missing { until: 4, text }) = read(2).await else {
             panic!("the object must be missing")
         };
-        assert!(text.contains(&name_of(&object(2))), "{text}");
+        assert!(text.contains(&object_name(&object(2))), "{text}");
     }
 
     /// Otherwise a full disk would wait for uploads that keep failing, and sends would be rejected.
@@ -480,7 +492,10 @@ mod tests {
         let full = |_| async { Err::<(), _>(io::Error::other("full")) };
         let error = store.request(Operation::Write, full).await.unwrap_err();
         store.request(Operation::Read, |_| async { Ok(()) }).await.unwrap();
-        assert_eq!(store.failure(|it| it == Operation::Write), Some(error.to_string()));
+        assert_eq!(
+            store.failure(|operation| operation == Operation::Write),
+            Some(error.to_string())
+        );
         store.request(Operation::Write, |_| async { Ok(()) }).await.unwrap();
         assert_eq!(store.failure(|_| true), None);
     }
@@ -490,7 +505,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = open(directory.path(), 0);
         let _all = store.requests.acquire_many(REQUESTS_MAX as u32).await.unwrap();
-        let error = store.find(object(0)).await.unwrap_err();
-        assert_eq!(store.failure(|it| it == Operation::Find), Some(error.to_string()));
+        let error = store.check_exists(object(0)).await.unwrap_err();
+        assert_eq!(
+            store.failure(|operation| operation == Operation::Find),
+            Some(error.to_string())
+        );
     }
 }

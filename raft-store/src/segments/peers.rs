@@ -16,12 +16,12 @@ use tonic::Status;
 use super::Throttle;
 use crate::commit_log::CommitLog;
 use crate::group::RaftConfig;
-use crate::group::has_room_for;
+use crate::group::has_space_for;
 use crate::network;
-use crate::network::Addressee;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::network::RaftClient;
-use crate::state_machine::Shared;
+use crate::network::TargetIdentity;
+use crate::state_machine::SharedState;
 use crate::types::NodeId;
 
 /// The timeout for the next chunk from a peer, excluding the delay caused by the rate limit.
@@ -49,7 +49,7 @@ pub(crate) struct Peers {
     node_id: NodeId,
     configured: Vec<(NodeId, String)>,
     directory: PathBuf,
-    shared: Option<Arc<Shared>>,
+    shared: Option<Arc<SharedState>>,
     throttle: Arc<Throttle>,
     /// Connections, keyed by group id and address.
     clients: Mutex<BTreeMap<(u64, String), RaftClient>>,
@@ -62,7 +62,7 @@ impl Peers {
     pub(super) fn new(
         config: &RaftConfig,
         log: CommitLog,
-        shared: Option<Arc<Shared>>,
+        shared: Option<Arc<SharedState>>,
         throttle: Arc<Throttle>,
     ) -> Self {
         let (node_id, configured) = (config.node_id, config.members.clone());
@@ -78,7 +78,7 @@ impl Peers {
         let recorded = recorded.unwrap_or_default();
         let membership = recorded.membership();
         let mut peers =
-            Vec::from_iter(membership.nodes().map(|(id, it)| (*id, it.peer_address.clone())));
+            Vec::from_iter(membership.nodes().map(|(id, node)| (*id, node.peer_address.clone())));
         let is_member =
             |id: &NodeId| membership.nodes().next().is_none() || membership.get_node(id).is_some();
         peers.extend(self.configured.iter().filter(|(id, _)| is_member(id)).cloned());
@@ -92,13 +92,13 @@ impl Peers {
     /// Returns a client that accepts any node of this group at `address`.
     pub(crate) fn client(&self, address: &str) -> RaftClient {
         let group_id = self.log.identity().group_id;
-        let connect = || network::client(Addressee::any_of(group_id), address);
+        let connect = || network::client(TargetIdentity::any_in_group(group_id), address);
         self.clients.lock().entry((group_id, address.to_owned())).or_insert_with(connect).clone()
     }
 
     /// Awaits a peer's response or next chunk with a timeout, so that the caller can try another
     /// peer if this peer's disk hangs.
-    pub(crate) async fn response<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         next: impl Future<Output = Result<T, Status>>,
     ) -> io::Result<T> {
@@ -118,7 +118,7 @@ impl Peers {
         // Prefer another peer up front, in case the caller cancels before the response arrives.
         let others = self.all().into_iter().map(|(_, other)| other);
         *self.preferred.lock() = others.rev().find(|other| other != address).unwrap_or_default();
-        let chunk = self.response(self.client(address).read_log(request)).await?.into_inner();
+        let chunk = self.with_timeout(self.client(address).read_log(request)).await?.into_inner();
         if !chunk.frames.is_empty() {
             address.clone_into(&mut self.preferred.lock());
         }
@@ -128,7 +128,7 @@ impl Peers {
     /// Accounts for fetched bytes before they are written. Fails with `StorageFull` if they would
     /// not leave enough free space for votes and new entries.
     pub(crate) fn reserve(&self, bytes: usize) -> io::Result<()> {
-        if !has_room_for(bytes as u64, fs::space(&self.directory)?) {
+        if !has_space_for(bytes as u64, fs::space(&self.directory)?) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is nearly full"));
         }
         self.progress.bytes.fetch_add(bytes as u64, Ordering::Relaxed);

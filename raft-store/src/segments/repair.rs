@@ -1,6 +1,6 @@
 //! Background repair and scrubbing, which keep the local segments consistent with the manifest.
 //!
-//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::obtain`], whether
+//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::fetch`], whether
 //! the cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry
 //! that no source has becomes a placeholder and is retried until it appears or an operator accepts
 //! the loss.
@@ -20,18 +20,18 @@ use raftmq_env::time::Instant;
 use tokio::sync::Notify;
 
 use super::CHUNK_BYTES;
+use super::FetchError;
 use super::Frames;
 use super::Location;
 use super::Segments;
 use super::Sources;
-use super::Unavailable;
-use super::first_of;
+use super::take_consecutive;
 use crate::commit_log::ReadError;
 use crate::commit_log::StagedSegment;
 use crate::commit_log::format::Frame;
 use crate::commit_log::format::FrameError;
 use crate::commit_log::format::FrameKind;
-use crate::files::remove_if_there;
+use crate::files::remove_if_exists;
 use crate::manifest::State;
 
 /// The initial backoff after a failed repair. It doubles up to `BACKOFF_MAX`.
@@ -50,8 +50,8 @@ pub(super) struct Repairs {
     /// Repairs, keyed by the index of an unreadable entry.
     pending: Mutex<BTreeMap<u64, Repair>>,
     /// The numbers of requested and completed comparisons of the files with the manifest.
-    surveys_requested: AtomicU64,
-    surveys_done: AtomicU64,
+    scans_requested: AtomicU64,
+    scans_done: AtomicU64,
     wake: Notify,
 }
 
@@ -75,18 +75,20 @@ struct Missing {
 
 impl Repair {
     fn may_succeed(&self) -> bool {
-        let is_young = self.failed.is_none_or(|(_, backoff)| backoff < BACKOFF_MAX);
-        self.missing.is_empty() || is_young && self.missing.iter().any(|it| !it.is_confirmed)
+        let is_below_max_backoff = self.failed.is_none_or(|(_, backoff)| backoff < BACKOFF_MAX);
+        self.missing.is_empty()
+            || is_below_max_backoff && self.missing.iter().any(|missing| !missing.is_confirmed)
     }
 }
 
 impl Repairs {
     pub(super) fn schedule(&self, index: u64) {
         let mut pending = self.pending.lock();
-        let is_known = pending.range(..=index).next_back().is_some_and(|(first, repair)| {
-            *first == index || repair.missing.last().is_some_and(|it| index < it.entries.end)
+        let is_scheduled = pending.range(..=index).next_back().is_some_and(|(first, repair)| {
+            *first == index
+                || repair.missing.last().is_some_and(|missing| index < missing.entries.end)
         });
-        if !is_known && pending.len() < SCHEDULED_MAX {
+        if !is_scheduled && pending.len() < SCHEDULED_MAX {
             pending.insert(index, Repair::default());
             self.wake.notify_one();
         }
@@ -97,21 +99,26 @@ impl Repairs {
         let is_due =
             |repair: &Repair| repair.failed.is_none_or(|(at, backoff)| at.elapsed() >= backoff);
         let pending = self.pending.lock();
-        pending.iter().find(|(_, repair)| is_due(repair)).map(|(index, it)| (*index, it.clone()))
+        pending
+            .iter()
+            .find(|(_, repair)| is_due(repair))
+            .map(|(index, repair)| (*index, repair.clone()))
     }
 }
 
 impl Segments {
     /// Wakes the repair task to compare all files with the manifest and retry every repair.
-    pub(crate) fn request_survey(&self) {
-        self.repairs.surveys_requested.fetch_add(1, Ordering::AcqRel);
+    pub(crate) fn request_scan(&self) {
+        self.repairs.scans_requested.fetch_add(1, Ordering::AcqRel);
         self.repairs.wake.notify_one();
     }
 
     /// Returns whether missing entries may still arrive. Entries that no reachable peer has count
     /// only for about a minute, so that a dead node can be replaced.
     pub(crate) fn is_fetching(&self) -> bool {
-        let Repairs { surveys_requested, surveys_done, pending, .. } = &self.repairs;
+        let Repairs {
+            scans_requested: surveys_requested, scans_done: surveys_done, pending, ..
+        } = &self.repairs;
         surveys_done.load(Ordering::Acquire) < surveys_requested.load(Ordering::Acquire)
             || pending.lock().values().any(Repair::may_succeed)
     }
@@ -125,13 +132,20 @@ impl Segments {
     pub(crate) fn unavailable(&self) -> Vec<Range<u64>> {
         let pending = self.repairs.pending.lock();
         let missing = pending.values().flat_map(|repair| &repair.missing);
-        missing.filter(|it| it.is_confirmed).map(|it| it.entries.clone()).collect()
+        missing
+            .filter(|missing| missing.is_confirmed)
+            .map(|missing| missing.entries.clone())
+            .collect()
     }
 
     /// Returns the index after the last entry that no reachable source had.
     pub(crate) fn missing_end(&self) -> u64 {
         let pending = self.repairs.pending.lock();
-        pending.values().filter_map(|it| Some(it.missing.last()?.entries.end)).max().unwrap_or(0)
+        pending
+            .values()
+            .filter_map(|repair| Some(repair.missing.last()?.entries.end))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Schedules a repair, which determines whether any source has the entry at `index`.
@@ -140,10 +154,10 @@ impl Segments {
     }
 
     /// Describes failed repairs for the node status.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn failure_summary(&self) -> Option<String> {
         let unavailable = self.unavailable();
         if let Some(first) = unavailable.first() {
-            let count: u64 = unavailable.iter().map(|it| it.end - it.start).sum();
+            let count: u64 = unavailable.iter().map(|range| range.end - range.start).sum();
             return Some(format!(
                 "{count} log entries, the first at index {}, are corrupt or missing on every node \
                  and in the object store; see `raftmq cluster losses`",
@@ -160,14 +174,14 @@ impl Segments {
     }
 
     /// Schedules a repair for each local segment that the files do not cover.
-    async fn survey(&self) {
+    async fn scan(&self) {
         let log = self.log.clone();
         let gaps = self.with_store(move |store| {
             let (applied, mut wanted) = (store.applied(), Vec::new());
             let open = applied.open_segment;
-            store.manifest().scan(0, |it| {
-                if it.state() == State::Local {
-                    wanted.push((it.first_index..it.next_index, it.bytes));
+            store.manifest().scan(0, |segment| {
+                if segment.state() == State::Local {
+                    wanted.push((segment.first_index..segment.next_index, segment.bytes));
                 }
                 true
             });
@@ -187,8 +201,9 @@ impl Segments {
     /// Attempts to repair the file, or verify the object, that should hold `index`. Returns the
     /// range covered and the entries in it that no source had.
     async fn repair(&self, index: u64) -> io::Result<(Range<u64>, Vec<Missing>)> {
-        let locate =
-            move |store: &_| (Location::of(store, index), store.manifest().range_of(index));
+        let locate = move |store: &_| {
+            (Location::lookup(store, index), store.manifest().segment_range(index))
+        };
         let located = self.with_store(locate).await;
         let (location, segment) =
             located.ok_or_else(|| io::Error::other("the node is stopping"))?;
@@ -216,7 +231,7 @@ impl Segments {
         let missing = self.replace(entries.clone(), segment.end).await;
         // Free the disk space of leftover staging files, which new entries may need.
         let staging = self.staging.clone();
-        task::spawn_blocking(move || remove_if_there(&staging)).await??;
+        task::spawn_blocking(move || remove_if_exists(&staging)).await??;
         let is_corrupt = matches!(error, ReadError::Corrupt { error, .. } if !matches!(error, FrameError::Missing { .. }));
         if is_corrupt && missing.as_ref().is_ok_and(Vec::is_empty) {
             metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
@@ -228,18 +243,18 @@ impl Segments {
     /// Rebuilds the file for `entries`, and installs it if it is complete or gained entries.
     async fn replace(&self, entries: Range<u64>, segment_end: u64) -> io::Result<Vec<Missing>> {
         let (log, staging, first_index) = (self.log.clone(), self.staging.clone(), entries.start);
-        let (own, staged) = task::spawn_blocking(move || {
+        let (salvaged, staged) = task::spawn_blocking(move || {
             fs::create_dir_all(&staging)?;
             io::Result::Ok((log.salvage(first_index), Arc::new(log.stage(&staging, first_index)?)))
         })
         .await??;
         let (count, missing) =
-            self.copy(entries.clone(), &own, Some((&staged, segment_end))).await?;
-        if missing.is_empty() || count > own.len() {
+            self.copy(entries.clone(), &salvaged, Some((&staged, segment_end))).await?;
+        if missing.is_empty() || count > salvaged.len() {
             let staged = Arc::into_inner(staged).expect("all staged writes have finished");
             let first_missing = missing.first().map(|missing| missing.entries.start);
             let finish = move || {
-                staged.fill(entries.end, segment_end)?;
+                staged.fill_placeholders(entries.end, segment_end)?;
                 first_missing.map(|index| staged.mark_incomplete(index)).transpose()?;
                 staged.finish()
             };
@@ -259,14 +274,16 @@ impl Segments {
     ) -> io::Result<(usize, Vec<Missing>)> {
         let (mut next, mut count, mut missing) = (entries.start, 0, Vec::<Missing>::new());
         while next < entries.end {
-            let frames = match self.obtain(next..entries.end, CHUNK_BYTES, Sources::All).await {
+            let frames = match self.fetch(next..entries.end, CHUNK_BYTES, Sources::All).await {
                 Ok(frames) if frames.is_empty() => {
                     return Err(io::Error::other("the log was truncated"));
                 }
                 Ok(frames) => frames,
-                Err(Unavailable::Missing { until, is_confirmed, .. }) => {
-                    let later = salvaged.partition_point(|(it, _): &(Frame, _)| it.index < next);
-                    let until = salvaged.get(later).map_or(until, |(it, _)| it.index.min(until));
+                Err(FetchError::Missing { until, is_confirmed, .. }) => {
+                    let later =
+                        salvaged.partition_point(|(frame, _): &(Frame, _)| frame.index < next);
+                    let until =
+                        salvaged.get(later).map_or(until, |(frame, _)| frame.index.min(until));
                     match missing.last_mut() {
                         _ if until == next => (),
                         Some(last)
@@ -277,19 +294,20 @@ impl Segments {
                         _ => missing.push(Missing { entries: next..until, is_confirmed }),
                     }
                     next = until;
-                    first_of(salvaged, next..entries.end, CHUNK_BYTES)
+                    take_consecutive(salvaged, next..entries.end, CHUNK_BYTES)
                 }
                 // If the entries have expired, the local manifest will show that on a later
                 // attempt.
                 Err(error) => return Err(io::Error::other(error)),
             };
             next += frames.len() as u64;
-            count += frames.iter().filter(|(it, _)| it.kind != FrameKind::Placeholder).count();
+            count +=
+                frames.iter().filter(|(frame, _)| frame.kind != FrameKind::Placeholder).count();
             if let Some((staged, segment_end)) = target.filter(|_| !frames.is_empty()) {
                 self.peers.reserve(frames.iter().map(|(_, raw)| raw.len()).sum())?;
                 let staged = staged.clone();
                 let append = move || {
-                    staged.fill(frames[0].0.index, segment_end)?;
+                    staged.fill_placeholders(frames[0].0.index, segment_end)?;
                     staged.append(&frames)
                 };
                 task::spawn_blocking(append).await??;
@@ -303,10 +321,10 @@ impl Segments {
 pub(crate) async fn repair_forever(segments: Arc<Segments>) {
     let repairs = &segments.repairs;
     loop {
-        let requested = repairs.surveys_requested.load(Ordering::Acquire);
-        if repairs.surveys_done.load(Ordering::Acquire) < requested {
-            segments.survey().await;
-            repairs.surveys_done.store(requested, Ordering::Release);
+        let requested = repairs.scans_requested.load(Ordering::Acquire);
+        if repairs.scans_done.load(Ordering::Acquire) < requested {
+            segments.scan().await;
+            repairs.scans_done.store(requested, Ordering::Release);
         }
         let Some((index, last)) = repairs.next() else {
             segments.peers.progress.begin(0);
@@ -322,7 +340,7 @@ pub(crate) async fn repair_forever(segments: Arc<Segments>) {
         match outcome {
             Ok((entries, missing)) => {
                 pending.retain(|scheduled, _| !entries.contains(scheduled));
-                let Some(first) = missing.first().map(|it| it.entries.start) else {
+                let Some(first) = missing.first().map(|missing| missing.entries.start) else {
                     tracing::info!(?entries, "log repair finished");
                     continue;
                 };
@@ -346,7 +364,8 @@ pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
     let mut next = rand::random_range(0..=segments.log.next_index());
     loop {
         let pause = scrub_pause(interval, segments.log.disk_bytes());
-        let Some(file) = segments.log.closed_segments().into_iter().find(|it| it.start >= next)
+        let Some(file) =
+            segments.log.closed_segments().into_iter().find(|range| range.start >= next)
         else {
             next = 0;
             tokio::time::sleep(pause).await;
@@ -358,7 +377,7 @@ pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
             let read = task::spawn_blocking(move || log.read_file(next, end, CHUNK_BYTES)).await;
             next = match read {
                 Ok(Ok(frames)) => next + frames.len() as u64,
-                _ => match segments.with_store(move |store| Location::of(store, next)).await {
+                _ => match segments.with_store(move |store| Location::lookup(store, next)).await {
                     Some(Location::Lost { until, .. }) => until,
                     Some(Location::Local) => {
                         segments.repairs.schedule(next);
@@ -384,7 +403,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_segment_of_a_log_does_not_take_a_week() {
+    fn scrub_pause_is_capped_for_a_small_log() {
         const MIB: u32 = 1 << 20;
         let week = Duration::from_secs(7 * 86_400);
         let time = |mib: u32| scrub_pause(week, u64::from(mib) * u64::from(MIB)) * mib;

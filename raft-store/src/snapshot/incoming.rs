@@ -10,11 +10,11 @@ use prost::Message;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
 
+use super::STATE_DIRECTORY;
 use super::SnapshotFiles;
-use super::TABLES;
 use super::write_manifest;
-use crate::files::remove_file_if_there;
-use crate::files::remove_if_there;
+use crate::files::remove_file_if_exists;
+use crate::files::remove_if_exists;
 use crate::files::write_durably;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
@@ -31,7 +31,7 @@ pub struct Incoming {
 }
 
 /// A fully received snapshot that is not installed yet.
-pub(crate) struct Arrived {
+pub(crate) struct ReceivedSnapshot {
     pub(crate) files: SnapshotFiles,
     /// The local entries before this index match the sender's log.
     pub(crate) keep_before: u64,
@@ -44,7 +44,7 @@ impl Incoming {
     }
 
     /// Returns the fully received snapshot, or `None` if there is none or it is corrupt.
-    pub(crate) fn arrived(&self) -> io::Result<Option<Arrived>> {
+    pub(crate) fn received(&self) -> io::Result<Option<ReceivedSnapshot>> {
         let bytes = match fs::read(self.directory.join(COMPLETE)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -52,17 +52,17 @@ impl Incoming {
         };
         let incoming = wire::IncomingSnapshot::decode(&bytes[..]).ok();
         let incoming = incoming.and_then(|incoming| incoming.verified().ok());
-        let Some(incoming) = incoming.filter(|incoming| self.is_whole(incoming)) else {
+        let Some(incoming) = incoming.filter(|incoming| self.has_all_files(incoming)) else {
             tracing::warn!("received snapshot is corrupt; ignoring it");
             return Ok(None);
         };
         let manifest = incoming.manifest.unwrap_or_default();
         let files = SnapshotFiles::new(self.directory.clone(), manifest);
-        Ok(Some(Arrived { files, keep_before: incoming.keep_before }))
+        Ok(Some(ReceivedSnapshot { files, keep_before: incoming.keep_before }))
     }
 
     /// Returns whether all files of the snapshot still exist.
-    fn is_whole(&self, incoming: &wire::IncomingSnapshot) -> bool {
+    fn has_all_files(&self, incoming: &wire::IncomingSnapshot) -> bool {
         let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
         files.all(|file| self.has(file).unwrap_or(false))
     }
@@ -73,24 +73,24 @@ impl Incoming {
             return Ok(());
         }
         // Delete the marker first, because the next startup trusts it.
-        remove_file_if_there(&self.directory.join(COMPLETE))?;
+        remove_file_if_exists(&self.directory.join(COMPLETE))?;
         File::open(&self.directory)?.sync_all()?;
-        remove_if_there(&self.directory)
+        remove_if_exists(&self.directory)
     }
 
     /// Cancels the installation but keeps the received files for the next attempt.
-    pub(crate) fn reopen(&self) -> io::Result<()> {
-        remove_file_if_there(&self.directory.join(COMPLETE))
+    pub(crate) fn unmark_complete(&self) -> io::Result<()> {
+        remove_file_if_exists(&self.directory.join(COMPLETE))
     }
 
     /// Deletes the received RocksDB files.
-    pub(crate) fn remove_tables(&self) -> io::Result<()> {
-        remove_if_there(&self.directory.join(TABLES))?;
-        fs::create_dir_all(self.directory.join(TABLES))
+    pub(crate) fn remove_state_files(&self) -> io::Result<()> {
+        remove_if_exists(&self.directory.join(STATE_DIRECTORY))?;
+        fs::create_dir_all(self.directory.join(STATE_DIRECTORY))
     }
 
     /// Returns whether the partial download is obsolete for a node that has applied `applied`.
-    pub(crate) fn is_overtaken(&self, applied: u64) -> bool {
+    pub(crate) fn is_obsolete(&self, applied: u64) -> bool {
         // A complete snapshot is being installed, or will be at the next startup.
         if fs::metadata(self.directory.join(COMPLETE)).is_ok() {
             return false;
@@ -105,17 +105,17 @@ impl Incoming {
     /// id.
     pub(crate) fn begin(&self, offer: &wire::SnapshotOffer) -> io::Result<()> {
         let id = format!("{}/{}", offer.source_address, offer.snapshot_id);
-        self.reopen()?;
-        if fs::read_to_string(self.directory.join(ID)).is_ok_and(|known| known == id) {
-            return fs::create_dir_all(self.directory.join(TABLES));
+        self.unmark_complete()?;
+        if fs::read_to_string(self.directory.join(ID)).is_ok_and(|stored| stored == id) {
+            return fs::create_dir_all(self.directory.join(STATE_DIRECTORY));
         }
-        self.remove_tables()?;
+        self.remove_state_files()?;
         write_durably(&self.directory.join(ID), id.as_bytes())
     }
 
     /// Returns whether `file` has been fully received.
     pub(crate) fn has(&self, file: &wire::SnapshotFile) -> io::Result<bool> {
-        let path = self.directory.join(TABLES).join(safe_name(&file.name)?);
+        let path = self.directory.join(STATE_DIRECTORY).join(safe_name(&file.name)?);
         Ok(fs::metadata(path).is_ok_and(|metadata| metadata.len() == file.size_bytes))
     }
 
@@ -125,7 +125,7 @@ impl Incoming {
     }
 
     /// Checks the size of the temporary file `written`, syncs it and gives it the name of `file`.
-    pub(crate) fn complete(&self, file: &wire::SnapshotFile, written: File) -> io::Result<()> {
+    pub(crate) fn finish_file(&self, file: &wire::SnapshotFile, written: File) -> io::Result<()> {
         let length = written.metadata()?.len();
         if length != file.size_bytes {
             let text =
@@ -133,7 +133,7 @@ impl Incoming {
             return Err(io::Error::other(text));
         }
         written.sync_all()?;
-        let path = self.directory.join(TABLES).join(safe_name(&file.name)?);
+        let path = self.directory.join(STATE_DIRECTORY).join(safe_name(&file.name)?);
         fs::rename(self.directory.join(PART), path)
     }
 
@@ -143,7 +143,7 @@ impl Incoming {
         offer: &wire::SnapshotOffer,
         keep_before: u64,
     ) -> io::Result<SnapshotFiles> {
-        File::open(self.directory.join(TABLES))?.sync_all()?;
+        File::open(self.directory.join(STATE_DIRECTORY))?.sync_all()?;
         let snapshot = self.describe(offer)?;
         write_manifest(&self.directory, &snapshot.manifest)?;
         let complete = wire::IncomingSnapshot {
@@ -151,7 +151,7 @@ impl Incoming {
             keep_before,
             crc32c: 0,
         };
-        write_durably(&self.directory.join(COMPLETE), &complete.sealed().encode_to_vec())?;
+        write_durably(&self.directory.join(COMPLETE), &complete.with_checksum().encode_to_vec())?;
         Ok(snapshot)
     }
 
@@ -185,35 +185,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_has_arrived_is_needed_until_the_log_is_as_far() {
+    fn partial_snapshot_is_obsolete_once_its_index_is_applied() {
         let directory = tempfile::tempdir().unwrap();
         let incoming = Incoming::new(directory.path().join("incoming"));
-        assert!(!incoming.is_overtaken(u64::MAX), "nothing has been received");
+        assert!(!incoming.is_obsolete(u64::MAX), "nothing has been received");
         let last_log_id = Some(wire::LogId { term: 2, index: 100 });
         let manifest = wire::SnapshotManifest { last_log_id, ..Default::default() };
         let offer = wire::SnapshotOffer {
-            snapshot_id: crate::snapshot::name_of(&manifest),
+            snapshot_id: crate::snapshot::snapshot_name(&manifest),
             source_address: "broker-1:8181".to_owned(),
             ..Default::default()
         };
         incoming.begin(&offer).unwrap();
-        assert!(!incoming.is_overtaken(99));
-        incoming.remove_tables().unwrap();
-        assert!(incoming.is_overtaken(100), "obsolete even after its files were discarded");
+        assert!(!incoming.is_obsolete(99));
+        incoming.remove_state_files().unwrap();
+        assert!(incoming.is_obsolete(100), "obsolete even after its files were discarded");
     }
 
     /// Otherwise every startup would fail to install it.
     #[test]
-    fn a_snapshot_that_has_lost_a_part_is_not_installed() {
+    fn snapshot_with_a_missing_file_is_not_installed() {
         let directory = tempfile::tempdir().unwrap();
         let incoming = Incoming::new(directory.path().join("incoming"));
         let file = wire::SnapshotFile { name: "1.sst".to_owned(), size_bytes: 0 };
         let offer = wire::SnapshotOffer { files: vec![file.clone()], ..Default::default() };
         incoming.begin(&offer).unwrap();
-        incoming.complete(&file, incoming.create_part().unwrap()).unwrap();
+        incoming.finish_file(&file, incoming.create_part().unwrap()).unwrap();
         incoming.finish(&offer, 0).unwrap();
-        assert!(incoming.arrived().unwrap().is_some());
-        remove_if_there(&incoming.directory.join(TABLES).join(&file.name)).unwrap();
-        assert!(incoming.arrived().unwrap().is_none());
+        assert!(incoming.received().unwrap().is_some());
+        remove_if_exists(&incoming.directory.join(STATE_DIRECTORY).join(&file.name)).unwrap();
+        assert!(incoming.received().unwrap().is_none());
     }
 }

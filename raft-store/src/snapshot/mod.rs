@@ -32,33 +32,33 @@ use self::incoming::safe_name;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::files::create_directory;
-use crate::files::is_full;
-use crate::files::remove_file_if_there;
-use crate::files::remove_if_there;
+use crate::files::is_disk_full;
+use crate::files::remove_file_if_exists;
+use crate::files::remove_if_exists;
 use crate::files::write_durably;
 use crate::group_file;
 use crate::state::StateStore;
 use crate::types;
 use crate::types::TypeConfig;
-use raftmq_env::Tables;
+use raftmq_env::KvStore;
 use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time::Instant;
 
 /// When disk space is low, only readers that were active within this time pin the log.
-const ACTIVE_WITHIN: Duration = Duration::from_secs(5);
+const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff after a snapshot build fails on a full disk.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+const DISK_FULL_BACKOFF: Duration = Duration::from_secs(1);
 /// The pause after a build, as a multiple of its duration, which leaves disk and CPU for sends.
 const PAUSE_FACTOR: u32 = 19;
 /// The maximum pause after a build, because freeing log space may need a new snapshot.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The free space that copying SST files must leave, capped at a quarter of the disk.
-const FREE_BYTES: u64 = 4 << 30;
+const MIN_FREE_BYTES: u64 = 4 << 30;
 const MANIFEST: &str = "MANIFEST";
-const TABLES: &str = "tables";
+const STATE_DIRECTORY: &str = "tables";
 /// The suffix of SST files, which RocksDB creates and deletes but never modifies.
-const IMMUTABLE: &str = ".sst";
+const SST_SUFFIX: &str = ".sst";
 
 /// A complete snapshot on disk.
 #[derive(Clone, Debug)]
@@ -91,20 +91,20 @@ impl SnapshotFiles {
     }
 
     /// Records that the reader that holds the guard is active.
-    pub(crate) fn note_read(&self) {
+    pub(crate) fn record_read(&self) {
         if let Some(guard) = &self.guard {
             *guard.last_read.lock() = Instant::now();
         }
     }
 
     /// Returns the directory of the RocksDB files.
-    pub(crate) fn tables(&self) -> PathBuf {
-        self.directory.join(TABLES)
+    pub(crate) fn state_directory(&self) -> PathBuf {
+        self.directory.join(STATE_DIRECTORY)
     }
 
     /// Returns the snapshot id, which is unique on this node.
     pub(crate) fn id(&self) -> String {
-        name_of(&self.manifest)
+        snapshot_name(&self.manifest)
     }
 
     /// Returns the path of a RocksDB file or of the manifest.
@@ -113,7 +113,7 @@ impl SnapshotFiles {
     }
 
     /// Lists all files of the snapshot, with the manifest last.
-    pub(crate) fn all(&self) -> io::Result<Vec<wire::SnapshotFile>> {
+    pub(crate) fn list_files(&self) -> io::Result<Vec<wire::SnapshotFile>> {
         let size_bytes = fs::metadata(self.path_of(MANIFEST))?.len();
         let manifest = wire::SnapshotFile { name: MANIFEST.to_owned(), size_bytes };
         Ok(self.manifest.files.iter().cloned().chain([manifest]).collect())
@@ -167,43 +167,48 @@ impl SnapshotFiles {
     }
 
     /// Returns whether all files exist and have the expected size.
-    pub(crate) fn is_whole(&self) -> bool {
-        let is_there = |file: &wire::SnapshotFile| {
-            fs::metadata(self.path_of(&file.name)).is_ok_and(|it| it.len() == file.size_bytes)
+    pub(crate) fn has_all_files(&self) -> bool {
+        let is_present = |file: &wire::SnapshotFile| {
+            fs::metadata(self.path_of(&file.name))
+                .is_ok_and(|metadata| metadata.len() == file.size_bytes)
         };
-        self.manifest.files.iter().all(is_there)
+        self.manifest.files.iter().all(is_present)
     }
 
     /// Reads all RocksDB files without copying them. Fails if one is corrupt or missing.
     pub(crate) fn check(&self) -> io::Result<()> {
-        Tables::check(&self.directory.join(TABLES))
+        KvStore::check(&self.directory.join(STATE_DIRECTORY))
     }
 }
 
 /// Returns the complete snapshots in `directory`, oldest first, without modifying it.
-pub(crate) fn all_in(directory: &Path) -> Vec<SnapshotFiles> {
+pub(crate) fn list_snapshots(directory: &Path) -> Vec<SnapshotFiles> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
     let mut all = Vec::from_iter(
-        paths.filter(|it| !is_building(it)).filter_map(|it| SnapshotFiles::load(&it)),
+        paths.filter(|path| !is_building(path)).filter_map(|path| SnapshotFiles::load(&path)),
     );
     all.sort_by_key(|files| last_index(&files.manifest));
     all
 }
 
 /// Returns the RocksDB directories of the snapshots in `directory` that have all their files.
-pub(crate) fn tables_in(directory: &Path) -> Vec<PathBuf> {
-    all_in(directory).iter().filter(|it| it.is_whole()).map(SnapshotFiles::tables).collect()
+pub(crate) fn state_directories(directory: &Path) -> Vec<PathBuf> {
+    list_snapshots(directory)
+        .iter()
+        .filter(|snapshot| snapshot.has_all_files())
+        .map(SnapshotFiles::state_directory)
+        .collect()
 }
 
 /// Clones the RocksDB directory `from` into a writable copy at `to`. Immutable SST files are
 /// hard-linked where possible; other files are copied, because RocksDB appends to them.
-pub(crate) fn clone_tables(from: &Path, to: &Path) -> io::Result<()> {
-    remove_if_there(to)?;
+pub(crate) fn clone_state_files(from: &Path, to: &Path) -> io::Result<()> {
+    remove_if_exists(to)?;
     fs::create_dir_all(to)?;
     for item in fs::read_dir(from)? {
         let name = item?.file_name();
         let (from, to) = (from.join(&name), to.join(&name));
-        if !name.to_string_lossy().ends_with(IMMUTABLE) || fs::hard_link(&from, &to).is_err() {
+        if !name.to_string_lossy().ends_with(SST_SUFFIX) || fs::hard_link(&from, &to).is_err() {
             fs::copy(from, &to)?;
             File::open(to)?.sync_all()?;
         }
@@ -233,7 +238,7 @@ impl SnapshotDirectory {
             let path = item?.path();
             // Left by a killed process. Its hard links keep obsolete SST files on disk.
             if is_building(&path) {
-                remove_if_there(&path)?;
+                remove_if_exists(&path)?;
             }
         }
         let (guards, publishing, pause_until) = Default::default();
@@ -246,9 +251,9 @@ impl SnapshotDirectory {
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
-    /// Starts the pause after a build that lasted `took`.
-    fn note_built(&self, took: Duration) {
-        *self.pause_until.lock() = Some(Instant::now() + (took * PAUSE_FACTOR).min(PAUSE_MAX));
+    /// Starts the pause after a build that lasted `elapsed`.
+    fn record_build(&self, elapsed: Duration) {
+        *self.pause_until.lock() = Some(Instant::now() + (elapsed * PAUSE_FACTOR).min(PAUSE_MAX));
     }
 
     /// Returns the guards that readers still hold.
@@ -259,9 +264,9 @@ impl SnapshotDirectory {
     }
 
     /// Returns the newest snapshot with a new guard.
-    pub(crate) fn guard_newest(&self) -> io::Result<Option<SnapshotFiles>> {
+    pub(crate) fn pin_newest(&self) -> io::Result<Option<SnapshotFiles>> {
         // Without the lock, a newer snapshot could replace the newest before it is pinned.
-        let _one_at_a_time = self.publishing.lock();
+        let _lock = self.publishing.lock();
         Ok(self.newest()?.map(|snapshot| {
             let guard = Arc::new(Guard {
                 snapshot: snapshot.clone(),
@@ -273,24 +278,25 @@ impl SnapshotDirectory {
     }
 
     /// Returns the pinned snapshot with this id, sharing its newest guard.
-    pub(crate) fn guarded(&self, id: &str) -> Option<SnapshotFiles> {
+    pub(crate) fn find_pinned(&self, id: &str) -> Option<SnapshotFiles> {
         let guard = self.guards().into_iter().rfind(|guard| guard.snapshot.id() == id)?;
         Some(SnapshotFiles { guard: Some(guard.clone()), ..guard.snapshot.clone() })
     }
 
     /// Returns the lowest log index that a snapshot reader needs next, or `u64::MAX` if there is
     /// none. With `only_active`, stalled readers are ignored.
-    pub(crate) fn guarded_from(&self, only_active: bool) -> u64 {
-        let counts =
-            |guard: &Arc<Guard>| !only_active || guard.last_read.lock().elapsed() < ACTIVE_WITHIN;
+    pub(crate) fn min_pinned_index(&self, only_active: bool) -> u64 {
+        let counts = |guard: &Arc<Guard>| {
+            !only_active || guard.last_read.lock().elapsed() < READER_IDLE_TIMEOUT
+        };
         let needed = |guard: Arc<Guard>| guard.snapshot.last().map_or(0, |last| last.index + 1);
         self.guards().into_iter().filter(counts).map(needed).min().unwrap_or(u64::MAX)
     }
 
     /// Deletes older snapshots that are no longer pinned.
     pub(crate) fn remove_unused(&self) -> io::Result<()> {
-        let _one_at_a_time = self.publishing.lock();
-        if self.complete()?.len() < 2 {
+        let _lock = self.publishing.lock();
+        if self.list_complete()?.len() < 2 {
             return Ok(());
         }
         self.newest()?.map_or(Ok(()), |newest| self.remove_all_but(&newest.directory))
@@ -299,13 +305,13 @@ impl SnapshotDirectory {
     /// Writes the file `name` of snapshot `id`. The caller must write the manifest last.
     pub(crate) fn put_file(&self, id: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
         let directory = self.directory.join(safe_name(id)?);
-        create_directory(&directory.join(TABLES))?;
+        create_directory(&directory.join(STATE_DIRECTORY))?;
         write_durably(&path_in(&directory, safe_name(name)?), bytes)
     }
 
     /// Returns the newest complete snapshot, without a guard.
     pub(crate) fn newest(&self) -> io::Result<Option<SnapshotFiles>> {
-        Ok(all_in(&self.directory).pop())
+        Ok(list_snapshots(&self.directory).pop())
     }
 
     /// Returns a builder for a snapshot of `store`, whose entries are in `log`.
@@ -320,7 +326,7 @@ impl SnapshotDirectory {
     }
 
     /// Replaces a lost or corrupt snapshot. This can run concurrently with a regular build.
-    pub(crate) async fn build_again(
+    pub(crate) async fn rebuild(
         &self,
         log: &CommitLog,
         store: &Arc<StateStore>,
@@ -332,7 +338,7 @@ impl SnapshotDirectory {
 
     /// Deletes all snapshots that end before `position`. Two exist if a follower was fetching one.
     pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
-        for files in all_in(&self.directory) {
+        for files in list_snapshots(&self.directory) {
             if files.manifest.last_log_id.map(LogPosition::from) < position {
                 fs::remove_dir_all(&files.directory)?;
             }
@@ -342,11 +348,11 @@ impl SnapshotDirectory {
 
     /// Deletes the snapshots of other groups.
     pub(crate) fn remove_foreign(&self, group_id: u64) -> io::Result<()> {
-        for path in self.complete()? {
-            if let Err(error) = group_file::check(&path.join(TABLES), group_id) {
+        for path in self.list_complete()? {
+            if let Err(error) = group_file::check(&path.join(STATE_DIRECTORY), group_id) {
                 tracing::error!(%error, "deleting a snapshot that failed the group id check");
                 // Delete the manifest first, or a crash could leave a snapshot without a group id.
-                remove_file_if_there(&path.join(MANIFEST))?;
+                remove_file_if_exists(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;
                 fs::remove_dir_all(path)?;
             }
@@ -355,28 +361,28 @@ impl SnapshotDirectory {
     }
 
     pub(crate) fn remove_all(&self) -> io::Result<()> {
-        self.complete()?.into_iter().try_for_each(fs::remove_dir_all)
+        self.list_complete()?.into_iter().try_for_each(fs::remove_dir_all)
     }
 
     /// Reads a temporary clone of the snapshot's RocksDB files. Fails if one is corrupt or missing.
     pub(crate) fn check(&self, files: &SnapshotFiles) -> io::Result<()> {
-        let tables = self.prepare_tables(files)?;
-        let checked = Tables::check(&tables);
-        fs::remove_dir_all(tables)?;
+        let state_directory = self.prepare_state_files(files)?;
+        let checked = KvStore::check(&state_directory);
+        fs::remove_dir_all(state_directory)?;
         checked
     }
 
     /// Publishes `files` as the current snapshot, hard-linking them from another directory if
     /// needed.
     pub(crate) fn store_as_current(&self, files: &SnapshotFiles) -> io::Result<SnapshotFiles> {
-        let _one_at_a_time = self.publishing.lock();
-        let target = self.directory.join(name_of(&files.manifest));
+        let _lock = self.publishing.lock();
+        let target = self.directory.join(snapshot_name(&files.manifest));
         if files.directory != target {
             let building = self.directory.join("building-kept");
-            remove_if_there(&building)?;
-            fs::create_dir_all(building.join(TABLES))?;
+            remove_if_exists(&building)?;
+            fs::create_dir_all(building.join(STATE_DIRECTORY))?;
             for file in &files.manifest.files {
-                let to = building.join(TABLES).join(&file.name);
+                let to = building.join(STATE_DIRECTORY).join(&file.name);
                 fs::hard_link(files.path_of(&file.name), to)?;
             }
             write_manifest(&building, &files.manifest)?;
@@ -387,27 +393,24 @@ impl SnapshotDirectory {
     }
 
     /// Clones the snapshot's RocksDB files into a directory that can be opened as a state store.
-    pub(crate) fn prepare_tables(&self, files: &SnapshotFiles) -> io::Result<PathBuf> {
-        let tables = self.directory.join("building-tables");
-        if !files.is_whole() {
-            return Err(io::Error::other(format!(
-                "files of snapshot {} are missing",
-                files.id()
-            )));
+    pub(crate) fn prepare_state_files(&self, files: &SnapshotFiles) -> io::Result<PathBuf> {
+        let state_directory = self.directory.join("building-tables");
+        if !files.has_all_files() {
+            return Err(io::Error::other(format!("files of snapshot {} are missing", files.id())));
         }
-        clone_tables(&files.tables(), &tables)?;
-        Ok(tables)
+        clone_state_files(&files.state_directory(), &state_directory)?;
+        Ok(state_directory)
     }
 
     fn publish(&self, building: &Path, target: &Path) -> io::Result<()> {
-        remove_if_there(target)?;
+        remove_if_exists(target)?;
         fs::rename(building, target)?;
         File::open(&self.directory)?.sync_all()
     }
 
     fn remove_all_but(&self, kept: &Path) -> io::Result<()> {
         let guards = self.guards();
-        for path in self.complete()? {
+        for path in self.list_complete()? {
             if path != kept && guards.iter().all(|guard| guard.snapshot.directory != path) {
                 fs::remove_dir_all(path)?;
             }
@@ -416,12 +419,12 @@ impl SnapshotDirectory {
     }
 
     /// Lists the snapshot directories, excluding builds in progress.
-    fn complete(&self) -> io::Result<Vec<PathBuf>> {
+    fn list_complete(&self) -> io::Result<Vec<PathBuf>> {
         let mut directories = Vec::new();
         for item in fs::read_dir(&self.directory)? {
             let path = item?.path();
             // An old snapshot may be deleted concurrently.
-            if !is_building(&path) && fs::metadata(&path).is_ok_and(|it| it.is_dir()) {
+            if !is_building(&path) && fs::metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
                 directories.push(path);
             }
         }
@@ -445,22 +448,22 @@ impl SnapshotBuilder {
         // checkpoint flushes, nor the snapshot may refer to entries that a power failure can lose.
         self.flush_log().await?;
         let (store, building) = (self.store.clone(), self.building.clone());
-        let freeze = move || freeze(&store, &building);
-        let frozen = raftmq_env::task::spawn_blocking(freeze).await;
-        let manifest = frozen.map_err(io::Error::other)??;
+        let checkpoint_task = move || create_checkpoint(&store, &building);
+        let checkpointed = raftmq_env::task::spawn_blocking(checkpoint_task).await;
+        let manifest = checkpointed.map_err(io::Error::other)??;
         self.flush_log().await?;
         let (snapshots, building) = (self.snapshots.clone(), self.building.clone());
-        let has_others = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
+        let has_peers = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
         let group_id = self.log.as_ref().map_or(0, |log| log.identity().group_id);
         let finish = move || {
-            group_file::write(&building.join(TABLES), group_id)?;
-            if !has_others {
-                snapshots.copy_tables(&building.join(TABLES))?;
+            group_file::write(&building.join(STATE_DIRECTORY), group_id)?;
+            if !has_peers {
+                snapshots.replace_links_with_copies(&building.join(STATE_DIRECTORY))?;
             }
             snapshots.finish(&building, manifest)
         };
         let finished = raftmq_env::task::spawn_blocking(finish).await.map_err(io::Error::other)?;
-        self.snapshots.note_built(started.elapsed());
+        self.snapshots.record_build(started.elapsed());
         finished
     }
 
@@ -473,10 +476,10 @@ impl SnapshotBuilder {
 }
 
 /// Creates a checkpoint of `store` in `building` and returns its manifest, without the file list.
-fn freeze(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
-    remove_if_there(building)?;
+fn create_checkpoint(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
+    remove_if_exists(building)?;
     fs::create_dir_all(building)?;
-    let (applied, membership) = store.checkpoint(&building.join(TABLES))?;
+    let (applied, membership) = store.checkpoint(&building.join(STATE_DIRECTORY))?;
     Ok(wire::SnapshotManifest {
         last_log_id: applied.position.map(wire::LogId::from),
         membership: Some(types::stored_membership_to_wire(&membership)),
@@ -492,10 +495,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let files = loop {
             match self.build().await {
                 // An error would stop Raft, so use the previous snapshot until space is available.
-                Err(error) if is_full(&error) => {
+                Err(error) if is_disk_full(&error) => {
                     tracing::warn!("disk full; failed to build a snapshot");
-                    remove_if_there(&self.building)?;
-                    tokio::time::sleep(FULL_PAUSE).await;
+                    remove_if_exists(&self.building)?;
+                    tokio::time::sleep(DISK_FULL_BACKOFF).await;
                     if let Some(last) = self.snapshots.newest()? {
                         return last.into_snapshot();
                     }
@@ -509,23 +512,23 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 impl SnapshotDirectory {
-    /// Replaces the hard links in `tables` with copies, so that a single bad sector cannot corrupt
+    /// Replaces the hard links in `state_directory` with copies, so that a single bad sector cannot corrupt
     /// both the live store and the snapshot of a node without peers. Earlier copies are reused.
-    fn copy_tables(&self, tables: &Path) -> io::Result<()> {
+    fn replace_links_with_copies(&self, state_directory: &Path) -> io::Result<()> {
         let last = self.newest()?;
-        let part = tables.join("part");
-        let items = fs::read_dir(tables)?.collect::<io::Result<Vec<_>>>()?;
+        let part = state_directory.join("part");
+        let items = fs::read_dir(state_directory)?.collect::<io::Result<Vec<_>>>()?;
         for item in items {
             let (name, link) = (item.file_name().to_string_lossy().into_owned(), item.path());
-            if !name.ends_with(IMMUTABLE) {
+            if !name.ends_with(SST_SUFFIX) {
                 continue;
             }
             let copied = last.as_ref().map(|last| last.path_of(&name));
             if let Some(copied) = copied.filter(|copied| is_copy(copied, &link).unwrap_or(false)) {
                 fs::hard_link(copied, &part)?;
             } else {
-                let (free_bytes, disk_bytes) = fs::space(tables)?;
-                if free_bytes < fs::metadata(&link)?.len() + FREE_BYTES.min(disk_bytes / 4) {
+                let (free_bytes, disk_bytes) = fs::space(state_directory)?;
+                if free_bytes < fs::metadata(&link)?.len() + MIN_FREE_BYTES.min(disk_bytes / 4) {
                     tracing::warn!("disk nearly full; keeping hard links in the snapshot");
                     return Ok(());
                 }
@@ -533,7 +536,7 @@ impl SnapshotDirectory {
             }
             fs::rename(&part, link)?;
         }
-        File::open(tables)?.sync_all()
+        File::open(state_directory)?.sync_all()
     }
 
     /// Writes the manifest and publishes the snapshot in `building`. File contents are not
@@ -544,11 +547,12 @@ impl SnapshotDirectory {
         building: &Path,
         manifest: wire::SnapshotManifest,
     ) -> io::Result<SnapshotFiles> {
-        let _one_at_a_time = self.publishing.lock();
+        let _lock = self.publishing.lock();
         // A newer snapshot may have been installed during the build.
-        let is_newer = |it: &SnapshotFiles| last_index(&it.manifest) > last_index(&manifest);
+        let is_newer =
+            |snapshot: &SnapshotFiles| last_index(&snapshot.manifest) > last_index(&manifest);
         if let Some(installed) = self.newest()?.filter(is_newer) {
-            remove_if_there(building)?;
+            remove_if_exists(building)?;
             return Ok(installed);
         }
         let snapshot = self.seal(building, manifest)?;
@@ -560,9 +564,9 @@ impl SnapshotDirectory {
     /// until the first startup, because nodes of the old group that lost their state can use it.
     pub(crate) fn add_recovered(&self, store: &StateStore, group_id: u64) -> io::Result<()> {
         let building = self.directory.join("building");
-        let manifest = freeze(store, &building)?;
-        group_file::write(&building.join(TABLES), group_id)?;
-        self.copy_tables(&building.join(TABLES))?;
+        let manifest = create_checkpoint(store, &building)?;
+        group_file::write(&building.join(STATE_DIRECTORY), group_id)?;
+        self.replace_links_with_copies(&building.join(STATE_DIRECTORY))?;
         self.seal(&building, manifest).map(drop)
     }
 
@@ -571,7 +575,7 @@ impl SnapshotDirectory {
         building: &Path,
         mut manifest: wire::SnapshotManifest,
     ) -> io::Result<SnapshotFiles> {
-        for item in fs::read_dir(building.join(TABLES))? {
+        for item in fs::read_dir(building.join(STATE_DIRECTORY))? {
             let item = item?;
             let name = item.file_name().to_string_lossy().into_owned();
             let size_bytes = fs::metadata(item.path())?.len();
@@ -579,7 +583,7 @@ impl SnapshotDirectory {
         }
         manifest.files.sort_by(|one, other| one.name.cmp(&other.name));
         write_manifest(building, &manifest)?;
-        let target = self.directory.join(name_of(&manifest));
+        let target = self.directory.join(snapshot_name(&manifest));
         self.publish(building, &target)?;
         Ok(SnapshotFiles::new(target, manifest))
     }
@@ -587,8 +591,9 @@ impl SnapshotDirectory {
 
 /// Returns whether [`copy_bytes`] created `copy` from `file`, judging by size and mtime.
 fn is_copy(copy: &Path, file: &Path) -> io::Result<bool> {
-    let (made, of) = (fs::metadata(copy)?, fs::metadata(file)?);
-    let is_equal = made.len() == of.len() && made.modified()? == of.modified()?;
+    let (copy_metadata, file_metadata) = (fs::metadata(copy)?, fs::metadata(file)?);
+    let is_equal = copy_metadata.len() == file_metadata.len()
+        && copy_metadata.modified()? == file_metadata.modified()?;
     Ok(is_equal && !fs::is_same_file(copy, file)?)
 }
 
@@ -608,13 +613,13 @@ fn copy_bytes(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Writes the manifest, which marks `directory` as a complete snapshot.
 fn write_manifest(directory: &Path, manifest: &wire::SnapshotManifest) -> io::Result<()> {
-    write_durably(&directory.join(MANIFEST), &manifest.clone().sealed().encode_to_vec())
+    write_durably(&directory.join(MANIFEST), &manifest.clone().with_checksum().encode_to_vec())
 }
 
 fn path_in(directory: &Path, name: &str) -> PathBuf {
     match name {
         MANIFEST => directory.join(MANIFEST),
-        table => directory.join(TABLES).join(table),
+        table => directory.join(STATE_DIRECTORY).join(table),
     }
 }
 
@@ -622,7 +627,7 @@ fn last_index(manifest: &wire::SnapshotManifest) -> Option<u64> {
     manifest.last_log_id.map(|id| id.index)
 }
 
-fn name_of(manifest: &wire::SnapshotManifest) -> String {
+fn snapshot_name(manifest: &wire::SnapshotManifest) -> String {
     match manifest.last_log_id {
         Some(id) => format!("{:010}-{:020}", id.term, id.index),
         None => "empty".to_owned(),
@@ -643,16 +648,16 @@ mod tests {
         let snapshots = SnapshotDirectory::open(directory.path().to_owned()).unwrap();
         assert_eq!(snapshots.pause(), Duration::ZERO);
         let built = Instant::now();
-        snapshots.note_built(Duration::from_millis(50));
+        snapshots.record_build(Duration::from_millis(50));
         let pause = snapshots.pause();
         assert!(pause + built.elapsed() > Duration::from_millis(500), "{pause:?}");
         assert!(pause < Duration::from_secs(1), "{pause:?}");
-        snapshots.note_built(Duration::from_secs(60));
+        snapshots.record_build(Duration::from_secs(60));
         assert!(snapshots.pause() <= PAUSE_MAX, "the pause must be capped");
     }
 
     #[test]
-    fn what_a_killed_process_was_building_is_deleted() {
+    fn open_deletes_unfinished_builds() {
         let directory = tempfile::tempdir().unwrap();
         let open = || SnapshotDirectory::open(directory.path().to_owned()).unwrap();
         let files = SnapshotFiles {
@@ -660,15 +665,15 @@ mod tests {
             manifest: Default::default(),
             guard: None,
         };
-        fs::create_dir_all(files.tables()).unwrap();
-        let tables = open().prepare_tables(&files).unwrap();
-        assert!(fs::exists(&tables).unwrap());
+        fs::create_dir_all(files.state_directory()).unwrap();
+        let state_directory = open().prepare_state_files(&files).unwrap();
+        assert!(fs::exists(&state_directory).unwrap());
         open();
-        assert!(!fs::exists(&tables).unwrap());
+        assert!(!fs::exists(&state_directory).unwrap());
     }
 
     #[tokio::test]
-    async fn each_reader_keeps_its_own_snapshot_until_its_guard_ends() {
+    async fn snapshot_stays_pinned_until_its_guard_is_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = SnapshotDirectory::open(directory.path().join("snapshots")).unwrap();
         let store = Arc::new(StateStore::open(&directory.path().join("state")).unwrap());
@@ -676,16 +681,16 @@ mod tests {
         for index in [10, 20, 30] {
             store.write(store.batch(0), LogPosition { term: 1, index }).unwrap();
             snapshots.builder(None, &store).build().await.unwrap();
-            readers.push(snapshots.guard_newest().unwrap().unwrap());
+            readers.push(snapshots.pin_newest().unwrap().unwrap());
         }
-        assert!(readers.iter().all(SnapshotFiles::is_whole));
-        assert_eq!(snapshots.guarded_from(false), 11);
+        assert!(readers.iter().all(SnapshotFiles::has_all_files));
+        assert_eq!(snapshots.min_pinned_index(false), 11);
         let first = readers.remove(0).id();
-        assert_eq!(snapshots.guarded_from(false), 21);
-        assert!(snapshots.guarded(&first).is_none());
+        assert_eq!(snapshots.min_pinned_index(false), 21);
+        assert!(snapshots.find_pinned(&first).is_none());
         drop(readers);
-        assert_eq!(snapshots.guarded_from(false), u64::MAX);
+        assert_eq!(snapshots.min_pinned_index(false), u64::MAX);
         snapshots.remove_unused().unwrap();
-        assert_eq!(snapshots.complete().unwrap().len(), 1);
+        assert_eq!(snapshots.list_complete().unwrap().len(), 1);
     }
 }

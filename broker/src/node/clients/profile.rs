@@ -40,13 +40,13 @@ impl ClientKind {
     }
 
     /// Returns whether this kind of client always consumes with pop instead of pulling from queues.
-    pub(super) fn receives(self) -> bool {
+    pub(super) fn uses_pop(self) -> bool {
         !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic)
     }
 }
 
 /// The labels of the connection metrics: consumer group (empty if none), language and protocol.
-pub(crate) type Connection = (String, String, &'static str);
+pub(crate) type ConnectionLabels = (String, String, &'static str);
 
 /// The self-reported description of a client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -91,10 +91,10 @@ impl Profile {
     }
 
     /// Returns the sets of metric labels under which this client is counted.
-    pub(super) fn connections(&self) -> impl Iterator<Item = Connection> {
+    pub(super) fn connection_labels(&self) -> impl Iterator<Item = ConnectionLabels> {
         let protocol = if self.kind == ClientKind::Classic { "remoting" } else { "grpc" };
-        let none = self.groups.is_empty().then(String::new);
-        let groups = self.groups.keys().cloned().chain(none);
+        let no_group = self.groups.is_empty().then(String::new);
+        let groups = self.groups.keys().cloned().chain(no_group);
         groups.map(move |group| (group, self.language.clone(), protocol))
     }
 }
@@ -107,7 +107,7 @@ pub(crate) struct Member {
     /// Whether the client uses broadcasting mode, in which every member gets every message.
     pub(crate) broadcasts: bool,
     /// The start position in a queue for which the group has no committed offset.
-    pub(crate) start: Start,
+    pub(crate) start: ConsumeFrom,
     /// The subscription filters, by topic.
     pub(crate) filters: BTreeMap<String, TopicFilter>,
     /// Whether the client consumes with pop instead of owning queues. Once set, the flag stays set
@@ -120,7 +120,7 @@ pub(crate) struct Member {
 impl Member {
     fn bytes(&self) -> usize {
         let filters =
-            self.filters.iter().map(|(topic, it)| topic.len() + it.expression.len() + 100);
+            self.filters.iter().map(|(topic, filter)| topic.len() + filter.expression.len() + 100);
         size_of::<Self>() + filters.sum::<usize>()
     }
 }
@@ -128,7 +128,7 @@ impl Member {
 /// The start position of a remoting consumer in a queue without a committed offset
 /// (`ConsumeFromWhere` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Start {
+pub(crate) enum ConsumeFrom {
     #[default]
     Last,
     First,
@@ -146,14 +146,14 @@ pub(crate) struct TopicFilter {
 }
 
 impl TopicFilter {
-    pub(super) fn wants_the_same(&self, other: &Self) -> bool {
+    pub(super) fn has_same_expression(&self, other: &Self) -> bool {
         (self.is_sql, &self.expression) == (other.is_sql, &other.expression)
     }
 }
 
 /// Returns a test profile that is a member of the given consumer groups.
 #[cfg(test)]
-pub(crate) fn profile(kind: ClientKind, groups: &[&str]) -> Profile {
+pub(crate) fn test_profile(kind: ClientKind, groups: &[&str]) -> Profile {
     Profile {
         kind,
         language: "JAVA".to_owned(),

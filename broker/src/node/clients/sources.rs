@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use raftmq_env::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::known::HEARTBEAT_VALID_FOR;
+use super::index::HEARTBEAT_TTL;
 use super::profile::Profile;
 
 /// The maximum number of sources tracked per client ID. A process has up to three connections to a
@@ -18,7 +18,7 @@ const SOURCES_MAX: usize = 32;
 
 /// The origin of a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum HeartbeatSource {
     /// A connection to this node, identified by the client's `ip:port`.
     Connection(String),
     /// Another node, which reports for all of the client's connections to that node.
@@ -28,71 +28,80 @@ pub(super) enum Source {
 /// The latest heartbeat of each source, oldest first, with its arrival time and the hashes of its
 /// group names.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sources(Vec<(Source, Instant, BTreeSet<u64>)>);
+pub(super) struct HeartbeatSources(Vec<(HeartbeatSource, Instant, BTreeSet<u64>)>);
 
-impl Sources {
+impl HeartbeatSources {
     /// Records a heartbeat and adds to `profile` the groups of `known` that only other sources have
     /// reported.
-    pub(super) fn merge(&mut self, source: Source, profile: &mut Profile, known: Option<&Profile>) {
-        let consumers = profile.groups.keys().map(|name| consumer_group(name));
-        let producers = profile.producer_groups.iter().map(|name| producer_group(name));
-        let named = consumers.chain(producers).collect();
-        let before = self.remove(&source);
-        self.0.retain(|(_, heard, _)| heard.elapsed() < HEARTBEAT_VALID_FOR);
-        let is_of_others = |hash| {
-            !before.contains(&hash) && self.0.iter().any(|(_, _, named)| named.contains(&hash))
+    pub(super) fn merge(
+        &mut self,
+        source: HeartbeatSource,
+        profile: &mut Profile,
+        registered: Option<&Profile>,
+    ) {
+        let consumers = profile.groups.keys().map(|name| consumer_group_hash(name));
+        let producers = profile.producer_groups.iter().map(|name| producer_group_hash(name));
+        let group_hashes = consumers.chain(producers).collect();
+        let previous = self.remove(&source);
+        self.0.retain(|(_, received_at, _)| received_at.elapsed() < HEARTBEAT_TTL);
+        let is_from_other_source = |hash| {
+            !previous.contains(&hash) && self.0.iter().any(|(_, _, hashes)| hashes.contains(&hash))
         };
-        if let Some(Profile { groups, producer_groups, .. }) = known {
+        if let Some(Profile { groups, producer_groups, .. }) = registered {
             for (name, member) in groups {
-                if !profile.groups.contains_key(name) && is_of_others(consumer_group(name)) {
+                if !profile.groups.contains_key(name)
+                    && is_from_other_source(consumer_group_hash(name))
+                {
                     profile.groups.insert(name.clone(), member.clone());
                 }
             }
-            let others = producer_groups.iter().filter(|name| is_of_others(producer_group(name)));
+            let others = producer_groups
+                .iter()
+                .filter(|name| is_from_other_source(producer_group_hash(name)));
             profile.producer_groups.extend(others.cloned());
         }
         if self.0.len() >= SOURCES_MAX {
             self.0.remove(0);
         }
-        self.0.push((source, Instant::now(), named));
+        self.0.push((source, Instant::now(), group_hashes));
     }
 
     /// Removes all sources that are other nodes. Nodes report changes only to the leader, so these
     /// entries go stale on a follower.
     pub(super) fn remove_nodes(&mut self) {
-        self.0.retain(|(source, ..)| matches!(source, Source::Connection(_)));
+        self.0.retain(|(source, ..)| matches!(source, HeartbeatSource::Connection(_)));
     }
 
     /// Removes a source and returns the hashes of its groups. The next heartbeat drops the groups
     /// that no other source has reported.
-    pub(super) fn remove(&mut self, source: &Source) -> BTreeSet<u64> {
-        let found = self.0.iter().position(|(known, ..)| known == source);
-        found.map(|at| self.0.remove(at).2).unwrap_or_default()
+    pub(super) fn remove(&mut self, source: &HeartbeatSource) -> BTreeSet<u64> {
+        let found = self.0.iter().position(|(existing, ..)| existing == source);
+        found.map(|position| self.0.remove(position).2).unwrap_or_default()
     }
 }
 
-fn consumer_group(name: &str) -> u64 {
+fn consumer_group_hash(name: &str) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), 0)
 }
 
-fn producer_group(name: &str) -> u64 {
+fn producer_group_hash(name: &str) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), 1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::ClientKind;
-    use super::super::Clients;
-    use super::super::profile;
+    use super::super::ClientRegistry;
+    use super::super::test_profile;
     use super::*;
 
     #[test]
-    fn processes_with_one_client_id_keep_their_own_groups() {
-        let clients = Clients::new(Default::default());
-        let heartbeat = |address: &str, elsewhere, groups: &[&str]| {
+    fn processes_sharing_a_client_id_keep_their_groups() {
+        let clients = ClientRegistry::new(Default::default());
+        let heartbeat = |address: &str, via_node, groups: &[&str]| {
             let address = address.to_owned();
-            let profile = Profile { address, ..profile(ClientKind::Classic, groups) };
-            clients.heartbeat("id", profile, elsewhere).unwrap();
+            let profile = Profile { address, ..test_profile(ClientKind::Classic, groups) };
+            clients.heartbeat("id", profile, via_node).unwrap();
             Vec::from_iter(clients.profile("id").unwrap().groups.into_keys())
         };
         assert_eq!(heartbeat("host:1", None, &["a"]), ["a"]);
@@ -102,7 +111,7 @@ mod tests {
         assert_eq!(heartbeat("host:2", None, &[]), ["a", "c"], "leaving b overrides node 2");
         clients.connection_closed("id", "host:1");
         assert_eq!(heartbeat("host:2", None, &["d"]), ["c", "d"]);
-        clients.forget_other_nodes("id");
+        clients.clear_peer_sources("id");
         assert_eq!(heartbeat("host:2", None, &["d"]), ["d"]);
     }
 }

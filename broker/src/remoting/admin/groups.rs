@@ -6,51 +6,51 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::BROKER_NAMES;
-use raftmq_proto::route::ClientQueue;
-use raftmq_proto::signature::unsigned;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::signature::without_credentials;
 use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
 use tonic::Code;
 use tonic::Request;
 
-use super::APPLIED_WITHIN;
-use super::Asked;
+use super::APPLY_TIMEOUT;
 use super::MINUTE;
-use super::Refused;
+use super::RemotingError;
 use super::Session;
-use super::admin;
-use super::deleted;
-use super::queue;
-use super::stored_ms;
-use super::table;
-use super::topics::version;
-use crate::admin::reading;
-use crate::call::Caller;
-use crate::call::Refusal;
+use super::TargetBroker;
+use super::admin_service;
+use super::ignore_not_found;
+use super::message_queue_json;
+use super::object_keyed_map;
+use super::store_time_before;
+use super::topics::data_version;
+use crate::admin::run_blocking;
 use crate::log::clock;
 use crate::node::Node;
 use crate::node::clients::ClientKind;
+use crate::node::clients::ConsumeFrom;
 use crate::node::clients::Member;
 use crate::node::clients::Profile;
-use crate::node::clients::Start;
-use crate::node::notices::Question;
-use crate::node::traffic::Consumed;
+use crate::node::notifications::ClientQuery;
+use crate::node::throughput::ConsumedVolume;
 use crate::remoting::codes;
-use crate::remoting::codes::malformed;
-use crate::remoting::consume::stored;
+use crate::remoting::codes::bad_request;
+use crate::remoting::consume::read_by_physical_offset;
 use crate::remoting::physical_offset::PhysicalOffset;
-use crate::service::members::Connected;
-use crate::service::operator::note;
-use crate::service::traffic::GetConsumed;
-use crate::state::Progress;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::service::admin_api::audit_change;
+use crate::service::members::ListGroupClients;
+use crate::service::throughput::GetConsumed;
 use crate::state::Queue;
+use crate::state::QueueCursor;
 
 /// The supported fields of RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Config {
+struct SubscriptionGroupConfig {
     group_name: String,
     #[serde(default = "retries_default")]
     retry_max_times: u32,
@@ -66,19 +66,19 @@ struct Config {
 struct RetryPolicy {
     #[serde(rename = "type")]
     kind: String,
-    customized_retry_policy: Option<Customized>,
-    exponential_retry_policy: Option<Exponential>,
+    customized_retry_policy: Option<CustomizedRetryPolicy>,
+    exponential_retry_policy: Option<ExponentialRetryPolicy>,
 }
 
 /// A list of delays in milliseconds (`CustomizedRetryPolicy` in RocketMQ).
 #[derive(Deserialize)]
-struct Customized {
+struct CustomizedRetryPolicy {
     next: Vec<u64>,
 }
 
 /// An exponential backoff with delays in milliseconds (`ExponentialRetryPolicy` in RocketMQ).
 #[derive(Deserialize)]
-struct Exponential {
+struct ExponentialRetryPolicy {
     initial: u64,
     max: u64,
     multiplier: f32,
@@ -89,7 +89,8 @@ impl RetryPolicy {
     /// unrelated setting.
     fn backoff(self) -> Option<wire::Backoff> {
         if self.kind == "EXPONENTIAL" {
-            let Exponential { initial, max, multiplier } = self.exponential_retry_policy?;
+            let ExponentialRetryPolicy { initial, max, multiplier } =
+                self.exponential_retry_policy?;
             let delays_ms = Vec::new();
             return Some(wire::Backoff { delays_ms, initial_ms: initial, max_ms: max, multiplier });
         }
@@ -100,7 +101,7 @@ impl RetryPolicy {
 
 /// The size limit in bytes for the statistics of all groups. Clients reject responses larger than
 /// 16 MiB.
-const ALL_BYTES_MAX: usize = 8 << 20;
+const ALL_STATS_BYTES_MAX: usize = 8 << 20;
 
 fn retries_default() -> u32 {
     16
@@ -110,12 +111,12 @@ fn retries_default() -> u32 {
 /// must be idempotent.
 pub(super) async fn create(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<String, Refused> {
-    let config: Config = crate::remoting::json(&request.body)?;
+) -> Result<String, RemotingError> {
+    let config: SubscriptionGroupConfig = crate::remoting::parse_json(&request.body)?;
     if config.consume_enable == Some(false) {
-        return Err(malformed("consumer groups cannot be disabled; stop the consumers instead"));
+        return Err(bad_request("consumer groups cannot be disabled; stop the consumers instead"));
     }
     let max_attempts = config.retry_max_times.saturating_add(1);
     let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
@@ -126,32 +127,34 @@ pub(super) async fn create(
         backoff: backoff.clone(),
         ..Default::default()
     };
-    match admin(session, caller).create_group(Request::new(create)).await {
+    match admin_service(session, caller).create_group(Request::new(create)).await {
         Ok(_) => Ok(String::new()),
         Err(status) if status.code() == Code::AlreadyExists => {
-            let known = session
+            let existing = session
                 .service
                 .node
-                .until_applied(|state| state.group(&config.group_name).cloned());
-            let Ok(known) = tokio::time::timeout(APPLIED_WITHIN, known).await else {
+                .wait_for_applied(|state| state.group(&config.group_name).cloned());
+            let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
                 return Err(status.into());
             };
-            if known.fifo != config.consume_message_orderly {
+            if existing.fifo != config.consume_message_orderly {
                 let name = config.group_name;
-                return Err(malformed(format!(
+                return Err(bad_request(format!(
                     "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
                 )));
             }
             // Skip a no-op update, because a user who may create groups is not necessarily allowed
             // to update them.
-            if known.max_attempts != max_attempts || backoff.is_some() && known.backoff != backoff {
+            if existing.max_attempts != max_attempts
+                || backoff.is_some() && existing.backoff != backoff
+            {
                 let update = wire::UpdateGroupRequest {
                     name: config.group_name,
                     max_attempts: Some(max_attempts),
                     backoff,
                     ..Default::default()
                 };
-                admin(session, caller).update_group(Request::new(update)).await?;
+                admin_service(session, caller).update_group(Request::new(update)).await?;
             }
             Ok(String::new())
         }
@@ -162,40 +165,40 @@ pub(super) async fn create(
 /// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
 pub(super) async fn delete(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<String, Refused> {
-    let delete = wire::DeleteGroupRequest { name: request.text("groupName").to_owned() };
-    deleted(admin(session, caller).delete_group(Request::new(delete)).await)
+) -> Result<String, RemotingError> {
+    let delete = wire::DeleteGroupRequest { name: request.field("groupName").to_owned() };
+    ignore_not_found(admin_service(session, caller).delete_group(Request::new(delete)).await)
 }
 
 /// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
-pub(super) async fn configs(session: &Session) -> Result<String, Refused> {
-    let page = reading(&session.service.node, |node| {
+pub(super) async fn configs(session: &Session) -> Result<String, RemotingError> {
+    let body = run_blocking(&session.service.node, |node| {
         // Read the revision before the groups. If they change in between, the tool sees an outdated
         // revision and fetches them again.
         let revision = node.state.read().revision;
-        let groups = node.state.in_groups(Clone::clone);
-        let groups = groups.iter().map(|group| (group.name.clone(), of(group)));
+        let groups = node.state.map_groups(Clone::clone);
+        let groups = groups.iter().map(|group| (group.name.clone(), group_config_json(group)));
         let groups: serde_json::Map<String, Value> = groups.collect();
-        let page = json!({
-            "dataVersion": version(revision),
+        let body = json!({
+            "dataVersion": data_version(revision),
             "forbiddenTable": {},
             "subscriptionGroupTable": groups,
         });
-        Ok(page.to_string())
+        Ok(body.to_string())
     });
-    Ok(page.await?)
+    Ok(body.await?)
 }
 
 /// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
-pub(super) fn config(session: &Session, request: &Frame) -> Result<String, Refused> {
-    let (state, name) = (session.service.node.state.read(), request.text("group"));
-    let group = state.group(name).ok_or_else(|| Refusal::GroupNotFound(name.to_owned()))?;
-    Ok(of(group).to_string())
+pub(super) fn config(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let (state, name) = (session.service.node.state.read(), request.field("group"));
+    let group = state.group(name).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))?;
+    Ok(group_config_json(group).to_string())
 }
 
-fn of(group: &wire::GroupRecord) -> Value {
+fn group_config_json(group: &wire::GroupRecord) -> Value {
     let mut config = json!({
         "attributes": {},
         "brokerId": 0,
@@ -232,7 +235,7 @@ fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
 }
 
 /// A consumer group's committed offset in one queue.
-struct Row {
+struct QueueProgress {
     topic_id: u32,
     topic: String,
     queue_id: u32,
@@ -244,15 +247,15 @@ struct Row {
 /// topics.
 pub(super) async fn progress(
     session: &Session,
-    caller: &Caller,
-    asked: &Asked,
+    caller: &RequestContext,
+    target: &TargetBroker,
     request: &Frame,
-) -> Result<String, Refused> {
-    let (group, topic) = (request.text("consumerGroup"), request.text("topic"));
-    let got = consumed(session, caller, group, topic).await?;
-    let (asked, group, topic) = (asked.clone(), group.to_owned(), topic.to_owned());
-    let read = reading(&session.service.node, move |node| {
-        Ok(stats(node, &got, &rows(node, &asked, &group, &topic)))
+) -> Result<String, RemotingError> {
+    let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
+    let throughput = consumed(session, caller, group, topic).await?;
+    let (target, group, topic) = (target.clone(), group.to_owned(), topic.to_owned());
+    let read = run_blocking(&session.service.node, move |node| {
+        Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topic)))
     });
     Ok(read.await?)
 }
@@ -261,28 +264,28 @@ pub(super) async fn progress(
 /// topics.
 pub(super) async fn consumed(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     group: &str,
     topic: &str,
-) -> Result<Consumed, Refused> {
+) -> Result<ConsumedVolume, RemotingError> {
     let topic = (!topic.is_empty()).then(|| topic.to_owned());
-    let call = GetConsumed { groups: vec![group.to_owned()], topic };
-    Ok(session.service.call(caller, &call).await?.pop().unwrap_or_default())
+    let query = GetConsumed { groups: vec![group.to_owned()], topic };
+    Ok(session.service.call(caller, &query).await?.pop().unwrap_or_default())
 }
 
 /// Formats a `ConsumeStats` body. `got` is the group's consumption in the last minute. This blocks,
 /// because it reads the state store once per queue.
-fn stats(node: &Node, got: &Consumed, rows: &[Row]) -> String {
-    let offsets = table(rows.iter().map(|row| {
+fn consume_stats_json(node: &Node, throughput: &ConsumedVolume, rows: &[QueueProgress]) -> String {
+    let offsets = object_keyed_map(rows.iter().map(|row| {
         let offsets = json!({
             "brokerOffset": row.queue.max,
             "consumerOffset": row.offset,
-            "lastTimestamp": stored_ms(node, row.topic_id, row.queue_id, row.offset),
+            "lastTimestamp": store_time_before(node, row.topic_id, row.queue_id, row.offset),
             "pullOffset": row.offset,
         });
-        (queue(node, &row.topic, row.queue_id), offsets)
+        (message_queue_json(node, &row.topic, row.queue_id), offsets)
     }));
-    let per_second = got.messages / f64::from(BROKER_NAMES) / MINUTE.as_secs_f64();
+    let per_second = throughput.messages / f64::from(BROKER_NAME_COUNT) / MINUTE.as_secs_f64();
     format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
 }
 
@@ -290,67 +293,79 @@ fn stats(node: &Node, got: &Consumed, rows: &[Row]) -> String {
 /// groups and their total lag.
 pub(super) async fn all_progress(
     session: &Session,
-    caller: &Caller,
-    asked: &Asked,
-) -> Result<String, Refused> {
-    let groups = session.service.node.state.in_groups(|group| group.name.clone());
-    let call = GetConsumed { groups, topic: None };
-    let got = session.service.call(caller, &call).await?;
-    let (asked, address) = (asked.clone(), json!(session.local_address.to_string()));
-    let read = reading(&session.service.node, move |node| {
-        let (mut all, mut left, mut bytes) = (Vec::new(), 0, 0);
-        for (group, got) in call.groups.into_iter().zip(got) {
-            if bytes > ALL_BYTES_MAX {
+    caller: &RequestContext,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let groups = session.service.node.state.map_groups(|group| group.name.clone());
+    let query = GetConsumed { groups, topic: None };
+    let throughputs = session.service.call(caller, &query).await?;
+    let (target, address) = (target.clone(), json!(session.local_address.to_string()));
+    let read = run_blocking(&session.service.node, move |node| {
+        let (mut all, mut total_lag, mut bytes) = (Vec::new(), 0, 0);
+        for (group, throughput) in query.groups.into_iter().zip(throughputs) {
+            if bytes > ALL_STATS_BYTES_MAX {
                 return Ok(None);
             }
-            let rows = rows(node, &asked, &group, "");
+            let rows = queue_progress(node, &target, &group, "");
             if rows.is_empty() {
                 continue;
             }
-            left += rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
-            all.push(format!("{{{}:[{}]}}", json!(group), stats(node, &got, &rows)));
+            total_lag +=
+                rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
+            all.push(format!(
+                "{{{}:[{}]}}",
+                json!(group),
+                consume_stats_json(node, &throughput, &rows)
+            ));
             bytes += all.last().map_or(0, String::len);
         }
         let all = all.join(",");
         Ok(Some(format!(
-            r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{left}}}"#
+            r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{total_lag}}}"#
         )))
     });
     let text = "too many consumer groups for one response; query one group with consumerProgress";
-    read.await?.ok_or_else(|| malformed(text))
+    read.await?.ok_or_else(|| bad_request(text))
 }
 
-/// Returns a group's progress in the broker name's queues, for the topic `only` or, if that is
+/// Returns a group's progress in the broker name's queues, for the topic `topic_filter` or, if that is
 /// empty, for all topics.
 ///
 /// An unknown group yields an empty list, because the tools query the brokers of all clusters and
 /// abort at the first error.
-fn rows(node: &Node, asked: &Asked, group: &str, only: &str) -> Vec<Row> {
-    let consumed = match only {
-        "" => node.consumed(group).unwrap_or_default(),
+fn queue_progress(
+    node: &Node,
+    target: &TargetBroker,
+    group: &str,
+    topic_filter: &str,
+) -> Vec<QueueProgress> {
+    let consumed = match topic_filter {
+        "" => node.consumed_topics(group).unwrap_or_default(),
         topic => Vec::from_iter(node.group_id(group).ok().zip(node.topic_id(topic).ok())),
     };
-    node.state.find_all(&consumed, |state, ids| {
-        let known = state.consumptions.get(ids).zip(state.topics.get(&ids.1));
-        let Some((consumption, topic)) = known else { return Vec::new() };
-        let row = |(queue_id, queue): (u32, Queue)| Row {
+    node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.1));
+        let Some((consumption, topic)) = found else { return Vec::new() };
+        let row = |(queue_id, queue): (u32, Queue)| QueueProgress {
             topic_id: ids.1,
             topic: topic.record.name.clone(),
             queue_id,
             queue,
-            offset: consumption.progress(queue_id).map_or(queue.min, Progress::commit_offset),
+            offset: consumption.cursor(queue_id).map_or(queue.min, QueueCursor::commit_offset),
         };
-        asked.queues(topic).map(row).collect()
+        target.queues(topic).map(row).collect()
     })
 }
 
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
-pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Refused> {
+pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, RemotingError> {
     let node = &session.service.node;
-    let topics = node.state.find_all(&node.consumed(request.text("group"))?, |state, ids| {
-        state.topics.get(&ids.1).map(|topic| topic.record.name.clone())
-    });
+    let topics = node
+        .state
+        .flat_map_in_steps(&node.consumed_topics(request.field("group"))?, |state, ids| {
+            state.topics.get(&ids.1).map(|topic| topic.record.name.clone())
+        });
     Ok(json!({ "topicList": topics }).to_string())
 }
 
@@ -362,17 +377,17 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Refus
 /// avoid repeating the reset, because members pause for 10 s on each notification.
 pub(super) async fn reset(
     session: &Session,
-    caller: &Caller,
-    asked: &Asked,
+    caller: &RequestContext,
+    target: &TargetBroker,
     request: &Frame,
-) -> Result<String, Refused> {
-    let topic = request.text("topic").to_owned();
-    let number = |name| request.number(name).and_then(|number| u64::try_from(number).ok());
+) -> Result<String, RemotingError> {
+    let topic = request.field("topic").to_owned();
+    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
     // `queueId` and `offset` reset a single queue. Otherwise both are -1 or absent.
-    let one = number("queueId").and_then(|_| number("offset"));
-    let to = match (one, request.number("timestamp").map(u64::try_from)) {
+    let single_offset = number("queueId").and_then(|_| number("offset"));
+    let to = match (single_offset, request.int_field("timestamp").map(u64::try_from)) {
         (Some(offset), _) => To::Offset(offset),
-        (None, None) => return Err(malformed("the timestamp is missing")),
+        (None, None) => return Err(bad_request("the timestamp is missing")),
         (None, Some(time_ms)) => To::Position(match time_ms {
             // A timestamp of -1 means the end of the queue.
             Err(_) => wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 },
@@ -380,32 +395,39 @@ pub(super) async fn reset(
             Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
         }),
     };
-    let queue_id = one.map(|_| session.queue(request)).transpose()?;
+    let queue_id = single_offset.map(|_| session.queue(request)).transpose()?;
     let mut reset = wire::ResetOffsetRequest {
-        group: request.text("group").to_owned(),
+        group: request.field("group").to_owned(),
         topic: topic.clone(),
-        queue_id: queue_id.map(|queue| queue.number()),
+        queue_id: queue_id.map(|queue| queue.queue_id()),
         to: Some(to),
         ..Default::default()
     };
-    let only_back = request.text("isForce") == "false";
-    if one.is_none() && (asked.number > 0 || only_back) {
-        let look = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
-        let queues =
-            admin(session, caller).reset_offset(Request::new(look)).await?.into_inner().queues;
-        if only_back && queues.iter().any(|it| it.to_offset > it.from_offset) {
-            return Err(malformed(
+    let rewind_only = request.field("isForce") == "false";
+    if single_offset.is_none() && (target.index > 0 || rewind_only) {
+        let preview = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
+        let queues = admin_service(session, caller)
+            .reset_offset(Request::new(preview))
+            .await?
+            .into_inner()
+            .queues;
+        if rewind_only && queues.iter().any(|queue| queue.to_offset > queue.from_offset) {
+            return Err(bad_request(
                 "the reset would skip messages: choose an earlier time, or force it (-f true)",
             ));
         }
-        let is_there =
-            |it: &wire::ResetQueue| it.from_offset == it.to_offset && it.inflight_count == 0;
-        reset.dry_run = asked.number > 0 && queues.iter().all(is_there);
+        let is_at_target = |queue: &wire::ResetQueue| {
+            queue.from_offset == queue.to_offset && queue.inflight_count == 0
+        };
+        reset.dry_run = target.index > 0 && queues.iter().all(is_at_target);
     }
     let queues =
-        admin(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
-    let mut offsets = Vec::from_iter(queues.into_iter().map(|it| (it.queue_id, it.to_offset)));
-    offsets.retain(|(queue_id, _)| ClientQueue::of(*queue_id).name == asked.number);
+        admin_service(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
+    let mut offsets =
+        Vec::from_iter(queues.into_iter().map(|queue| (queue.queue_id, queue.to_offset)));
+    offsets.retain(|(queue_id, _)| {
+        RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
+    });
     Ok(offset_table(session, &topic, &offsets))
 }
 
@@ -413,15 +435,15 @@ pub(super) async fn reset(
 fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
     let offsets = offsets
         .iter()
-        .map(|(id, offset)| (queue(&session.service.node, topic, *id), json!(offset)));
-    format!(r#"{{"offsetTable":{}}}"#, table(offsets))
+        .map(|(id, offset)| (message_queue_json(&session.service.node, topic, *id), json!(offset)));
+    format!(r#"{{"offsetTable":{}}}"#, object_keyed_map(offsets))
 }
 
 /// Formats offsets as a `ResetOffsetBodyForC`. It uses a list, because C++ clients cannot parse
 /// objects as map keys.
 fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
     let offsets = offsets.iter().map(|(id, offset)| {
-        let mut queue = queue(&session.service.node, topic, *id);
+        let mut queue = message_queue_json(&session.service.node, topic, *id);
         queue["offset"] = json!(offset);
         queue
     });
@@ -430,7 +452,7 @@ fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String
 
 /// Builds the `RESET_CONSUMER_CLIENT_OFFSET` request that notifies a member of its group's new
 /// offsets.
-pub(in crate::remoting) fn reset_notice(
+pub(in crate::remoting) fn reset_notification(
     session: &Session,
     group: &str,
     topic: &str,
@@ -449,20 +471,22 @@ pub(in crate::remoting) fn reset_notice(
 }
 
 /// Forwards a request to the client in its `clientId` field, and returns that client's response.
-pub(super) async fn ask_member(
+pub(super) async fn forward_to_client(
     session: &Session,
     request: &Frame,
     body: Vec<u8>,
-) -> Result<Frame, Refused> {
-    let client_id = request.text("clientId");
-    let question = Question { code: request.code, fields: unsigned(&request.fields), body };
-    let answer = session.service.node.ask(client_id, &question).await.ok_or_else(|| {
-        let text = format!(
-            "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
-        );
-        Refused::new(codes::CONSUMER_NOT_ONLINE, text)
-    })?;
-    Ok(request.refusal(answer.code, answer.remark).with_body(answer.body))
+) -> Result<Frame, RemotingError> {
+    let client_id = request.field("clientId");
+    let forwarded =
+        ClientQuery { code: request.code, fields: without_credentials(&request.fields), body };
+    let response =
+        session.service.node.query_client(client_id, &forwarded).await.ok_or_else(|| {
+            let text = format!(
+                "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
+            );
+            RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
+        })?;
+    Ok(request.response_with_remark(response.code, response.remark).with_body(response.body))
 }
 
 /// Handles `CONSUME_MESSAGE_DIRECTLY` (`ConsumeMessageDirectlyResultRequestHeader`), which makes a
@@ -470,40 +494,54 @@ pub(super) async fn ask_member(
 ///
 /// The admin service audits its own methods but has none for this request, so this handler writes
 /// the audit log entry.
-pub(super) async fn give(
+pub(super) async fn consume_directly(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<Frame, Refused> {
-    let given = async {
-        let message = message(session, caller, request).await?;
-        ask_member(session, request, message).await
+) -> Result<Frame, RemotingError> {
+    let result = async {
+        let message = read_message(session, caller, request).await?;
+        forward_to_client(session, request, message).await
     };
-    let given = given.await;
-    let asked = format!("{:?}", unsigned(&request.fields));
-    note(&caller.access, &asked, given.as_ref().err().map(|refused| refused.text.as_str()));
-    given
+    let result = result.await;
+    let description = format!("{:?}", without_credentials(&request.fields));
+    audit_change(
+        &caller.access,
+        &description,
+        result.as_ref().err().map(|error| error.remark.as_str()),
+    );
+    result
 }
 
 /// Reads and encodes the message that the request's `msgId` field refers to.
-async fn message(session: &Session, caller: &Caller, request: &Frame) -> Result<Vec<u8>, Refused> {
+async fn read_message(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Vec<u8>, RemotingError> {
     // The last 16 hex digits of an offset message ID are the physical offset.
-    let id = request.text("msgId");
+    let id = request.field("msgId");
     let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
     let offset = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    stored(session, caller, offset.and_then(PhysicalOffset::parse), request.text("topic")).await
+    read_by_physical_offset(
+        session,
+        caller,
+        offset.and_then(PhysicalOffset::decode),
+        request.field("topic"),
+    )
+    .await
 }
 
 /// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). Each client chooses pop
 /// or pull mode itself, so `POP` is a no-op and any other mode is rejected.
-pub(super) fn set_mode(request: &Frame) -> Result<String, Refused> {
+pub(super) fn set_mode(request: &Frame) -> Result<String, RemotingError> {
     #[derive(Deserialize)]
     struct Mode {
         mode: String,
     }
-    match crate::remoting::json::<Mode>(&request.body)?.mode.as_str() {
+    match crate::remoting::parse_json::<Mode>(&request.body)?.mode.as_str() {
         "POP" => Ok(String::new()),
-        _ => Err(malformed(
+        _ => Err(bad_request(
             "the request mode is chosen by the client: consumers with setClientRebalance(false) \
              use pop mode, and all others pull",
         )),
@@ -514,17 +552,17 @@ pub(super) fn set_mode(request: &Frame) -> Result<String, Refused> {
 /// `ConsumerConnection`.
 pub(super) async fn consumers(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<String, Refused> {
-    let group = request.text("consumerGroup").to_owned();
-    let connected = Connected { group: group.clone(), producers: false };
+) -> Result<String, RemotingError> {
+    let group = request.field("consumerGroup").to_owned();
+    let connected = ListGroupClients { group: group.clone(), producers: false };
     let clients = session.service.call(caller, &connected).await?;
     let members =
         clients.iter().filter_map(|(_, profile)| Some((profile.kind, profile.groups.get(&group)?)));
     let Some((kind, member)) = members.clone().next() else {
         let text = format!("consumer group {group} has no connected members");
-        return Err(Refused::new(codes::CONSUMER_NOT_ONLINE, text));
+        return Err(RemotingError::new(codes::CONSUMER_NOT_ONLINE, text));
     };
     let pushes = member.pushes || kind == ClientKind::PushConsumer;
     let subscriptions = members.flat_map(|(_, member)| subscriptions(member));
@@ -532,9 +570,9 @@ pub(super) async fn consumers(
     let body = json!({
         "connectionSet": Vec::from_iter(clients.iter().map(connection)),
         "consumeFromWhere": match member.start {
-            Start::First => "CONSUME_FROM_FIRST_OFFSET",
-            Start::Last => "CONSUME_FROM_LAST_OFFSET",
-            Start::Timestamp => "CONSUME_FROM_TIMESTAMP",
+            ConsumeFrom::First => "CONSUME_FROM_FIRST_OFFSET",
+            ConsumeFrom::Last => "CONSUME_FROM_LAST_OFFSET",
+            ConsumeFrom::Timestamp => "CONSUME_FROM_TIMESTAMP",
         },
         "consumeType": if pushes { "CONSUME_PASSIVELY" } else { "CONSUME_ACTIVELY" },
         "messageModel": if member.broadcasts { "BROADCASTING" } else { "CLUSTERING" },
@@ -569,25 +607,28 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
 /// `ProducerConnection`.
 pub(super) async fn producers(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<String, Refused> {
-    let group = request.text("producerGroup").to_owned();
+) -> Result<String, RemotingError> {
+    let group = request.field("producerGroup").to_owned();
     if group.is_empty() {
-        return Err(malformed("the producerGroup field is missing"));
+        return Err(bad_request("the producerGroup field is missing"));
     }
-    let connected = Connected { group: group.clone(), producers: true };
+    let connected = ListGroupClients { group: group.clone(), producers: true };
     let clients = session.service.call(caller, &connected).await?;
     if clients.is_empty() {
-        return Err(malformed(format!("producer group {group} has no connected producers")));
+        return Err(bad_request(format!("producer group {group} has no connected producers")));
     }
     let connections = Vec::from_iter(clients.iter().map(connection));
     Ok(json!({ "connectionSet": connections }).to_string())
 }
 
 /// Handles `GET_ALL_PRODUCER_INFO` and returns all producers by group as a `ProducerTableInfo`.
-pub(super) async fn all_producers(session: &Session, caller: &Caller) -> Result<String, Refused> {
-    let connected = Connected { group: String::new(), producers: true };
+pub(super) async fn all_producers(
+    session: &Session,
+    caller: &RequestContext,
+) -> Result<String, RemotingError> {
+    let connected = ListGroupClients { group: String::new(), producers: true };
     let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for client in session.service.call(caller, &connected).await? {
         let mut producer = connection(&client);
@@ -603,7 +644,8 @@ pub(super) async fn all_producers(session: &Session, caller: &Caller) -> Result<
 fn connection((id, profile): &(String, Profile)) -> Value {
     // The tools recognize only these languages.
     const LANGUAGES: [&str; 6] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP"];
-    let language = LANGUAGES.into_iter().find(|it| *it == profile.language).unwrap_or("OTHER");
+    let language =
+        LANGUAGES.into_iter().find(|known| *known == profile.language).unwrap_or("OTHER");
     json!({
         "clientAddr": profile.address,
         "clientId": id,
@@ -615,7 +657,7 @@ fn connection((id, profile): &(String, Profile)) -> Value {
 /// Runs this module's JSON body parser on `body`, for [`crate::fuzzing::json_body`].
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) fn fuzz(body: &[u8]) {
-    if let Ok(config) = crate::remoting::json::<Config>(body) {
+    if let Ok(config) = crate::remoting::parse_json::<SubscriptionGroupConfig>(body) {
         let _ = config.group_retry_policy.and_then(RetryPolicy::backoff);
     }
 }

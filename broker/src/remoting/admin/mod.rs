@@ -17,23 +17,23 @@ use std::time::Duration;
 
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::BROKER_NAMES;
-use raftmq_proto::route::ClientQueue;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::RemotingQueue;
 use serde_json::Value;
 use serde_json::json;
 use tonic::Code;
 use tonic::Response;
 use tonic::Status;
 
-pub(super) use self::groups::reset_notice;
+pub(super) use self::groups::reset_notification;
 use super::codes;
-use super::codes::Refused;
+use super::codes::RemotingError;
 use super::session::Session;
-use crate::call::Caller;
 use crate::log::clock;
 use crate::node::Node;
-use crate::service::operator::OperatorService;
-use crate::service::operator::Source;
+use crate::request::RequestContext;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminService;
 use crate::state;
 use crate::state::Queue;
 use crate::state::Topic;
@@ -41,22 +41,22 @@ use crate::state::Topic;
 /// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);
 /// The maximum wait for this node to apply a change that the leader has already applied.
-const APPLIED_WITHIN: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
-pub(super) async fn answer(
+pub(super) async fn dispatch(
     session: &Session,
-    caller: &Caller,
+    caller: &RequestContext,
     request: &Frame,
-) -> Result<Frame, Refused> {
-    let asked = || Asked::of(session, request);
+) -> Result<Frame, RemotingError> {
+    let target = || TargetBroker::from_request(session, request);
     let body = match request.code {
         codes::UPDATE_AND_CREATE_TOPIC => topics::create(session, caller, request).await?,
         codes::DELETE_TOPIC_IN_BROKER => topics::delete(session, caller, request).await?,
-        codes::GET_ALL_TOPIC_CONFIG => topics::configs(session, &asked()?).await?,
-        codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::of_system(session),
-        codes::GET_TOPIC_CONFIG => topics::config(session, &asked()?, request)?,
-        codes::GET_TOPIC_STATS_INFO => topics::stats(session, &asked()?, request).await?,
+        codes::GET_ALL_TOPIC_CONFIG => topics::configs(session, &target()?).await?,
+        codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(session),
+        codes::GET_TOPIC_CONFIG => topics::config(session, &target()?, request)?,
+        codes::GET_TOPIC_STATS_INFO => topics::stats(session, &target()?, request).await?,
         codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(session, request)?,
         codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => {
             groups::create(session, caller, request).await?
@@ -64,22 +64,28 @@ pub(super) async fn answer(
         codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(session, caller, request).await?,
         codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(session).await?,
         codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(session, request)?,
-        codes::GET_CONSUME_STATS => groups::progress(session, caller, &asked()?, request).await?,
+        codes::GET_CONSUME_STATS => groups::progress(session, caller, &target()?, request).await?,
         codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(session, request)?,
         codes::INVOKE_BROKER_TO_RESET_OFFSET => {
-            groups::reset(session, caller, &asked()?, request).await?
+            groups::reset(session, caller, &target()?, request).await?
         }
         codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(session, caller, request).await?,
         codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(session, caller, request).await?,
-        codes::GET_BROKER_RUNTIME_INFO => status::runtime(session, caller, &asked()?).await?,
-        codes::GET_BROKER_CONFIG => status::config(session, &asked()?),
+        codes::GET_BROKER_RUNTIME_INFO => status::runtime(session, caller, &target()?).await?,
+        codes::GET_BROKER_CONFIG => status::config(session, &target()?),
         codes::GET_ALL_PRODUCER_INFO => groups::all_producers(session, caller).await?,
-        codes::VIEW_BROKER_STATS_DATA => status::rates(session, caller, &asked()?, request).await?,
-        codes::GET_BROKER_CONSUME_STATS => groups::all_progress(session, caller, &asked()?).await?,
-        codes::GET_CONSUMER_RUNNING_INFO => {
-            return groups::ask_member(session, request, Vec::new()).await;
+        codes::VIEW_BROKER_STATS_DATA => {
+            status::rates(session, caller, &target()?, request).await?
         }
-        codes::CONSUME_MESSAGE_DIRECTLY => return groups::give(session, caller, request).await,
+        codes::GET_BROKER_CONSUME_STATS => {
+            groups::all_progress(session, caller, &target()?).await?
+        }
+        codes::GET_CONSUMER_RUNNING_INFO => {
+            return groups::forward_to_client(session, request, Vec::new()).await;
+        }
+        codes::CONSUME_MESSAGE_DIRECTLY => {
+            return groups::consume_directly(session, caller, request).await;
+        }
         codes::SET_MESSAGE_REQUEST_MODE => groups::set_mode(request)?,
         codes::AUTH_CREATE_USER => users::create(session, caller, request).await?,
         codes::AUTH_UPDATE_USER => users::update(session, caller, request).await?,
@@ -93,14 +99,14 @@ pub(super) async fn answer(
         codes::AUTH_GET_ACL => users::policies(session, request)?,
         codes::AUTH_LIST_ACL => users::all_policies(session, request),
         code => {
-            let text = codes::not_served(code);
-            return Err(Refused::new(codes::REQUEST_CODE_NOT_SUPPORTED, text));
+            let text = codes::unsupported_request_message(code);
+            return Err(RemotingError::new(codes::REQUEST_CODE_NOT_SUPPORTED, text));
         }
     };
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-impl From<Status> for Refused {
+impl From<Status> for RemotingError {
     fn from(status: Status) -> Self {
         let code = match status.code() {
             Code::PermissionDenied | Code::Unauthenticated => codes::NO_PERMISSION,
@@ -112,53 +118,54 @@ impl From<Status> for Refused {
 
 /// The broker name that an admin request addresses.
 #[derive(Clone)]
-struct Asked {
-    number: u32,
+struct TargetBroker {
+    index: u32,
     name: String,
 }
 
-impl Asked {
-    fn of(session: &Session, request: &Frame) -> Result<Self, Refused> {
-        let number = session.name_of(request.text("bname"))?;
-        Ok(Self { number, name: broker_name(&session.service.node.config.broker_group, number) })
+impl TargetBroker {
+    fn from_request(session: &Session, request: &Frame) -> Result<Self, RemotingError> {
+        let index = session.resolve_broker_index(request.field("bname"))?;
+        Ok(Self { index, name: broker_name(&session.service.node.config.broker_group, index) })
     }
 
     /// Returns this broker name's share of a broker group total. The tools add up the shares of all
     /// broker names.
     fn share(&self, total: u64) -> u64 {
-        (total + u64::from(self.number)) / u64::from(BROKER_NAMES)
+        (total + u64::from(self.index)) / u64::from(BROKER_NAME_COUNT)
     }
 
     /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs.
     fn queues(&self, topic: &Topic) -> impl Iterator<Item = (u32, Queue)> {
-        let own =
-            (0..).zip(&topic.queues).filter(|(id, _)| ClientQueue::of(*id).name == self.number);
-        own.map(|(id, queue)| (id, *queue))
+        let owned = (0..)
+            .zip(&topic.queues)
+            .filter(|(id, _)| RemotingQueue::from_queue_id(*id).broker_index == self.index);
+        owned.map(|(id, queue)| (id, *queue))
     }
 }
 
 /// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
-fn queue(node: &Node, topic: &str, queue_id: u32) -> Value {
-    let queue = ClientQueue::of(queue_id);
-    let name = broker_name(&node.config.broker_group, queue.name);
+fn message_queue_json(node: &Node, topic: &str, queue_id: u32) -> Value {
+    let queue = RemotingQueue::from_queue_id(queue_id);
+    let name = broker_name(&node.config.broker_group, queue.broker_index);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
 }
 
 /// Formats a map whose keys are JSON objects. This is not valid JSON, but it is the Fastjson format
 /// that the tools use.
-fn table(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
+fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
     let entries = entries.into_iter().map(|(key, value)| format!("{key}:{value}"));
     format!("{{{}}}", Vec::from_iter(entries).join(","))
 }
 
 /// Returns the admin service, acting with the requesting client's permissions.
-fn admin(session: &Session, caller: &Caller) -> OperatorService {
-    OperatorService::new(session.service.node.clone(), Source::Client(caller.access.clone()))
+fn admin_service(session: &Session, caller: &RequestContext) -> AdminService {
+    AdminService::new(session.service.node.clone(), AdminOrigin::Client(caller.access.clone()))
 }
 
 /// Converts the result of a deletion, treating "not found" as success. The tools send the request
 /// to every broker name, and only the first one finds the object.
-fn deleted<T>(outcome: Result<Response<T>, Status>) -> Result<String, Refused> {
+fn ignore_not_found<T>(outcome: Result<Response<T>, Status>) -> Result<String, RemotingError> {
     match outcome {
         Err(status) if status.code() != Code::NotFound => Err(status.into()),
         _ => Ok(String::new()),
@@ -167,7 +174,7 @@ fn deleted<T>(outcome: Result<Response<T>, Status>) -> Result<String, Refused> {
 
 /// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
 /// there is no such message.
-fn stored_ms(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
+fn store_time_before(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
     let last = offset.checked_sub(1);
     let entry =
         last.and_then(|last| state::index_entry(node.raft.store(), topic_id, queue_id, last));
@@ -175,7 +182,7 @@ fn stored_ms(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
 }
 
 /// Counts the messages before offset `end` that were stored within the last `period`.
-fn recent(
+fn count_recent(
     node: &Node,
     topic_id: u32,
     queue_id: u32,
@@ -185,7 +192,7 @@ fn recent(
 ) -> u64 {
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
     // An idle queue costs only a single index lookup.
-    if stored_ms(node, topic_id, queue_id, queue.max) < since_ms {
+    if store_time_before(node, topic_id, queue_id, queue.max) < since_ms {
         return 0;
     }
     let begin = state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms);
@@ -204,8 +211,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_tables_are_objects() {
+    fn map_keys_can_be_json_objects() {
         let entries = [(json!({ "a": 1 }), json!(2)), (json!({ "a": 2 }), json!(3))];
-        assert_eq!(table(entries), r#"{{"a":1}:2,{"a":2}:3}"#);
+        assert_eq!(object_keyed_map(entries), r#"{{"a":1}:2,{"a":2}:3}"#);
     }
 }

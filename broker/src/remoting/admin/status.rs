@@ -6,33 +6,33 @@ use raftmq_listener::Tls;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::BROKER_NAMES;
+use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_raft_store::state::StateStore;
 use serde_json::Value;
 use serde_json::json;
 
-use super::Asked;
 use super::MINUTE;
-use super::Refused;
+use super::RemotingError;
 use super::Session;
+use super::TargetBroker;
+use super::count_recent;
 use super::groups;
-use super::recent;
-use crate::admin::reading;
-use crate::call::Caller;
-use crate::call::Refusal;
+use crate::admin::run_blocking;
 use crate::consume::DELAY_LEVELS;
 use crate::log::clock;
 use crate::node::Node;
-use crate::remoting::codes::malformed;
-use crate::service::traffic::Flow;
-use crate::service::traffic::GetTraffic;
+use crate::remoting::codes::bad_request;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::service::throughput::FlowStats;
+use crate::service::throughput::GetThroughput;
 use crate::state;
-use crate::state::Progress;
 use crate::state::Queue;
+use crate::state::QueueCursor;
 
 /// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
 /// reported as 0.
-const NOTHING: [&str; 22] = [
+const PLACEHOLDER_STATS: [&str; 22] = [
     "dispatchMaxBuffer",
     "getMessageEntireTimeMax",
     "remainTransientStoreBufferNumbs",
@@ -58,7 +58,7 @@ const NOTHING: [&str; 22] = [
 ];
 
 /// The maximum number of messages that are sampled to estimate the mean message size.
-const SIZES_MAX: u64 = 128;
+const SIZE_SAMPLES_MAX: u64 = 128;
 /// The maximum number of retries that are read to determine their original topic. All of them are
 /// in memory at once.
 const RETRIES_MAX: usize = 1000;
@@ -68,16 +68,16 @@ const RETRIES_BYTES_MAX: usize = 16 << 20;
 /// the broker group's throughput, because the tools add up the values.
 pub(super) async fn runtime(
     session: &Session,
-    caller: &Caller,
-    asked: &Asked,
-) -> Result<String, Refused> {
-    let [come, gone] = session.service.call(caller, &GetTraffic).await?;
-    let share = |total| asked.share(total);
-    let rates = |flow: Flow| {
-        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAMES))).join(" ")
+    caller: &RequestContext,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+    let share = |total| target.share(total);
+    let rates = |flow: FlowStats| {
+        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAME_COUNT))).join(" ")
     };
     let mut table: serde_json::Map<String, Value> =
-        NOTHING.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
+        PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
     let node = session.service.node.raft.status();
     let (free, total) = (node.disk_free_bytes, node.disk_total_bytes.max(1));
     let started_ms = session.service.node.clients.started_ms();
@@ -92,7 +92,7 @@ pub(super) async fn runtime(
         let now_ms = clock::now_ms();
         first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms))
     };
-    let known = [
+    let values = [
         ("brokerVersionDesc", concat!("RaftMQ ", env!("CARGO_PKG_VERSION")).to_owned()),
         ("brokerActive", "true".to_owned()),
         ("brokerVersion", Frame::request(0).version.to_string()),
@@ -100,25 +100,25 @@ pub(super) async fn runtime(
         // This is a lower bound: no message is older.
         ("earliestMessageTimeStamp", oldest_ms.to_string()),
         ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
-        ("putTps", rates(come)),
-        ("getFoundTps", rates(gone)),
-        ("getTotalTps", rates(gone)),
-        ("getTransferredTps", rates(gone)),
-        ("getTransferedTps", rates(gone)),
-        ("msgPutTotalYesterdayMorning", share(come.day_begins[0]).to_string()),
-        ("msgPutTotalTodayMorning", share(come.day_begins[1]).to_string()),
-        ("msgPutTotalTodayNow", share(come.total).to_string()),
-        ("msgGetTotalYesterdayMorning", share(gone.day_begins[0]).to_string()),
-        ("msgGetTotalTodayMorning", share(gone.day_begins[1]).to_string()),
-        ("msgGetTotalTodayNow", share(gone.total).to_string()),
-        ("putMessageTimesTotal", share(come.total).to_string()),
+        ("putTps", rates(incoming)),
+        ("getFoundTps", rates(outgoing)),
+        ("getTotalTps", rates(outgoing)),
+        ("getTransferredTps", rates(outgoing)),
+        ("getTransferedTps", rates(outgoing)),
+        ("msgPutTotalYesterdayMorning", share(incoming.day_begins[0]).to_string()),
+        ("msgPutTotalTodayMorning", share(incoming.day_begins[1]).to_string()),
+        ("msgPutTotalTodayNow", share(incoming.total).to_string()),
+        ("msgGetTotalYesterdayMorning", share(outgoing.day_begins[0]).to_string()),
+        ("msgGetTotalTodayMorning", share(outgoing.day_begins[1]).to_string()),
+        ("msgGetTotalTodayNow", share(outgoing.total).to_string()),
+        ("putMessageTimesTotal", share(incoming.total).to_string()),
         ("putMessageDistributeTime", "null".to_owned()),
         ("commitLogDirCapacity", format!("Total : {total} bytes, Free : {free} bytes.")),
         ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
         // The tools use the difference from `commitLogMinOffset`, which is reported as 0.
         ("commitLogMaxOffset", node.log_bytes.to_string()),
     ];
-    table.extend(known.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
+    table.extend(values.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
     Ok(json!({ "table": table }).to_string())
 }
 
@@ -131,11 +131,11 @@ fn uptime(seconds: u64) -> String {
 
 /// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
 /// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
-pub(super) fn config(session: &Session, asked: &Asked) -> String {
+pub(super) fn config(session: &Session, target: &TargetBroker) -> String {
     let config = &session.service.node.config;
     let delays = DELAY_LEVELS.map(|delay| format!("{}s", delay.as_secs()));
     let lines = [
-        ("brokerName", asked.name.clone()),
+        ("brokerName", target.name.clone()),
         ("brokerClusterName", config.cluster.clone()),
         ("brokerId", "0".to_owned()),
         ("brokerRole", "SYNC_MASTER".to_owned()),
@@ -165,42 +165,42 @@ pub(super) fn config(session: &Session, asked: &Asked) -> String {
 /// messages that were stored in the period and have been consumed.
 pub(super) async fn rates(
     session: &Session,
-    caller: &Caller,
-    asked: &Asked,
+    caller: &RequestContext,
+    target: &TargetBroker,
     request: &Frame,
-) -> Result<String, Refused> {
-    let (name, key) = (request.text("statsName"), request.text("statsKey"));
-    let share = |sum: f64| asked.share(sum.round() as u64) as f64;
+) -> Result<String, RemotingError> {
+    let (name, key) = (request.field("statsName"), request.field("statsKey"));
+    let share = |sum: f64| target.share(sum.round() as u64) as f64;
     let (topic, group) = match (name, key.split_once('@')) {
         ("BROKER_PUT_NUMS" | "BROKER_GET_NUMS", _) => {
-            let [come, gone] = session.service.call(caller, &GetTraffic).await?;
-            let flow = if name == "BROKER_PUT_NUMS" { come } else { gone };
+            let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+            let flow = if name == "BROKER_PUT_NUMS" { incoming } else { outgoing };
             let today = flow.total.saturating_sub(flow.day_begins[1]) as f64;
-            let [_, minute, ten] = flow.per_second;
-            return Ok(stats([minute * 60.0, ten * 3600.0, today].map(share)));
+            let [_, minute, ten_minutes] = flow.per_second;
+            return Ok(stats_data_json([minute * 60.0, ten_minutes * 3600.0, today].map(share)));
         }
         ("TOPIC_PUT_NUMS" | "TOPIC_PUT_SIZE", _) => (key, None),
         ("GROUP_GET_NUMS" | "GROUP_GET_SIZE" | "SNDBCK_PUT_NUMS", Some((topic, group))) => {
             (topic, Some(group))
         }
-        _ => return Err(malformed(format!("unknown statistic {name} for key {key}"))),
+        _ => return Err(bad_request(format!("unknown statistic {name} for key {key}"))),
     };
     if let ("SNDBCK_PUT_NUMS", Some(group)) = (name, group) {
         let mut counts = [0.0; 3];
         // A retry topic has a single queue, which belongs to the first broker name.
-        if asked.number == 0 {
+        if target.index == 0 {
             for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
-                *count = given_back(session, topic, group, *period).await as f64;
+                *count = count_send_backs(session, topic, group, *period).await as f64;
             }
         }
-        return Ok(stats(counts));
+        return Ok(stats_data_json(counts));
     }
-    let (topic_id, queues) = queues(session, asked, topic, group)?;
+    let (topic_id, queues) = queue_spans(session, target, topic, group)?;
     let in_bytes = name.ends_with("_SIZE");
-    let sums = reading(&session.service.node, move |node| {
+    let sums = run_blocking(&session.service.node, move |node| {
         Ok(PERIODS.map(|(_, period)| {
             let sums = queues.iter().map(|(queue_id, queue, end)| {
-                let count = recent(node, topic_id, *queue_id, *queue, *end, period);
+                let count = count_recent(node, topic_id, *queue_id, *queue, *end, period);
                 match in_bytes {
                     true => count as f64 * mean_bytes(node, topic_id, *queue_id, *end, count),
                     false => count as f64,
@@ -211,38 +211,39 @@ pub(super) async fn rates(
     });
     let mut sums = sums.await?;
     if let Some(group) = group {
-        let got = groups::consumed(session, caller, group, topic).await?;
-        sums[0] = share(if in_bytes { got.bytes } else { got.messages });
+        let throughput = groups::consumed(session, caller, group, topic).await?;
+        sums[0] = share(if in_bytes { throughput.bytes } else { throughput.messages });
     }
-    Ok(stats(sums))
+    Ok(stats_data_json(sums))
 }
 
 /// A queue's ID, its offset range, and the offset up to which messages are counted.
-type Span = (u32, Queue, u64);
+type QueueSpan = (u32, Queue, u64);
 
 /// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
 /// `group`, or at the end of the queue if no group is given.
-fn queues(
+fn queue_spans(
     session: &Session,
-    asked: &Asked,
+    target: &TargetBroker,
     topic: &str,
     group: Option<&str>,
-) -> Result<(u32, Vec<Span>), Refusal> {
+) -> Result<(u32, Vec<QueueSpan>), RequestError> {
     let state = session.service.node.state.read();
-    let topic = state.topic(topic).ok_or_else(|| Refusal::TopicNotFound(topic.to_owned()))?;
+    let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
     let group = group.map(|name| {
         let group = state.group(name);
-        group.map(|it| it.id).ok_or_else(|| Refusal::GroupNotFound(name.to_owned()))
+        group.map(|record| record.id).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
     });
     let group = group.transpose()?;
     let topic_id = topic.record.id;
-    let queues = asked.queues(topic).map(|(queue_id, queue)| {
+    let queues = target.queues(topic).map(|(queue_id, queue)| {
         let end = match group {
             None => queue.max,
             Some(group_id) => {
-                let consumption = state.consumptions.get(&(group_id, topic_id));
-                let progress = consumption.and_then(|it| it.progress(queue_id));
-                progress.map_or(queue.min, Progress::commit_offset)
+                let consumption = state.consumer_states.get(&(group_id, topic_id));
+                let progress =
+                    consumption.and_then(|consumer_state| consumer_state.cursor(queue_id));
+                progress.map_or(queue.min, QueueCursor::commit_offset)
             }
         };
         (queue_id, queue, end)
@@ -251,7 +252,7 @@ fn queues(
 }
 
 /// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.
-fn stats(sums: [f64; 3]) -> String {
+fn stats_data_json(sums: [f64; 3]) -> String {
     let stats = PERIODS.iter().zip(sums).map(|((name, period), sum)| {
         let per_second = sum / period.as_secs_f64();
         ((*name).to_owned(), json!({ "avgpt": 0.0, "sum": sum as u64, "tps": per_second }))
@@ -261,26 +262,28 @@ fn stats(sums: [f64; 3]) -> String {
 
 /// Estimates the mean message size in bytes by sampling the `count` messages before offset `end`.
 fn mean_bytes(node: &Node, topic_id: u32, queue_id: u32, end: u64, count: u64) -> f64 {
-    let step = count.div_ceil(SIZES_MAX).max(1) as usize;
+    let step = count.div_ceil(SIZE_SAMPLES_MAX).max(1) as usize;
     let offsets = (end.saturating_sub(count)..end).step_by(step);
     let sizes = offsets.filter_map(|offset| {
-        state::index_entry(node.raft.store(), topic_id, queue_id, offset).map(|it| it.length)
+        state::index_entry(node.raft.store(), topic_id, queue_id, offset).map(|entry| entry.length)
     });
-    let (seen, bytes) = sizes.fold((0, 0.0), |(seen, sum), it| (seen + 1, sum + f64::from(it)));
+    let (seen, bytes) = sizes.fold((0, 0.0), |(seen, sum), size| (seen + 1, sum + f64::from(size)));
     if seen == 0 { 0.0 } else { bytes / f64::from(seen) }
 }
 
 /// Counts the messages of `topic` that entered a group's retry topic within the last `period`. Only
 /// the first retries are scanned, so the result is a lower bound.
-async fn given_back(session: &Session, topic: &str, group: &str, period: Duration) -> usize {
+async fn count_send_backs(session: &Session, topic: &str, group: &str, period: Duration) -> usize {
     let node = &session.service.node;
     let retries = {
         let state = node.state.read();
-        state.topic(&names::retry_topic(group)).map(|it| (it.record.id, it.queues[0]))
+        state
+            .topic(&names::retry_topic(group))
+            .map(|retry_topic| (retry_topic.record.id, retry_topic.queues[0]))
     };
     let Some((topic_id, queue)) = retries else { return 0 };
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
-    let look_up = move |store: &StateStore| {
+    let read_entries = move |store: &StateStore| {
         let begin = state::offset_at(store, topic_id, 0, queue, since_ms);
         let (mut entries, mut bytes) = (Vec::new(), 0);
         state::index_entries(store, topic_id, 0, begin, queue.max, |_, entry| {
@@ -290,7 +293,7 @@ async fn given_back(session: &Session, topic: &str, group: &str, period: Duratio
         });
         entries
     };
-    let entries = node.raft.look_up(look_up).await;
+    let entries = node.raft.query_state(read_entries).await;
     let messages = node.read_all(entries.iter()).await;
     messages.iter().flatten().filter(|message| message.topic == topic).count()
 }

@@ -2,35 +2,35 @@
 
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use crate::state;
 
 /// The maximum number of deliveries, or lite subscriptions of a disconnected client, that one
 /// command removes. The limit keeps one entry from delaying later entries for long.
-pub(crate) const RELEASED_MAX: usize = 1000;
+pub(crate) const RELEASE_BATCH_MAX: usize = 1000;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     /// Returns `Ok(true)` if the receipt is valid, `Ok(false)` if its message is already consumed,
     /// and `ReceiptExpired` otherwise.
-    pub(super) fn is_current(
+    pub(super) fn check_receipt(
         &self,
         state: &State,
         receipt: &wire::Receipt,
-    ) -> Result<bool, Rejection> {
+    ) -> Result<bool, ApplyError> {
         match state.delivery(receipt) {
-            None if self.is_held_behind(state, receipt) => Err(Rejection::ReceiptExpired),
+            None if self.is_blocked(state, receipt) => Err(ApplyError::ReceiptExpired),
             None => Ok(false),
-            Some(delivery) if delivery.is_current(receipt.nonce, self.time_ms) => Ok(true),
-            Some(_) => Err(Rejection::ReceiptExpired),
+            Some(delivery) if delivery.is_receipt_valid(receipt.nonce, self.time_ms) => Ok(true),
+            Some(_) => Err(ApplyError::ReceiptExpired),
         }
     }
 
-    pub(super) fn ack(&mut self, state: &mut State, receipt: &wire::Receipt) -> Outcome {
-        if self.is_current(state, receipt)? {
+    pub(super) fn ack(&mut self, state: &mut State, receipt: &wire::Receipt) -> ApplyResult {
+        if self.check_receipt(state, receipt)? {
             let ids = (receipt.group_id, receipt.topic_id);
             self.remove_delivery(state, ids, receipt.queue_id, receipt.offset);
         }
@@ -41,33 +41,34 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::ChangeInvisible,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
         let (nonce, time_ms) = (self.nonce(), self.time_ms);
         let delivery = state.delivery(&receipt);
-        let record = delivery.and_then(|it| it.change_invisible(command, nonce, time_ms));
-        let record = record.ok_or(Rejection::ReceiptExpired)?;
+        let record =
+            delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time_ms));
+        let record = record.ok_or(ApplyError::ReceiptExpired)?;
         let nonce = record.nonce;
         let ids = (receipt.group_id, receipt.topic_id);
         self.put_delivery(state, ids, receipt.queue_id, receipt.offset, record.into());
-        Ok(CommandReply::Changed { nonce })
+        Ok(CommandReply::InvisibleTimeChanged { nonce })
     }
 
-    pub(super) fn renew(&mut self, state: &mut State, command: &wire::Renew) -> Outcome {
-        let renewed = command.receipts.iter().map(|it| (it, Some(command.visible_at_ms)));
-        let abandoned = command.abandoned.iter().map(|it| (it, None));
+    pub(super) fn renew(&mut self, state: &mut State, command: &wire::Renew) -> ApplyResult {
+        let renewed = command.receipts.iter().map(|receipt| (receipt, Some(command.visible_at_ms)));
+        let abandoned = command.abandoned.iter().map(|receipt| (receipt, None));
         for (receipt, visible_at_ms) in renewed.chain(abandoned) {
             let delivery = state.delivery(receipt);
-            let record = delivery.and_then(|it| it.renew(receipt.nonce, visible_at_ms));
+            let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, visible_at_ms));
             let Some(record) = record else { continue };
             let ids = (receipt.group_id, receipt.topic_id);
             self.put_delivery(state, ids, receipt.queue_id, receipt.offset, record.into());
             if visible_at_ms.is_none() && state::is_lite(receipt.queue_id) {
                 // Another subscriber can now receive the message.
-                self.lite.push((receipt.topic_id, receipt.queue_id));
+                self.lite_topics_to_wake.push((receipt.topic_id, receipt.queue_id));
             }
         }
-        state.messages_out.now += command.messages_out;
+        state.messages_out.current += command.messages_out;
         Ok(CommandReply::Done)
     }
 
@@ -75,18 +76,18 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::ReleaseClient,
-    ) -> Outcome {
-        let known = state.consumptions.ids_of_client(&command.client_id);
-        let known: Vec<_> =
-            known.filter_map(|ids| Some((ids, state.consumptions.get(&ids)?))).collect();
+    ) -> ApplyResult {
+        let pairs = state.consumer_states.ids_for_client(&command.client_id);
+        let consumer_states: Vec<_> =
+            pairs.filter_map(|ids| Some((ids, state.consumer_states.get(&ids)?))).collect();
         let mut released = Vec::new();
-        for (ids, consumption) in known {
-            for (queue_id, offset) in consumption.owned_by(&command.client_id) {
-                if released.len() >= RELEASED_MAX {
+        for (ids, consumer_state) in consumer_states {
+            for (queue_id, offset) in consumer_state.owned_by(&command.client_id) {
+                if released.len() >= RELEASE_BATCH_MAX {
                     break;
                 }
-                let delivery = consumption.delivery(queue_id, offset);
-                let record = delivery.and_then(|it| it.release(command));
+                let delivery = consumer_state.delivery(queue_id, offset);
+                let record = delivery.and_then(|delivery| delivery.release(command));
                 released.extend(record.map(|record| (ids, queue_id, offset, record)));
             }
         }
@@ -94,7 +95,8 @@ impl Step<'_> {
         for (ids, queue_id, offset, record) in released {
             self.put_delivery(state, ids, queue_id, offset, record.into());
         }
-        count += self.leave_lite(state, &command.client_id, RELEASED_MAX - count);
-        Ok(CommandReply::Moved { count: count as u64 })
+        count +=
+            self.release_lite_subscriptions(state, &command.client_id, RELEASE_BATCH_MAX - count);
+        Ok(CommandReply::Processed { count: count as u64 })
     }
 }

@@ -4,11 +4,11 @@ use prost::Message;
 use raftmq_proto::names;
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
 use super::table;
 
@@ -16,14 +16,14 @@ use super::table;
 /// filter counts as consumed, so every message is evaluated against all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn create_group(
         &mut self,
         state: &mut State,
         command: wire::CreateGroup,
-    ) -> Outcome {
+    ) -> ApplyResult {
         if state.group_ids.contains_key(&command.name) {
-            return Err(Rejection::Exists(format!("consumer group {}", command.name)));
+            return Err(ApplyError::Exists(format!("consumer group {}", command.name)));
         }
         let record = wire::GroupRecord {
             id: state.next_group_id,
@@ -41,7 +41,7 @@ impl Step<'_> {
         self.batch.put(&keys::key(table::GROUP, &[record.id]), &record.encode_to_vec());
         state.group_ids.insert(record.name.clone(), record.id);
         state.groups.insert(record.id, record.clone());
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Group(record))
     }
 
@@ -49,19 +49,20 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::UpdateGroup,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let id = state.group_ids.get(&command.name).copied();
-        let group = id.and_then(|id| state.groups.get_mut(&id)).ok_or(Rejection::GroupNotFound)?;
+        let group = id.and_then(|id| state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
         group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
         group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts).max(1);
         if let Some(backoff) = &command.backoff {
-            group.backoff = Some(backoff.clone()).filter(|it| *it != wire::Backoff::default());
+            group.backoff =
+                Some(backoff.clone()).filter(|backoff| *backoff != wire::Backoff::default());
         }
         group.lite_subscriptions_max =
             command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, &[record.id]), &record.encode_to_vec());
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Group(record))
     }
 
@@ -69,34 +70,34 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::DeleteGroup,
-    ) -> Outcome {
-        let id = state.group_ids.remove(&command.name).ok_or(Rejection::GroupNotFound)?;
+    ) -> ApplyResult {
+        let id = state.group_ids.remove(&command.name).ok_or(ApplyError::GroupNotFound)?;
         state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, &[id]));
-        state.consumptions.delete_of_group(id);
+        state.consumer_states.delete_group(id);
         // Also delete the retry topic of the group's remoting clients, which no other group reads.
         let name = names::retry_topic(&command.name);
         if state.topic_ids.contains_key(&name) {
             self.delete_topic(state, &wire::DeleteTopic { name })?;
         }
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn subscribe(&mut self, state: &mut State, command: wire::Subscribe) -> Outcome {
+    pub(super) fn subscribe(&mut self, state: &mut State, command: wire::Subscribe) -> ApplyResult {
         let ids = (command.group_id, command.topic_id);
         if !state.topics.contains_key(&ids.1) {
-            return Err(Rejection::TopicNotFound);
+            return Err(ApplyError::TopicNotFound);
         }
         if !state.groups.contains_key(&ids.0) {
-            return Err(Rejection::GroupNotFound);
+            return Err(ApplyError::GroupNotFound);
         }
-        self.begin_consumption(state, ids, command.from_first);
+        self.init_cursors(state, ids, command.from_first);
         let subscription = command.subscription.unwrap_or_default();
-        let subscriptions = &mut state.consumption(ids).subscriptions;
+        let subscriptions = &mut state.consumer_state(ids).subscriptions;
         if !subscriptions.contains(&subscription) {
             if subscriptions.len() >= SUBSCRIPTIONS_MAX {
-                return Err(Rejection::TooManyFilters(subscriptions.len()));
+                return Err(ApplyError::TooManyFilters(subscriptions.len()));
             }
             subscriptions.push(subscription);
             self.put_subscriptions(state, ids);
@@ -104,20 +105,24 @@ impl Step<'_> {
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn unsubscribe(&mut self, state: &mut State, command: wire::Unsubscribe) -> Outcome {
+    pub(super) fn unsubscribe(
+        &mut self,
+        state: &mut State,
+        command: wire::Unsubscribe,
+    ) -> ApplyResult {
         let ids = (command.group_id, command.topic_id);
-        let gone = command.subscription.unwrap_or_default();
-        if let Some(consumption) = state.consumptions.get_mut(&ids) {
-            consumption.subscriptions.retain(|subscription| *subscription != gone);
+        let removed = command.subscription.unwrap_or_default();
+        if let Some(consumer_state) = state.consumer_states.get_mut(&ids) {
+            consumer_state.subscriptions.retain(|subscription| *subscription != removed);
             self.put_subscriptions(state, ids);
         }
         Ok(CommandReply::Done)
     }
 
     fn put_subscriptions(&mut self, state: &mut State, ids: (u32, u32)) {
-        let consumption = state.consumption(ids);
-        consumption.subscriptions_at = self.position.index;
-        let subscriptions = consumption.subscriptions.clone();
+        let consumer_state = state.consumer_state(ids);
+        consumer_state.subscriptions_revision = self.position.index;
+        let subscriptions = consumer_state.subscriptions.clone();
         let record = wire::SubscriptionRecord { subscriptions };
         let key = keys::key(table::SUBSCRIPTIONS, &[ids.0, ids.1]);
         self.batch.put(&key, &record.encode_to_vec());

@@ -6,24 +6,24 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::From;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
 use super::table;
 use crate::state;
-use crate::state::LITE_EMPTY_KEPT_MS;
+use crate::state::EMPTY_LITE_TOPIC_TTL_MS;
 use crate::state::Queue;
 use crate::state::Topic;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn create_lite(
         &mut self,
         state: &mut State,
         command: &wire::CreateLiteTopics,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let topic = lite_parent(state, command.topic_id)?;
         let new = new_names(topic, &command.names);
         topic.check_lite_quota(new.len())?;
@@ -37,29 +37,32 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::SubscribeLite,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let ids = (command.group_id, command.topic_id);
-        let group = state.groups.get(&ids.0).ok_or(Rejection::GroupNotFound)?;
+        let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?;
         let topic = lite_parent(state, ids.1)?;
         let exclusive = group.lite_exclusive;
         let quota = state::lite_subscriptions_max(group);
-        let subscribed =
-            state.consumptions.get(&ids).and_then(|it| it.lite.of_client(&command.client_id));
-        let none = BTreeSet::new();
-        let before = subscribed.unwrap_or(&none);
+        let subscribed = state
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer_state| consumer_state.lite.subscriptions(&command.client_id));
+        let empty = BTreeSet::new();
+        let current = subscribed.unwrap_or(&empty);
         let added: BTreeSet<&String> = command.added.iter().collect();
         let new = new_names(topic, &command.added);
-        let known: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
+        let existing: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
         let removed = command.removed.iter().filter_map(|name| topic.lite.id(name));
         let mut removed: BTreeSet<u32> = match command.complete {
-            true => before.iter().copied().collect(),
-            false => removed.filter(|id| before.contains(id)).collect(),
+            true => current.iter().copied().collect(),
+            false => removed.filter(|id| current.contains(id)).collect(),
         };
-        removed.retain(|id| !known.contains(id));
-        let kept: BTreeSet<u32> = known.iter().copied().filter(|id| before.contains(id)).collect();
-        let count = before.len() + known.len() - kept.len() - removed.len() + new.len();
-        if count > quota as usize && count > before.len() {
-            return Err(Rejection::TooManyLiteSubscriptions { count, quota });
+        removed.retain(|id| !existing.contains(id));
+        let unchanged: BTreeSet<u32> =
+            existing.iter().copied().filter(|id| current.contains(id)).collect();
+        let count = current.len() + existing.len() - unchanged.len() - removed.len() + new.len();
+        if count > quota as usize && count > current.len() {
+            return Err(ApplyError::TooManyLiteSubscriptions { count, quota });
         }
         topic.check_lite_quota(new.len())?;
         self.add_lite(state, ids.1, &new);
@@ -69,9 +72,9 @@ impl Step<'_> {
         let mut displaced = Vec::new();
         for name in added {
             let id = state.topics.get(&ids.1).and_then(|topic| topic.lite.id(name));
-            let Some(queue_id) = id.filter(|id| !kept.contains(id)) else { continue };
+            let Some(queue_id) = id.filter(|id| !unchanged.contains(id)) else { continue };
             if exclusive {
-                let others = state.consumption(ids).lite.subscribers(queue_id).cloned();
+                let others = state.consumer_state(ids).lite.subscribers(queue_id).cloned();
                 let others: Vec<_> = others.collect();
                 if command.complete && !others.is_empty() {
                     // The client is resending its full list and has not learned yet that another
@@ -83,11 +86,11 @@ impl Step<'_> {
                     displaced.push((other, name.clone()));
                 }
             }
-            self.begin_lite(state, ids, queue_id, command.start.as_ref());
-            state.consumptions.subscribe_lite(ids, &command.client_id, queue_id);
+            self.init_lite_cursor(state, ids, queue_id, command.start.as_ref());
+            state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
             let key = keys::lite_subscription_key(ids, queue_id, &command.client_id);
             self.batch.put(&key, &[]);
-            self.lite.push((ids.1, queue_id));
+            self.lite_topics_to_wake.push((ids.1, queue_id));
         }
         Ok(CommandReply::SubscribedLite { displaced })
     }
@@ -99,22 +102,27 @@ impl Step<'_> {
         client_id: &str,
         queue_id: u32,
     ) {
-        state.consumptions.unsubscribe_lite(ids, client_id, queue_id);
+        state.consumer_states.unsubscribe_lite(ids, client_id, queue_id);
         self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
         // Another subscriber may now be able to consume the lite topic.
-        self.lite.push((ids.1, queue_id));
+        self.lite_topics_to_wake.push((ids.1, queue_id));
     }
 
     /// Removes up to `count` subscriptions of a disconnected client and returns how many it
     /// removed.
-    pub(super) fn leave_lite(&mut self, state: &mut State, client_id: &str, count: usize) -> usize {
-        let known = state.consumptions.ids_of_client(client_id);
-        let known = known.filter_map(|ids| Some((ids, state.consumptions.get(&ids)?)));
+    pub(super) fn release_lite_subscriptions(
+        &mut self,
+        state: &mut State,
+        client_id: &str,
+        count: usize,
+    ) -> usize {
+        let pairs = state.consumer_states.ids_for_client(client_id);
+        let consumer_states = pairs.filter_map(|ids| Some((ids, state.consumer_states.get(&ids)?)));
         let mut subscribed = Vec::new();
-        for (ids, consumption) in known {
-            let queue_ids = consumption.lite.of_client(client_id).into_iter().flatten();
-            let room = count - subscribed.len();
-            subscribed.extend(queue_ids.take(room).map(|queue_id| (ids, *queue_id)));
+        for (ids, consumer_state) in consumer_states {
+            let queue_ids = consumer_state.lite.subscriptions(client_id).into_iter().flatten();
+            let remaining = count - subscribed.len();
+            subscribed.extend(queue_ids.take(remaining).map(|queue_id| (ids, *queue_id)));
         }
         for (ids, queue_id) in &subscribed {
             self.unsubscribe_lite(state, *ids, client_id, *queue_id);
@@ -127,7 +135,7 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::ExpireLiteTopics,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let mut count = 0;
         for queue_id in &command.queue_ids {
             let Some(topic) = state.topics.get(&command.topic_id) else { break };
@@ -137,11 +145,11 @@ impl Step<'_> {
             count += 1;
             self.remove_lite(state, command.topic_id, *queue_id);
         }
-        Ok(CommandReply::Moved { count })
+        Ok(CommandReply::Processed { count })
     }
 
     fn remove_lite(&mut self, state: &mut State, topic_id: u32, queue_id: u32) {
-        state.set_first(topic_id, queue_id, None);
+        state.set_queue_head(topic_id, queue_id, None);
         let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
         let offsets = queue.map_or(0..0, |queue| queue.min..queue.max);
         if let Some(topic) = state.topics.get_mut(&topic_id) {
@@ -152,21 +160,21 @@ impl Step<'_> {
         }
         let prefix = keys::key(table::INDEX, &[topic_id, queue_id]);
         let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-        self.delete_all(&prefix, offsets.map(key));
-        for ids in Vec::from_iter(state.consumptions.ids_of_topic(topic_id)) {
-            let consumption = state.consumption(ids);
-            let Some(progress) = consumption.lite.progress.get(&queue_id) else { continue };
-            let held: Vec<u64> = progress.inflight.keys().copied().collect();
-            for offset in held {
+        self.delete_prefix(&prefix, offsets.map(key));
+        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+            let consumer_state = state.consumer_state(ids);
+            let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };
+            let delivery_offsets: Vec<u64> = cursor.inflight.keys().copied().collect();
+            for offset in delivery_offsets {
                 self.remove_delivery(state, ids, queue_id, offset);
             }
-            let consumption = state.consumption(ids);
-            consumption.lite.progress.remove(&queue_id);
+            let consumer_state = state.consumer_state(ids);
+            consumer_state.lite.cursors.remove(&queue_id);
             // Keep the state if the parent's regular queues still have cursors or locks.
-            if consumption.is_empty() {
-                state.consumptions.remove(ids);
+            if consumer_state.is_empty() {
+                state.consumer_states.remove(ids);
             }
-            self.batch.delete(&keys::key(table::PROGRESS, &[ids.0, ids.1, queue_id]));
+            self.batch.delete(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]));
         }
     }
 
@@ -186,7 +194,8 @@ impl Step<'_> {
     /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
     /// messages.
     pub(super) fn put_lite(&mut self, state: &State, topic_id: u32, queue_id: u32) {
-        let lite = state.kept_topic(topic_id).and_then(|topic| topic.lite.get(queue_id));
+        let lite =
+            state.topic_including_deleted(topic_id).and_then(|topic| topic.lite.get(queue_id));
         let Some(lite) = lite else { return };
         let record =
             wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };
@@ -196,20 +205,20 @@ impl Step<'_> {
 
     /// Positions the group's cursor in a lite topic for a new subscription. An explicit `start`
     /// takes precedence, then an existing cursor, then the group's configured start position.
-    fn begin_lite(
+    fn init_lite_cursor(
         &mut self,
         state: &mut State,
         ids: (u32, u32),
         queue_id: u32,
         start: Option<&wire::LiteStart>,
     ) {
-        let Some(queue) = state.topics.get(&ids.1).and_then(|it| it.queue(queue_id)).copied()
+        let Some(queue) = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id)).copied()
         else {
             return;
         };
-        let own = state.consumption(ids).progress(queue_id).is_some();
+        let has_cursor = state.consumer_state(ids).cursor(queue_id).is_some();
         let offset = match start.and_then(|start| start.from) {
-            None if own => return,
+            None if has_cursor => return,
             None => {
                 let start = state.groups.get(&ids.0).and_then(|group| group.start);
                 self.start_offset(ids.1, queue_id, queue, &start.unwrap_or_default())
@@ -235,18 +244,19 @@ impl State {
         let Queue { min, max, .. } = lite.queue;
         let idle_ms = time_ms.saturating_sub(lite.touched_ms);
         let expiration_ms = topic.record.lite_expiration_ms;
-        let idle = (min == max && idle_ms >= LITE_EMPTY_KEPT_MS)
+        let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
             || (expiration_ms > 0 && idle_ms >= expiration_ms);
-        let mut groups = self.consumptions.of_topic(topic.record.id);
-        idle && !groups.any(|(_, it)| it.lite.subscribers(queue_id).next().is_some())
+        let mut groups = self.consumer_states.for_topic(topic.record.id);
+        idle && !groups
+            .any(|(_, consumer_state)| consumer_state.lite.subscribers(queue_id).next().is_some())
     }
 }
 
-fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, Rejection> {
-    let topic = state.topics.get(&topic_id).ok_or(Rejection::TopicNotFound)?;
+fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, ApplyError> {
+    let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
     match topic.is_lite() {
         true => Ok(topic),
-        false => Err(Rejection::NotLite(topic.record.name.clone())),
+        false => Err(ApplyError::NotLite(topic.record.name.clone())),
     }
 }
 
@@ -257,10 +267,10 @@ fn new_names<'a>(topic: &Topic, names: &'a [String]) -> BTreeSet<&'a String> {
 
 impl Topic {
     /// Returns an error if adding `new` lite topics would exceed the topic's quota.
-    pub(crate) fn check_lite_quota(&self, new: usize) -> Result<(), Rejection> {
+    pub(crate) fn check_lite_quota(&self, new: usize) -> Result<(), ApplyError> {
         let quota = state::lite_topics_max(&self.record);
         match new > 0 && self.lite.len() + new > quota as usize {
-            true => Err(Rejection::TooManyLiteTopics { topic: self.record.name.clone(), quota }),
+            true => Err(ApplyError::TooManyLiteTopics { topic: self.record.name.clone(), quota }),
             false => Ok(()),
         }
     }

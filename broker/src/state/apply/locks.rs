@@ -3,21 +3,25 @@
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
 use super::table;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     /// Acquires or renews the requested locks for a client, or releases them if the duration is 0.
     /// A queue cannot be acquired while another client holds it or while it waits for its parent
     /// queue after a split.
-    pub(super) fn lock_queues(&mut self, state: &mut State, command: &wire::LockQueues) -> Outcome {
+    pub(super) fn lock_queues(
+        &mut self,
+        state: &mut State,
+        command: &wire::LockQueues,
+    ) -> ApplyResult {
         if !state.groups.contains_key(&command.group_id) {
-            return Err(Rejection::GroupNotFound);
+            return Err(ApplyError::GroupNotFound);
         }
         let locked = command.queues.iter().map(|queue| self.lock_queue(state, command, *queue));
         Ok(CommandReply::Locked(locked.collect()))
@@ -33,16 +37,20 @@ impl Step<'_> {
             return false;
         }
         let ids = (command.group_id, topic_id);
-        let known = state.consumptions.get(&ids).and_then(|it| it.locks.get(&queue_id));
-        let own = known.is_some_and(|known| known.client_id == command.client_id);
-        let is_free = known.is_none_or(|known| known.until_ms <= self.time_ms);
+        let existing = state
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer_state| consumer_state.locks.get(&queue_id));
+        let is_holder = existing.is_some_and(|lock| lock.client_id == command.client_id);
+        let is_free = existing.is_none_or(|lock| lock.until_ms <= self.time_ms);
         // Releasing a lock that the client does not hold needs no record.
-        if !own && (!is_free || command.duration_ms == 0) {
+        if !is_holder && (!is_free || command.duration_ms == 0) {
             return false;
         }
-        let consumption = state.consumptions.get(&ids);
+        let consumer_state = state.consumer_states.get(&ids);
         let topic = state.topics.get(&topic_id);
-        if !own && topic.is_some_and(|it| it.waits_for_parent(consumption, queue_id)) {
+        if !is_holder && topic.is_some_and(|topic| topic.waits_for_parent(consumer_state, queue_id))
+        {
             return false;
         }
         let lock = wire::LockRecord {
@@ -54,7 +62,7 @@ impl Step<'_> {
         };
         let key = keys::key(table::LOCK, &[ids.0, ids.1, queue_id]);
         self.batch.put(&key, &lock.encode_to_vec());
-        state.consumption(ids).locks.insert(queue_id, lock);
+        state.consumer_state(ids).locks.insert(queue_id, lock);
         true
     }
 }

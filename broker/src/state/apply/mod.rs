@@ -1,8 +1,8 @@
 //! Applies committed commands to the state.
 //!
-//! [`Applier`] decodes each log entry and runs its commands in one `Step`, which collects their
+//! [`Applier`] decodes each log entry and runs its commands in one `ApplyContext`, which collects their
 //! writes in a single state store batch. Applying is deterministic: results never depend on local
-//! clocks, randomness or task scheduling. An invalid command returns a [`Rejection`] and changes
+//! clocks, randomness or task scheduling. An invalid command returns a [`ApplyError`] and changes
 //! nothing.
 //!
 //! The applier holds the state's write lock for a whole entry, so commands bound their work and the
@@ -11,18 +11,18 @@
 //!
 //! This file handles sends. Each submodule handles one other family of commands.
 
-mod checkout;
 mod compacted;
 mod dead_letters;
-mod definitions;
+mod deferred;
 mod deleted;
 mod deliveries;
 mod groups;
-mod held_back;
 mod lite;
 mod locks;
 mod loss;
+mod metadata;
 mod offsets;
+mod pop;
 mod reply;
 mod retention;
 mod timers;
@@ -45,54 +45,54 @@ use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
 use tokio::sync::watch;
 
-pub(crate) use self::deliveries::RELEASED_MAX;
-pub use self::reply::Check;
+pub(crate) use self::deliveries::RELEASE_BATCH_MAX;
+pub use self::reply::ApplyError;
 pub use self::reply::CommandReply;
-pub use self::reply::Fired;
-pub use self::reply::Granted;
+pub use self::reply::FiredTimers;
 pub use self::reply::NO_OFFSET;
-pub use self::reply::Rejection;
+pub use self::reply::Popped;
 pub use self::reply::Sent;
-pub(crate) use self::retention::LastHolder;
-pub(crate) use self::retention::Look;
-pub(crate) use self::retention::TrimWork;
-pub(crate) use self::retention::is_expired;
-pub(crate) use self::retention::looks_at;
-pub(crate) use self::retention::looks_by_index;
-pub(crate) use self::retention::read_ahead;
-use super::First;
+pub use self::reply::TransactionCheck;
+pub(crate) use self::retention::PinHint;
+pub(crate) use self::retention::TrimBudget;
+pub(crate) use self::retention::TrimCandidate;
+pub(crate) use self::retention::has_expired_messages;
+pub(crate) use self::retention::prefetch_candidates;
+pub(crate) use self::retention::trim_candidates;
+pub(crate) use self::retention::trim_candidates_by_index;
+use super::QueueHead;
 use super::SharedState;
 use super::State;
-use super::finding;
+use super::acl::AccessControl;
+use super::key_index;
 use super::keys;
 use super::keys::IndexEntry;
 use super::keys::table;
-use super::rules::Rules;
 use crate::state;
 use crate::state::DEDUP_WINDOW_MS;
 use crate::state::Topic;
 use crate::state::command;
 use crate::state::command::Command;
 use crate::state::command::NewMessage;
-use crate::state::command::Release;
+use crate::state::command::Visibility;
 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///
 /// Both arguments are sorted lists of (topic ID, queue ID). The first lists regular queues that
 /// have deliverable messages. The second lists lite topics in which a change may unblock a
 /// consumer.
-pub type Wake = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
+pub type WakeFn = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
 
 /// The broker's implementation of [`Apply`]. It updates the shared state and notifies waiters.
 pub struct Applier {
     state: Arc<SharedState>,
-    wake: Wake,
+    wake: WakeFn,
     metadata: watch::Sender<()>,
     next_due: watch::Sender<u64>,
-    rules: watch::Sender<Arc<Rules>>,
-    /// The regular queues and lite topics to pass to the next [`Wake`] call.
-    stored: Vec<(u32, u32)>,
-    lite: Vec<(u32, u32)>,
+    acl: watch::Sender<Arc<AccessControl>>,
+    /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
+    queues_to_wake: Vec<(u32, u32)>,
+    lite_topics_to_wake: Vec<(u32, u32)>,
     is_metadata_changed: bool,
     /// Whether offline recovery has skipped entries that were missing from all sources. Never set
     /// on a running node.
@@ -101,15 +101,15 @@ pub struct Applier {
 
 impl Applier {
     /// Creates an applier that updates `state` and calls `wake` after applying entries.
-    pub fn new(state: Arc<SharedState>, wake: Wake) -> Self {
+    pub fn new(state: Arc<SharedState>, wake: WakeFn) -> Self {
         Self {
             state,
             wake,
             metadata: watch::Sender::default(),
             next_due: watch::Sender::new(u64::MAX),
-            rules: watch::Sender::default(),
-            stored: Vec::new(),
-            lite: Vec::new(),
+            acl: watch::Sender::default(),
+            queues_to_wake: Vec::new(),
+            lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
             has_skipped: false,
         }
@@ -123,8 +123,8 @@ impl Applier {
 
     /// Subscribes to snapshots of the users and their policies, which can be read without the state
     /// lock.
-    pub(crate) fn rules(&self) -> watch::Receiver<Arc<Rules>> {
-        self.rules.subscribe()
+    pub(crate) fn acl(&self) -> watch::Receiver<Arc<AccessControl>> {
+        self.acl.subscribe()
     }
 
     /// Subscribes to notifications of changes to topics and consumer groups.
@@ -148,50 +148,53 @@ impl Apply for Applier {
         };
         for command in &commands {
             if let Command::Trim(command) = command {
-                retention::prepare(&self.state, store, command, time_ms);
+                retention::prefetch_trim(&self.state, store, command, time_ms);
             } else if let Command::TrimQueues(command) = command {
-                let looks = looks_at(&self.state.read(), &command.queues);
-                read_ahead(store, command.before_log_index, &looks);
+                let candidates = trim_candidates(&self.state.read(), &command.queues);
+                prefetch_candidates(store, command.before_log_index, &candidates);
             }
         }
         let mut state = self.state.write();
         [state.messages_in, state.messages_out] = state.totals(time_ms);
         state.time_ms = state.time_ms.max(time_ms);
         let revision = state.revision;
-        let mut step = Step {
+        let mut context = ApplyContext {
             position,
             time_ms: state.time_ms,
             ordinal: 0,
             store,
             batch: &mut batch,
-            written: BTreeMap::new(),
-            cleared: Vec::new(),
-            stored: &mut self.stored,
-            lite: &mut self.lite,
+            overlay: BTreeMap::new(),
+            cleared_prefixes: Vec::new(),
+            queues_to_wake: &mut self.queues_to_wake,
+            lite_topics_to_wake: &mut self.lite_topics_to_wake,
         };
         let mut replies = Vec::with_capacity(commands.len());
         for (ordinal, command) in commands.into_iter().enumerate() {
-            step.ordinal = ordinal as u64;
-            let command =
-                if self.has_skipped { step.after_gap(&mut state, command) } else { Some(command) };
+            context.ordinal = ordinal as u64;
+            let command = if self.has_skipped {
+                context.adapt_after_gap(&mut state, command)
+            } else {
+                Some(command)
+            };
             let Some(command) = command else { continue };
-            replies.push(match step.carry_out_at(&mut state, command) {
+            replies.push(match context.apply_versioned(&mut state, command) {
                 Ok(reply) => reply,
-                Err(rejection) => CommandReply::Rejected(rejection),
+                Err(error) => CommandReply::Rejected(error),
             });
         }
-        step.remove_deleted(&mut state);
-        batch.put(&[table::COUNTERS, 1], &state.time_and_totals());
+        context.collect_garbage(&mut state);
+        batch.put(&[table::COUNTERS, 1], &state.encode_time_and_totals());
         self.is_metadata_changed |= state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
         write(batch);
         // This only frees memory that no command reads, so it does not affect determinism.
-        state.consumptions.sweep(RELEASED_MAX);
-        state.sweep_lite(RELEASED_MAX);
-        let gone = std::mem::take(&mut state.gone);
+        state.consumer_states.sweep(RELEASE_BATCH_MAX);
+        state.sweep_lite(RELEASE_BATCH_MAX);
+        let pending_drops = std::mem::take(&mut state.pending_drops);
         drop(state);
-        if !gone.is_empty() {
-            task::drop_elsewhere(gone);
+        if !pending_drops.is_empty() {
+            task::drop_in_background(pending_drops);
         }
         Reply(Some(Box::new(replies)))
     }
@@ -199,44 +202,45 @@ impl Apply for Applier {
     fn load(&mut self, store: &StateStore) {
         let loaded = State::load(store);
         // Dropping the previous state can take seconds, so do it outside the lock.
-        let before = std::mem::replace(&mut *self.state.write(), loaded);
-        drop(before);
+        let previous = std::mem::replace(&mut *self.state.write(), loaded);
+        drop(previous);
         self.is_metadata_changed = true;
-        self.applied();
+        self.on_batch_applied();
     }
 
     fn time_ms(&self, body: &Bytes) -> u64 {
         command::entry_time_ms(body).unwrap_or(0)
     }
 
-    fn applied(&mut self) {
-        let (next_due_ms, rules) = {
+    fn on_batch_applied(&mut self) {
+        let (next_due_ms, acl) = {
             let state = self.state.read();
-            (state.next_due_ms, state.rules.clone())
+            (state.next_due_ms, state.acl.clone())
         };
-        self.next_due.send_if_modified(|told| std::mem::replace(told, next_due_ms) != next_due_ms);
-        self.rules.send_if_modified(|told| {
-            let is_new = !Arc::ptr_eq(told, &rules);
-            *told = rules;
+        self.next_due
+            .send_if_modified(|current| std::mem::replace(current, next_due_ms) != next_due_ms);
+        self.acl.send_if_modified(|current| {
+            let is_new = !Arc::ptr_eq(current, &acl);
+            *current = acl;
             is_new
         });
-        for queues in [&mut self.stored, &mut self.lite] {
+        for queues in [&mut self.queues_to_wake, &mut self.lite_topics_to_wake] {
             queues.sort_unstable();
             queues.dedup();
         }
-        (self.wake)(&self.stored, &self.lite);
-        self.stored.clear();
-        self.lite.clear();
+        (self.wake)(&self.queues_to_wake, &self.lite_topics_to_wake);
+        self.queues_to_wake.clear();
+        self.lite_topics_to_wake.clear();
         if std::mem::take(&mut self.is_metadata_changed) {
             self.metadata.send_replace(());
         }
     }
 }
 
-type Outcome = Result<CommandReply, Rejection>;
+type ApplyResult = Result<CommandReply, ApplyError>;
 
 /// The context in which the commands of one log entry are applied.
-struct Step<'a> {
+struct ApplyContext<'a> {
     position: LogPosition,
     time_ms: u64,
     ordinal: u64,
@@ -244,23 +248,23 @@ struct Step<'a> {
     batch: &'a mut Batch,
     /// This entry's writes that later commands may read back, because the store does not have them
     /// yet. `None` marks a deletion.
-    written: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    overlay: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// The key prefixes under which this entry has deleted all keys.
-    cleared: Vec<Vec<u8>>,
-    /// The regular queues and lite topics to pass to [`Wake`].
-    stored: &'a mut Vec<(u32, u32)>,
-    lite: &'a mut Vec<(u32, u32)>,
+    cleared_prefixes: Vec<Vec<u8>>,
+    /// The regular queues and lite topics to pass to [`WakeFn`].
+    queues_to_wake: &'a mut Vec<(u32, u32)>,
+    lite_topics_to_wake: &'a mut Vec<(u32, u32)>,
 }
 
-impl Step<'_> {
-    fn carry_out(&mut self, state: &mut State, command: Command) -> Outcome {
+impl ApplyContext<'_> {
+    fn apply_command(&mut self, state: &mut State, command: Command) -> ApplyResult {
         match command {
             Command::Send(send) => self.send(state, send),
             Command::CreateTopic(command) => self.create_topic(state, command),
             Command::DeleteTopic(command) => self.delete_topic(state, &command),
             Command::CreateGroup(command) => self.create_group(state, command),
             Command::DeleteGroup(command) => self.delete_group(state, &command),
-            Command::Checkout(command) => self.checkout(state, &command),
+            Command::Pop(command) => self.pop(state, &command),
             Command::Ack(command) => self.ack(state, &command.receipt.unwrap_or_default()),
             Command::ChangeInvisible(command) => self.change_invisible(state, &command),
             Command::DeadLetter(command) => self.dead_letter(state, &command),
@@ -272,19 +276,19 @@ impl Step<'_> {
             Command::CommitOffsets(command) => self.commit_offsets(state, &command),
             Command::Subscribe(command) => self.subscribe(state, command),
             Command::Unsubscribe(command) => self.unsubscribe(state, command),
-            Command::Fire(command) => Ok(self.fire(state, &command)),
+            Command::FireTimers(command) => Ok(self.fire_timers(state, &command)),
             Command::Recall(command) => self.recall(&command),
             Command::EndTransaction(command) => self.end_transaction(state, &command),
             Command::Redrive(command) => self.redrive(state, &command),
             Command::Discard(command) => self.discard(state, &command),
-            Command::Carry(carry) => Ok(self.carry(state, &carry)),
+            Command::Relocate(relocate) => Ok(self.relocate(state, &relocate)),
             Command::UpdateTopic(command) => self.update_topic(state, &command),
             Command::UpdateGroup(command) => self.update_group(state, &command),
             Command::CreateLiteTopics(command) => self.create_lite(state, &command),
             Command::SubscribeLite(command) => self.subscribe_lite(state, &command),
             Command::ExpireLiteTopics(command) => self.expire_lite(state, &command),
             Command::LockQueues(command) => self.lock_queues(state, &command),
-            Command::NoteBackup(command) => Ok(self.note_backup(state, command)),
+            Command::RecordBackup(command) => Ok(self.record_backup(state, command)),
             Command::PutUser(command) => self.put_user(state, command),
             Command::DeleteUser(command) => self.delete_user(state, command.name),
             Command::Drain(command) => Ok(self.drain(state, &command)),
@@ -294,29 +298,29 @@ impl Step<'_> {
             Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
             Command::UndeleteTopic(command) => self.undelete_topic(state, command),
             Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id)),
-            Command::At(..) => panic!("versioned commands must not be nested"),
+            Command::Versioned(..) => panic!("versioned commands must not be nested"),
         }
     }
 
     /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
     /// message.
-    fn send(&mut self, state: &mut State, send: command::Send) -> Outcome {
-        let topic = state.topics.get(&send.topic_id).ok_or(Rejection::TopicNotFound)?;
+    fn send(&mut self, state: &mut State, send: command::Send) -> ApplyResult {
+        let topic = state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
         if topic.moved_to != 0 {
-            return Err(Rejection::TopicMoved);
+            return Err(ApplyError::TopicMoved);
         }
         let mut queue_ids = send.messages.iter().map(|message| message.queue_id);
         if queue_ids.any(|id| state::is_lite(id) && topic.queue(id).is_none()) {
-            return Err(Rejection::LiteTopicGone);
+            return Err(ApplyError::LiteTopicGone);
         }
         let mut sent = Vec::with_capacity(send.messages.len());
         for message in send.messages {
-            sent.push(match self.sent_before(send.topic_id, &message.message_id) {
-                Some(first) => first,
+            sent.push(match self.find_duplicate(send.topic_id, &message.message_id) {
+                Some(original) => original,
                 None => self.store_message(state, send.topic_id, message)?,
             });
         }
-        state.messages_in.now += sent.iter().filter(|sent| !sent.repeated).count() as u64;
+        state.messages_in.current += sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
         Ok(CommandReply::Sent(sent))
     }
 
@@ -325,7 +329,7 @@ impl Step<'_> {
         state: &mut State,
         topic_id: u32,
         message: NewMessage,
-    ) -> Result<Sent, Rejection> {
+    ) -> Result<Sent, ApplyError> {
         let entry = IndexEntry {
             log_index: self.position.index,
             offset: message.record_offset,
@@ -334,53 +338,61 @@ impl Step<'_> {
             message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,
             // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
-            dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_of_dead_letters),
+            dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_dead_letter_topic),
             requeued_index: None,
         };
-        let waiting =
-            |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, repeated: false, timer };
-        let topic = state.topics.get(&topic_id).ok_or(Rejection::TopicNotFound)?;
+        let not_enqueued =
+            |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
+        let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
         let queue_id = topics::queue_after_splits(&topic.record, &message);
-        let sent = match message.release {
-            Release::At(due_ms) if due_ms > self.time_ms => {
+        let sent = match message.visibility {
+            Visibility::Delayed(due_ms) if due_ms > self.time_ms => {
                 let timer = self.delay(state, topic_id, due_ms, entry, &message);
-                waiting(queue_id, Some(timer))
+                not_enqueued(queue_id, Some(timer))
             }
             // The deduplication window has passed, but the transaction is still pending. Keep the
             // original half message.
-            Release::OnCommit(_) if self.is_pending(topic_id, &message.message_id) => {
-                return Ok(Sent { repeated: true, ..waiting(queue_id, None) });
+            Visibility::OnCommit(_)
+                if self.is_transaction_pending(topic_id, &message.message_id) =>
+            {
+                return Ok(Sent { is_duplicate: true, ..not_enqueued(queue_id, None) });
             }
-            Release::OnCommit(check_ms) => {
+            Visibility::OnCommit(check_ms) => {
                 self.begin_transaction(state, topic_id, check_ms, entry, &message);
-                waiting(queue_id, None)
+                not_enqueued(queue_id, None)
             }
-            Release::AtOnce | Release::At(_) => {
+            Visibility::Immediate | Visibility::Delayed(_) => {
                 let sent = self.enqueue(state, topic_id, queue_id, entry, &message.key_hashes);
-                sent.ok_or(Rejection::TopicNotFound)?
+                sent.ok_or(ApplyError::TopicNotFound)?
             }
-            Release::Newest { key_hash, deletes } => {
-                let place =
-                    self.store_newest(state, topic_id, queue_id, entry, (key_hash, deletes));
-                let (queue_id, offset) = place.ok_or(Rejection::TopicNotFound)?;
-                Sent { queue_id, offset, repeated: false, timer: None }
+            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
+                let position =
+                    self.store_compacted(state, topic_id, queue_id, entry, (key_hash, deletes));
+                let (queue_id, offset) = position.ok_or(ApplyError::TopicNotFound)?;
+                Sent { queue_id, offset, is_duplicate: false, timer: None }
             }
         };
-        self.remember(topic_id, &message.message_id, &sent);
+        self.record_message_id(topic_id, &message.message_id, &sent);
         Ok(sent)
     }
 
     /// Returns the result of the original send if the message ID is within the deduplication
     /// window.
-    fn sent_before(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
+    fn find_duplicate(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
         let get = |key: &[u8]| self.get(key);
-        let first = finding::since(get, topic_id, message_id, window_start, self.time_ms)?;
-        let offset = first.position.map_or(NO_OFFSET, |(_, offset)| offset);
-        Some(Sent { queue_id: first.queue_id, offset, repeated: true, timer: first.timer })
+        let original =
+            key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)?;
+        let offset = original.position.map_or(NO_OFFSET, |(_, offset)| offset);
+        Some(Sent {
+            queue_id: original.queue_id,
+            offset,
+            is_duplicate: true,
+            timer: original.timer,
+        })
     }
 
-    fn remember(&mut self, topic_id: u32, message_id: &[u8], sent: &Sent) {
+    fn record_message_id(&mut self, topic_id: u32, message_id: &[u8], sent: &Sent) {
         let mut value = Vec::with_capacity(20 + keys::TIMER_BYTES);
         value.extend_from_slice(&sent.queue_id.to_be_bytes());
         value.extend_from_slice(&sent.offset.to_be_bytes());
@@ -393,7 +405,7 @@ impl Step<'_> {
 
     /// Returns the value of `key`, taking this entry's own writes into account.
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        match self.written.get(key) {
+        match self.overlay.get(key) {
             Some(value) => value.clone(),
             None if self.is_cleared(key) => None,
             None => self.store.get(key),
@@ -403,42 +415,42 @@ impl Step<'_> {
     /// Writes a key and makes the write visible to later commands of this entry.
     fn set(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.batch.put(&key, &value);
-        self.written.insert(key, Some(value));
+        self.overlay.insert(key, Some(value));
     }
 
     /// Deletes a key and makes the deletion visible to later commands of this entry.
     fn unset(&mut self, key: Vec<u8>) {
         self.batch.delete(&key);
-        self.written.insert(key, None);
+        self.overlay.insert(key, None);
     }
 
     /// Like [`Self::unset`], but deletes all keys with this prefix.
-    fn unset_all(&mut self, prefix: Vec<u8>) {
-        self.batch.delete_range(&prefix, &keys::end_of(&prefix));
-        self.written.retain(|key, _| !key.starts_with(&prefix));
-        self.cleared.push(prefix);
+    fn unset_prefix(&mut self, prefix: Vec<u8>) {
+        self.batch.delete_range(&prefix, &keys::prefix_end(&prefix));
+        self.overlay.retain(|key, _| !key.starts_with(&prefix));
+        self.cleared_prefixes.push(prefix);
     }
 
     fn is_cleared(&self, key: &[u8]) -> bool {
-        self.cleared.iter().any(|prefix| key.starts_with(prefix))
+        self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
     /// Calls `visit` for each key in `from..to` until it returns `false`. Keys from the store come
     /// first, followed by the keys that this entry has written.
     fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8]) -> bool) {
-        let mut goes_on = true;
+        let mut keep_going = true;
         if !self.is_cleared(from) {
             self.store.scan(from, to, |key, _| {
-                goes_on = self.written.contains_key(key) || visit(key);
-                goes_on
+                keep_going = self.overlay.contains_key(key) || visit(key);
+                keep_going
             });
         }
         let range = (Bound::Included(from), Bound::Excluded(to));
-        for (key, value) in self.written.range::<[u8], _>(range) {
-            if !goes_on {
+        for (key, value) in self.overlay.range::<[u8], _>(range) {
+            if !keep_going {
                 return;
             }
-            goes_on = value.is_none() || visit(key);
+            keep_going = value.is_none() || visit(key);
         }
     }
 
@@ -453,7 +465,7 @@ impl Step<'_> {
     ) {
         state::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
             let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-            self.written.contains_key(&key) || visit(offset, entry)
+            self.overlay.contains_key(&key) || visit(offset, entry)
         });
     }
 
@@ -468,7 +480,7 @@ impl Step<'_> {
     ) -> Option<(u64, IndexEntry)> {
         let (offset, entry) = state::first_index_entry(self.store, topic_id, queue_id, from, to)?;
         let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-        if !self.written.contains_key(&key) {
+        if !self.overlay.contains_key(&key) {
             return Some((offset, entry));
         }
         let mut first = None;
@@ -495,27 +507,27 @@ impl Step<'_> {
             "index entries must be enqueued in log order"
         );
         // A deleted topic still receives delayed messages, because it may be restored.
-        let topic = state.kept_topic_mut(topic_id)?;
-        let lite = state::is_lite(queue_id);
-        let queue_id = if lite { queue_id } else { queue_id % topic.queues.len() as u32 };
+        let topic = state.topic_including_deleted_mut(topic_id)?;
+        let is_lite = state::is_lite(queue_id);
+        let queue_id = if is_lite { queue_id } else { queue_id % topic.queues.len() as u32 };
         let queue = topic.queue_mut(queue_id)?;
         let (offset, was_empty) = (queue.max, queue.min == queue.max);
         queue.max += 1;
         let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
         self.batch.put(&key, &entry.encode());
-        if let Some(placed) = entry.requeued_index {
-            let key = keys::moved_key(entry.log_index, topic_id, queue_id, offset);
-            self.set(key, placed.to_be_bytes().to_vec());
+        if let Some(enqueued_index) = entry.requeued_index {
+            let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
+            self.set(key, enqueued_index.to_be_bytes().to_vec());
         }
-        if lite {
+        if is_lite {
             topic.lite.touch(queue_id, self.time_ms);
-            self.lite.push((topic_id, queue_id));
+            self.lite_topics_to_wake.push((topic_id, queue_id));
         } else {
-            self.stored.push((topic_id, queue_id));
+            self.queues_to_wake.push((topic_id, queue_id));
         }
-        state.recent.add((topic_id, queue_id, offset), entry);
+        state.index_cache.add((topic_id, queue_id, offset), entry);
         if was_empty {
-            state.set_first(topic_id, queue_id, Some(First::of(&entry)));
+            state.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
         }
         Some((queue_id, offset))
     }
@@ -531,24 +543,24 @@ impl Step<'_> {
     ) -> Option<Sent> {
         let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
         for hash in key_hashes {
-            let key = keys::key_key(self.time_ms, topic_id, *hash, (queue_id, offset));
+            let key = keys::key_index_key(self.time_ms, topic_id, *hash, (queue_id, offset));
             self.batch.put(&key, &[]);
         }
-        Some(Sent { queue_id, offset, repeated: false, timer: None })
+        Some(Sent { queue_id, offset, is_duplicate: false, timer: None })
     }
 
     /// Returns `entry` updated for being enqueued by the current log entry. The record stays where
     /// it was written.
-    fn moved(&self, entry: IndexEntry) -> IndexEntry {
+    fn requeued(&self, entry: IndexEntry) -> IndexEntry {
         IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.position.index), ..entry }
     }
 
-    fn note_metadata(&mut self, state: &mut State) {
+    fn bump_revision(&mut self, state: &mut State) {
         state.revision = self.position.index;
-        self.batch.put(&[table::COUNTERS], &state.counters());
+        self.batch.put(&[table::COUNTERS], &state.encode_counters());
     }
 
-    fn note_backup(&mut self, state: &mut State, backup: wire::NoteBackup) -> CommandReply {
+    fn record_backup(&mut self, state: &mut State, backup: wire::RecordBackup) -> CommandReply {
         self.batch.put(&[table::COUNTERS, 3], &backup.encode_to_vec());
         state.backup = backup;
         CommandReply::Done

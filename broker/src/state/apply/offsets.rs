@@ -2,22 +2,26 @@
 
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
 use super::table;
 use crate::state;
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     /// Resets the cursors of the listed queues. Their in-flight and deferred messages are
     /// discarded: receipts become invalid, and messages after the new cursor are delivered as if
     /// for the first time. Other queues get a cursor when the group first receives from them.
-    pub(super) fn set_offsets(&mut self, state: &mut State, command: &wire::SetOffsets) -> Outcome {
+    pub(super) fn set_offsets(
+        &mut self,
+        state: &mut State,
+        command: &wire::SetOffsets,
+    ) -> ApplyResult {
         let ids = (command.group_id, command.topic_id);
-        for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
+        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
             self.move_cursor(state, ids, queue_id, offset);
         }
         Ok(CommandReply::Done)
@@ -29,17 +33,17 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::CommitOffsets,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let ids = (command.group_id, command.topic_id);
-        for (queue_id, offset) in within_queues(state, ids, &command.queues)? {
-            let progress = state.consumption(ids).queue(queue_id);
-            if offset < progress.next_offset {
+        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
+            let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+            if offset < cursor.next_offset {
                 // A later commit has already moved the cursor further.
                 continue;
             }
-            if progress.is_out(self.time_ms) {
-                progress.next_offset = offset;
-                self.put_progress(state, ids, queue_id);
+            if cursor.has_inflight_at(self.time_ms) {
+                cursor.next_offset = offset;
+                self.put_cursor(state, ids, queue_id);
             } else {
                 self.move_cursor(state, ids, queue_id, offset);
             }
@@ -54,51 +58,51 @@ impl Step<'_> {
         queue_id: u32,
         offset: u64,
     ) {
-        let progress = state.consumption(ids).queue(queue_id);
-        let (before, had_in_flight) = (progress.next_offset, !progress.inflight.is_empty());
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        let (previous_offset, had_in_flight) = (cursor.next_offset, !cursor.inflight.is_empty());
         let key = |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
-        self.delete_offsets(progress.inflight.keys().copied(), 0..u64::MAX, key);
-        if progress.behind_count > 0 {
-            self.unset_all(keys::key(table::BEHIND, &[ids.0, ids.1, queue_id]));
+        self.delete_offsets(cursor.inflight.keys().copied(), 0..u64::MAX, key);
+        if cursor.blocked_count > 0 {
+            self.unset_prefix(keys::key(table::BLOCKED, &[ids.0, ids.1, queue_id]));
         }
-        state.consumptions.reset(ids, queue_id, offset);
-        self.put_progress(state, ids, queue_id);
+        state.consumer_states.reset(ids, queue_id, offset);
+        self.put_cursor(state, ids, queue_id);
         // A plain offset commit does not count as a reset, so that it does not block other
         // consumers.
-        if offset < before || had_in_flight {
-            state.consumption(ids).reset_at = self.position.index;
-            self.stored.push((ids.1, queue_id));
+        if offset < previous_offset || had_in_flight {
+            state.consumer_state(ids).last_reset_index = self.position.index;
+            self.queues_to_wake.push((ids.1, queue_id));
         }
         if state::is_lite(queue_id) {
-            self.lite.push((ids.1, queue_id));
+            self.lite_topics_to_wake.push((ids.1, queue_id));
         } else {
-            self.wake_after_split(state, ids.1, (queue_id, before));
+            self.wake_after_split(state, ids.1, (queue_id, previous_offset));
         }
     }
 
     /// Persists a group's cursor in a queue, together with its number of blocked messages.
-    pub(super) fn put_progress(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
-        let progress = state.consumption(ids).queue(queue_id);
-        let mut value = progress.next_offset.to_be_bytes().to_vec();
-        if progress.behind_count > 0 {
-            value.extend_from_slice(&progress.behind_count.to_be_bytes());
+    pub(super) fn put_cursor(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        let mut value = cursor.next_offset.to_be_bytes().to_vec();
+        if cursor.blocked_count > 0 {
+            value.extend_from_slice(&cursor.blocked_count.to_be_bytes());
         }
-        self.batch.put(&keys::key(table::PROGRESS, &[ids.0, ids.1, queue_id]), &value);
+        self.batch.put(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]), &value);
     }
 }
 
 /// Returns the (queue ID, offset) pairs with each offset clamped to the bounds of its queue. Skips
 /// queues that do not exist.
-fn within_queues(
+fn clamp_offsets(
     state: &State,
     (group_id, topic_id): (u32, u32),
     offsets: &[wire::QueueOffset],
-) -> Result<Vec<(u32, u64)>, Rejection> {
-    state.groups.get(&group_id).ok_or(Rejection::GroupNotFound)?;
-    let topic = state.topics.get(&topic_id).ok_or(Rejection::TopicNotFound)?;
-    let within = offsets.iter().filter_map(|it| {
-        let queue = topic.queue(it.queue_id)?;
-        Some((it.queue_id, it.offset.clamp(queue.min, queue.max)))
+) -> Result<Vec<(u32, u64)>, ApplyError> {
+    state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
+    let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+    let clamped = offsets.iter().filter_map(|requested| {
+        let queue = topic.queue(requested.queue_id)?;
+        Some((requested.queue_id, requested.offset.clamp(queue.min, queue.max)))
     });
-    Ok(within.collect())
+    Ok(clamped.collect())
 }

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmq_proto::names::quoted;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use serde::Deserialize;
 use serde::Serialize;
@@ -21,19 +21,19 @@ pub enum CommandReply {
     /// The consumer group that was created or updated.
     Group(wire::GroupRecord),
     /// The messages that the leader may now deliver to the consumer.
-    CheckedOut(Vec<Granted>),
+    Popped(Vec<Popped>),
     /// The due timers were fired.
-    Fired(Fired),
+    Fired(FiredTimers),
     /// The delayed message was recalled by this command or an earlier one.
     Recalled {
         /// The ID of the recalled message.
         message_id: Bytes,
     },
     /// The outcome of the transaction, which this command or an earlier one ended.
-    Ended(wire::EndedRecord),
+    TransactionEnded(wire::TransactionOutcomeRecord),
     /// Messages, deliveries or lite topics were moved or removed. Large batches take several
     /// commands.
-    Moved {
+    Processed {
         /// The number of items that this command processed.
         count: u64,
     },
@@ -46,14 +46,14 @@ pub enum CommandReply {
     /// Whether the lock request succeeded, for each requested queue.
     Locked(Vec<bool>),
     /// The invisible time was changed.
-    Changed {
+    InvisibleTimeChanged {
         /// The new nonce of the [`wire::Receipt`].
         nonce: u64,
     },
     /// The command completed and has no result.
     Done,
     /// The command was rejected and changed nothing.
-    Rejected(Rejection),
+    Rejected(ApplyError),
 }
 
 /// The result of storing one message.
@@ -64,7 +64,7 @@ pub struct Sent {
     /// The offset in the queue, or [`NO_OFFSET`] if the message is not enqueued yet.
     pub offset: u64,
     /// Whether an earlier send with the same message ID had already stored the message.
-    pub repeated: bool,
+    pub is_duplicate: bool,
     /// The timer of a delayed message that is not enqueued yet.
     pub timer: Option<wire::Timer>,
 }
@@ -74,19 +74,19 @@ pub const NO_OFFSET: u64 = u64::MAX;
 
 /// The result of firing timers.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Fired {
+pub struct FiredTimers {
     /// For each delayed message that was enqueued, the milliseconds by which it missed its due
     /// time.
     pub late_ms: Vec<u64>,
     /// The transaction checks that the leader must send to producers.
-    pub checks: Vec<Check>,
+    pub checks: Vec<TransactionCheck>,
     /// The topic ID of each half message that was rolled back because it reached the check limit.
-    pub given_up: Vec<u32>,
+    pub rolled_back: Vec<u32>,
 }
 
 /// A half message whose transaction status the leader must request from a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Check {
+pub struct TransactionCheck {
     /// The ID of the message's topic.
     pub topic_id: u32,
     /// The ID of the transaction.
@@ -97,7 +97,7 @@ pub struct Check {
 
 /// A message that a pop has assigned to a consumer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Granted {
+pub struct Popped {
     /// The ID of the message's queue.
     pub queue_id: u32,
     /// The offset of the message in its queue.
@@ -110,7 +110,7 @@ pub struct Granted {
 
 /// The reason why the state machine rejected a command. A rejected command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Rejection {
+pub enum ApplyError {
     /// The topic does not exist.
     #[error("the topic does not exist")]
     TopicNotFound,
@@ -164,7 +164,7 @@ pub enum Rejection {
         quota: u32,
     },
     /// The user does not exist.
-    #[error("user {0} does not exist; create it with: raftmq user create {word}", word = quoted(.0))]
+    #[error("user {0} does not exist; create it with: raftmq user create {word}", word = shell_quote(.0))]
     UserNotFound(String),
     /// The user was modified after the leader read the revision that the command replaces.
     #[error("user {0} was modified concurrently; review its current settings and retry")]

@@ -7,13 +7,13 @@ use raftmq_proto::names::COPY_OF;
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
-use super::retention::DELETED_SINGLY_MAX;
+use super::retention::POINT_DELETES_MAX;
 use super::table;
 use crate::state::Queue;
 use crate::state::Splits;
@@ -33,23 +33,23 @@ pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage
     if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
         return message.queue_id;
     }
-    let queue_id = Splits::of(topic).queue(message.message_group_hash);
+    let queue_id = Splits::new(topic).queue(message.message_group_hash);
     // A mirror replicates messages and offsets queue by queue, so its copies keep their queue.
-    let is_copy = || {
+    let is_mirrored = || {
         let record = wire::Message::decode(message.record.clone());
-        !topic.compacted && record.is_ok_and(|it| it.properties.contains_key(COPY_OF))
+        !topic.compacted && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
     };
-    if queue_id == message.queue_id || is_copy() { message.queue_id } else { queue_id }
+    if queue_id == message.queue_id || is_mirrored() { message.queue_id } else { queue_id }
 }
 
-impl Step<'_> {
+impl ApplyContext<'_> {
     pub(super) fn create_topic(
         &mut self,
         state: &mut State,
         command: wire::CreateTopic,
-    ) -> Outcome {
+    ) -> ApplyResult {
         if state.topic_ids.contains_key(&command.name) {
-            return Err(Rejection::Exists(format!("topic {}", command.name)));
+            return Err(ApplyError::Exists(format!("topic {}", command.name)));
         }
         let group = command.name.strip_prefix(DEAD_LETTER_PREFIX);
         let record = self.add_topic(
@@ -74,22 +74,22 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::UpdateTopic,
-    ) -> Outcome {
-        let id = state.topic_ids.get(&command.name).copied().ok_or(Rejection::TopicNotFound)?;
+    ) -> ApplyResult {
+        let id = state.topic_ids.get(&command.name).copied().ok_or(ApplyError::TopicNotFound)?;
         if let Some(count) = command.queue_count {
             self.add_queues(state, id, count);
         }
         if let Some(retention_ms) = command.retention_ms {
             state.set_retention(id, retention_ms);
         }
-        let topic = state.topics.get_mut(&id).ok_or(Rejection::TopicNotFound)?;
+        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
         record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
         record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
         record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Topic(record))
     }
 
@@ -98,17 +98,17 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: wire::SplitQueues,
-    ) -> Outcome {
+    ) -> ApplyResult {
         self.add_queues(state, command.topic_id, command.queue_count);
-        let topic = state.topics.get_mut(&command.topic_id).ok_or(Rejection::TopicNotFound)?;
-        let splits = Splits::of(&topic.record);
+        let topic = state.topics.get_mut(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        let splits = Splits::new(&topic.record);
         let added = splits.queue_count()..topic.record.queue_count;
         let parents = added.filter_map(|queue_id| splits.parent(queue_id));
         let offsets = Vec::from_iter(parents.map(|parent| topic.queues[parent as usize].max));
         Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
         let record = wire::TopicRecord::clone(&topic.record);
         self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Topic(record))
     }
 
@@ -121,8 +121,8 @@ impl Step<'_> {
         (queue_id, offset): (u32, u64),
     ) {
         let topic = state.topics.get(&topic_id);
-        if topic.is_some_and(|it| Splits::of(&it.record).is_awaited(queue_id, offset)) {
-            self.stored.push((topic_id, queue_id));
+        if topic.is_some_and(|topic| Splits::new(&topic.record).blocks_child(queue_id, offset)) {
+            self.queues_to_wake.push((topic_id, queue_id));
         }
     }
 
@@ -131,23 +131,26 @@ impl Step<'_> {
     fn add_queues(&mut self, state: &mut State, topic_id: u32, count: u32) {
         // Groups that already consume the topic read new queues from the first message, regardless
         // of their start position.
-        let begun = state.consumptions.of_topic(topic_id).filter(|(_, it)| !it.queues.is_empty());
-        let begun = Vec::from_iter(begun.map(|(ids, _)| ids));
+        let active_groups = state
+            .consumer_states
+            .for_topic(topic_id)
+            .filter(|(_, consumer_state)| !consumer_state.queues.is_empty());
+        let active_groups = Vec::from_iter(active_groups.map(|(ids, _)| ids));
         let Some(topic) = state.topics.get_mut(&topic_id) else { return };
-        let before = topic.record.queue_count;
-        let added_max = (CURSORS_ADDED_MAX / begun.len().max(1)).max(1) as u32;
-        let count = count.min(before + added_max);
-        if count <= before {
+        let previous_count = topic.record.queue_count;
+        let added_max = (CURSORS_ADDED_MAX / active_groups.len().max(1)).max(1) as u32;
+        let count = count.min(previous_count + added_max);
+        if count <= previous_count {
             return;
         }
-        topic.queues.resize(count as usize, Queue::of(&topic.record));
+        topic.queues.resize(count as usize, Queue::new(&topic.record));
         let record = Arc::make_mut(&mut topic.record);
         record.queue_count = count;
         if record.message_group_queue_count == 0 {
-            record.message_group_queue_count = before;
+            record.message_group_queue_count = previous_count;
         }
-        for ids in begun {
-            (before..count).for_each(|queue_id| self.put_progress(state, ids, queue_id));
+        for ids in active_groups {
+            (previous_count..count).for_each(|queue_id| self.put_cursor(state, ids, queue_id));
         }
     }
 
@@ -161,7 +164,7 @@ impl Step<'_> {
         state.next_topic_id += 1;
         self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
         state.insert_topic(record.clone());
-        self.note_metadata(state);
+        self.bump_revision(state);
         record
     }
 
@@ -169,10 +172,10 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: &wire::DeleteTopic,
-    ) -> Outcome {
-        let id = state.topic_ids.remove(&command.name).ok_or(Rejection::TopicNotFound)?;
-        let topic = state.topics.get_mut(&id).ok_or(Rejection::TopicNotFound)?;
-        let is_restorable = topic.record.uid != 0 && topic.is_here();
+    ) -> ApplyResult {
+        let id = state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
+        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
+        let is_restorable = topic.record.uid != 0 && topic.is_local();
         if is_restorable {
             Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
             self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
@@ -181,14 +184,19 @@ impl Step<'_> {
         if !is_restorable {
             self.purge_topic(state, id);
         } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
-            let worth = |topic: &&Topic| {
-                let was_used = topic.lite.len() > 0 || topic.queues.iter().any(|it| it.max > 0);
+            let retention_priority = |topic: &&Topic| {
+                let was_used =
+                    topic.lite.len() > 0 || topic.queues.iter().any(|queue| queue.max > 0);
                 (was_used, topic.record.deleted_ms)
             };
-            let least = state.deleted_topics.values().min_by_key(worth).map(|it| it.record.id);
-            self.purge_topic(state, least.unwrap_or(id));
+            let victim = state
+                .deleted_topics
+                .values()
+                .min_by_key(retention_priority)
+                .map(|topic| topic.record.id);
+            self.purge_topic(state, victim.unwrap_or(id));
         }
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Done)
     }
 
@@ -197,12 +205,12 @@ impl Step<'_> {
         &mut self,
         state: &mut State,
         command: wire::UndeleteTopic,
-    ) -> Outcome {
+    ) -> ApplyResult {
         let wire::UndeleteTopic { topic_id: id, name } = command;
         if state.topic_ids.contains_key(&name) {
-            return Err(Rejection::Exists(format!("topic {name}")));
+            return Err(ApplyError::Exists(format!("topic {name}")));
         }
-        let mut topic = state.deleted_topics.remove(&id).ok_or(Rejection::TopicNotFound)?;
+        let mut topic = state.deleted_topics.remove(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
         record.was_renamed |= record.name != name;
         record.name = name;
@@ -214,9 +222,9 @@ impl Step<'_> {
             state.compacted.insert(id);
         }
         state.topics.insert(id, topic);
-        state.consumptions.show_of_topic(id);
+        state.consumer_states.unhide_topic(id);
         self.trim_restored(state, id);
-        self.note_metadata(state);
+        self.bump_revision(state);
         Ok(CommandReply::Topic(record))
     }
 
@@ -228,31 +236,31 @@ impl Step<'_> {
         self.batch.delete(&keys::key(table::TOPIC, &[id]));
         // Timers are not deleted here. When they fire, they find that the topic no longer exists.
         let prefix = |table| keys::key(table, &[id]);
-        let recorded = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
-        self.delete_all(&prefix(table::QUEUE), recorded);
+        let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
+        self.delete_prefix(&prefix(table::QUEUE), queue_keys);
         let index = prefix(table::INDEX);
-        if topic.lite.len() > DELETED_SINGLY_MAX {
+        if topic.lite.len() > POINT_DELETES_MAX {
             // Enumerating the messages of this many lite topics could be slow.
-            self.batch.delete_range(&index, &keys::end_of(&index));
+            self.batch.delete_range(&index, &keys::prefix_end(&index));
         } else {
             let messages = queues().flat_map(|(queue_id, queue)| {
                 let key = move |offset| keys::offset_key(table::INDEX, &[id, queue_id], offset);
                 (queue.min..queue.max).map(key)
             });
-            self.delete_all(&index, messages);
+            self.delete_prefix(&index, messages);
         }
-        self.delete_found(&prefix(table::HALF));
-        let lite = topic.lite.each_from(0);
+        self.scan_and_delete_prefix(&prefix(table::HALF_MESSAGE));
+        let lite = topic.lite.iter_from(0);
         let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, &[id, queue_id]));
-        self.delete_all(&prefix(table::LITE), lite);
+        self.delete_prefix(&prefix(table::LITE), lite);
         if topic.record.compacted {
-            self.delete_found(&prefix(table::NEWEST));
+            self.scan_and_delete_prefix(&prefix(table::COMPACTED_KEY));
         }
         match topic.lite.len() {
-            0 => state.gone.push(Box::new(topic)),
-            _ => state.deleted_parents.push((topic, 0)),
+            0 => state.pending_drops.push(Box::new(topic)),
+            _ => state.purged_lite_parents.push((topic, 0)),
         }
-        state.consumptions.delete_of_topic(id);
+        state.consumer_states.delete_topic(id);
         CommandReply::Done
     }
 }

@@ -5,39 +5,39 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
 use super::CommandReply;
-use super::Outcome;
-use super::Rejection;
 use super::State;
-use super::Step;
 use super::keys;
 
-impl Step<'_> {
-    pub(super) fn put_user(&mut self, state: &mut State, command: wire::PutUser) -> Outcome {
+impl ApplyContext<'_> {
+    pub(super) fn put_user(&mut self, state: &mut State, command: wire::PutUser) -> ApplyResult {
         let mut user = command.user.unwrap_or_default();
-        let known = state.rules.user(&user.name).map_or(0, |existing| existing.revision);
-        if known != command.replaces {
+        let revision = state.acl.user(&user.name).map_or(0, |existing| existing.revision);
+        if revision != command.replaces {
             return Err(match command.replaces {
-                0 => Rejection::Exists(format!("user {}", user.name)),
-                _ => Rejection::UserChanged(user.name),
+                0 => ApplyError::Exists(format!("user {}", user.name)),
+                _ => ApplyError::UserChanged(user.name),
             });
         }
-        if known == 0 {
+        if revision == 0 {
             user.created_ms = self.time_ms;
         }
         user.revision = self.position.index;
         let record = user.encode_to_vec();
         let key = keys::user_key(&user.name);
-        if !Arc::make_mut(&mut state.rules).put(user) {
-            return Err(Rejection::TooManyUsers(state.rules.users().count()));
+        if !Arc::make_mut(&mut state.acl).put(user) {
+            return Err(ApplyError::TooManyUsers(state.acl.users().count()));
         }
         self.batch.put(&key, &record);
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn delete_user(&mut self, state: &mut State, name: String) -> Outcome {
-        if !Arc::make_mut(&mut state.rules).remove(&name) {
-            return Err(Rejection::UserNotFound(name));
+    pub(super) fn delete_user(&mut self, state: &mut State, name: String) -> ApplyResult {
+        if !Arc::make_mut(&mut state.acl).remove(&name) {
+            return Err(ApplyError::UserNotFound(name));
         }
         self.batch.delete(&keys::user_key(&name));
         Ok(CommandReply::Done)

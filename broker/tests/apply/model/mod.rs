@@ -6,16 +6,16 @@
 //! Log indexes, nonces and timers depend on how commands are batched into log entries. The model
 //! therefore numbers them independently, and `Run` translates between the model and a replica.
 
-mod choose;
 mod coverage;
-mod dice;
+mod generate;
+mod harness;
+mod observed;
 mod reference;
-mod seen;
-mod trial;
+mod rng;
 
+use harness::Harness;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
-use trial::Trial;
 
 /// Returns a configuration with few but long cases, because each case opens several databases. The
 /// `large` shard of `make extended` sets `PROPTEST_CASES` to run more.
@@ -37,14 +37,14 @@ proptest! {
     /// Each inner list of seeds generates one batch. Like a leader, the generator chooses all
     /// commands of a batch from the same applied state.
     #[test]
-    fn apply_does_what_the_model_does(
+    fn state_machine_matches_reference_model(
         batches in prop::collection::vec(
             (any::<u64>(), prop::collection::vec(any::<u64>(), 1..9)), 20..100),
     ) {
-        let mut trial = Trial::new();
+        let mut harness = Harness::new();
         for (seed, choices) in &batches {
-            trial.batch(*seed, choices);
+            harness.run_batch(*seed, choices);
         }
-        trial.end();
+        harness.finish();
     }
 }

@@ -19,17 +19,17 @@ const FRAME_BYTES_MAX: usize = 16_384;
 
 /// Encodes a frame with the correct length.
 pub(super) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let mut frame = frame_head(payload.len() as u32, kind, flags, stream);
+    let mut frame = frame_header(payload.len() as u32, kind, flags, stream);
     frame.extend_from_slice(payload);
     frame
 }
 
 /// Encodes a frame header that declares `length`.
-pub(super) fn frame_head(length: u32, kind: u8, flags: u8, stream: u32) -> Vec<u8> {
-    let mut head = length.to_be_bytes()[1..].to_vec();
-    head.extend_from_slice(&[kind, flags]);
-    head.extend_from_slice(&stream.to_be_bytes());
-    head
+pub(super) fn frame_header(length: u32, kind: u8, flags: u8, stream: u32) -> Vec<u8> {
+    let mut header = length.to_be_bytes()[1..].to_vec();
+    header.extend_from_slice(&[kind, flags]);
+    header.extend_from_slice(&stream.to_be_bytes());
+    header
 }
 
 /// Encodes the connection preface followed by an empty SETTINGS frame.
@@ -37,8 +37,8 @@ pub(super) fn opening() -> Vec<u8> {
     [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat()
 }
 
-/// Encodes the HEADERS frame of a gRPC request. `ends` sets the `END_HEADERS` flag.
-pub(super) fn call_head(stream: u32, path: &str, ends: bool) -> Vec<u8> {
+/// Encodes the HEADERS frame of a gRPC request. `end_headers` sets the `END_HEADERS` flag.
+pub(super) fn request_headers(stream: u32, path: &str, end_headers: bool) -> Vec<u8> {
     let fields = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -52,7 +52,7 @@ pub(super) fn call_head(stream: u32, path: &str, ends: bool) -> Vec<u8> {
     for (name, value) in fields {
         block.extend_from_slice(&field(name, value));
     }
-    frame(HEADERS, if ends { END_HEADERS } else { 0 }, stream, &block)
+    frame(HEADERS, if end_headers { END_HEADERS } else { 0 }, stream, &block)
 }
 
 /// Encodes a header field as an HPACK literal without indexing.
@@ -81,16 +81,16 @@ pub(super) fn message(stream: u32, length: u32, message: &[u8]) -> Vec<u8> {
     let mut body = vec![0];
     body.extend_from_slice(&length.to_be_bytes());
     body.extend_from_slice(message);
-    let pieces: Vec<&[u8]> = body.chunks(FRAME_BYTES_MAX).collect();
+    let chunks: Vec<&[u8]> = body.chunks(FRAME_BYTES_MAX).collect();
     let mut frames = Vec::new();
-    for (number, piece) in pieces.iter().enumerate() {
-        let flags = if number + 1 == pieces.len() { END_STREAM } else { 0 };
-        frames.extend_from_slice(&frame(DATA, flags, stream, piece));
+    for (number, chunk) in chunks.iter().enumerate() {
+        let flags = if number + 1 == chunks.len() { END_STREAM } else { 0 };
+        frames.extend_from_slice(&frame(DATA, flags, stream, chunk));
     }
     frames
 }
 
 /// Encodes a complete gRPC request for a new connection. Only `body` can be malformed.
-pub(super) fn call(path: &str, body: &[u8]) -> Vec<u8> {
-    [opening(), call_head(1, path, true), message(1, body.len() as u32, body)].concat()
+pub(super) fn request(path: &str, body: &[u8]) -> Vec<u8> {
+    [opening(), request_headers(1, path, true), message(1, body.len() as u32, body)].concat()
 }

@@ -4,55 +4,55 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
-use super::Door;
+use super::Port;
 use super::http2;
-use super::stranger;
+use super::invalid_request;
 
 /// The action on a connection after its input is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Manner {
+pub(super) enum AfterWrite {
     /// Reads until the server closes the connection or stops responding.
-    Listen,
+    Read,
     /// Closes the connection immediately.
-    Leave,
+    Close,
     /// Closes the connection with a TCP reset.
     Reset,
     /// Keeps the connection open and idle.
-    Hold,
+    KeepOpen,
 }
 
 /// The bytes to send on a connection, and the action afterwards.
 pub(super) struct Input {
     pub bytes: Vec<u8>,
-    pub manner: Manner,
+    pub after_write: AfterWrite,
     /// The number of consecutive connections on which to send the bytes.
     pub times: u32,
 }
 
 impl Input {
     /// Generates a random input for the given kind of port.
-    pub fn draw(door: Door, random: &mut ChaCha8Rng) -> Self {
+    pub fn generate(port: Port, random: &mut ChaCha8Rng) -> Self {
         let kind = random.random_range(0..13);
-        let once = |bytes, manner| Self { bytes, manner, times: 1 };
+        let once = |bytes, after_write| Self { bytes, after_write, times: 1 };
         match kind {
-            0 => once(garbage(random, 4096), Manner::Listen),
-            1 => once(garbage(random, 4096), Manner::Reset),
-            2 => once(tls_garbage(random), Manner::Listen),
-            3 => once(frames(random), Manner::Listen),
-            4 => once(flood(door, random), Manner::Listen),
-            5 => once(half(door, random), Manner::Hold),
-            6 => Self { bytes: Vec::new(), manner: Manner::Leave, times: 100 },
-            7 => once(claims(door, random), Manner::Listen),
-            8 => once(claims(door, random), Manner::Hold),
-            9 if door == Door::Http => once(http1(random), Manner::Hold),
-            _ if door == Door::Http => once(http1(random), Manner::Listen),
+            0 => once(garbage(random, 4096), AfterWrite::Read),
+            1 => once(garbage(random, 4096), AfterWrite::Reset),
+            2 => once(tls_garbage(random), AfterWrite::Read),
+            3 => once(frames(random), AfterWrite::Read),
+            4 => once(flood(port, random), AfterWrite::Read),
+            5 => once(truncated(port, random), AfterWrite::KeepOpen),
+            6 => Self { bytes: Vec::new(), after_write: AfterWrite::Close, times: 100 },
+            7 => once(oversized_length(port, random), AfterWrite::Read),
+            8 => once(oversized_length(port, random), AfterWrite::KeepOpen),
+            9 if port == Port::Http => once(http1(random), AfterWrite::KeepOpen),
+            _ if port == Port::Http => once(http1(random), AfterWrite::Read),
             9 | 10 => {
-                let path = path(door, random);
-                once(http2::call(path, &garbage(random, 2000)), Manner::Listen)
+                let path = path(port, random);
+                once(http2::request(path, &garbage(random, 2000)), AfterWrite::Read)
             }
             _ => {
-                let (path, message) = stranger::request(door, random);
-                once(http2::call(path, &message), Manner::Listen)
+                let (path, message) = invalid_request::request(port, random);
+                once(http2::request(path, &message), AfterWrite::Read)
             }
         }
     }
@@ -80,7 +80,7 @@ fn frames(random: &mut ChaCha8Rng) -> Vec<u8> {
         let stream = random.random_range(0..5);
         if random.random_bool(0.2) {
             let length = random.random_range(0..1 << 24);
-            bytes.extend_from_slice(&http2::frame_head(length, kind, flags, stream));
+            bytes.extend_from_slice(&http2::frame_header(length, kind, flags, stream));
         } else {
             let payload = garbage(random, 100);
             bytes.extend_from_slice(&http2::frame(kind, flags, stream, &payload));
@@ -91,15 +91,15 @@ fn frames(random: &mut ChaCha8Rng) -> Vec<u8> {
 
 /// Returns many cheap frames that each cause work for the server: immediately reset requests,
 /// pings, settings, or endless header continuations.
-fn flood(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
+fn flood(port: Port, random: &mut ChaCha8Rng) -> Vec<u8> {
     let mut bytes = http2::opening();
     let count = random.random_range(500..2000);
     match random.random_range(0..4) {
         0 => {
-            let path = path(door, random);
+            let path = path(port, random);
             for number in 0..count {
                 let stream = 2 * number + 1;
-                bytes.extend_from_slice(&http2::call_head(stream, path, true));
+                bytes.extend_from_slice(&http2::request_headers(stream, path, true));
                 bytes.extend_from_slice(&http2::frame(http2::RST_STREAM, 0, stream, &[0; 4]));
             }
         }
@@ -109,7 +109,7 @@ fn flood(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
             (0..count).for_each(|_| bytes.extend(http2::frame(http2::SETTINGS, 0, 0, &setting)));
         }
         _ => {
-            bytes.extend_from_slice(&http2::call_head(1, "/", false));
+            bytes.extend_from_slice(&http2::request_headers(1, "/", false));
             for number in 0..count {
                 let field = http2::field(&format!("x-{number}"), &"y".repeat(200));
                 bytes.extend_from_slice(&http2::frame(http2::CONTINUATION, 0, 1, &field));
@@ -120,21 +120,21 @@ fn flood(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
 }
 
 /// Returns a request that is truncated at a random point.
-fn half(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
-    let mut bytes = if door == Door::Http {
+fn truncated(port: Port, random: &mut ChaCha8Rng) -> Vec<u8> {
+    let mut bytes = if port == Port::Http {
         b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n".to_vec()
     } else {
-        http2::call(path(door, random), &garbage(random, 200))
+        http2::request(path(port, random), &garbage(random, 200))
     };
     bytes.truncate(random.random_range(1..bytes.len()));
     bytes
 }
 
 /// Returns a gRPC request that declares a huge message but contains a small one.
-fn claims(door: Door, random: &mut ChaCha8Rng) -> Vec<u8> {
+fn oversized_length(port: Port, random: &mut ChaCha8Rng) -> Vec<u8> {
     let length = [u32::MAX, 1 << 31, 200 << 20, 120 << 20, 60 << 20].choose(random);
     let message = http2::message(1, length.copied().unwrap_or(u32::MAX), &garbage(random, 30_000));
-    [http2::opening(), http2::call_head(1, path(door, random), true), message].concat()
+    [http2::opening(), http2::request_headers(1, path(port, random), true), message].concat()
 }
 
 fn http1(random: &mut ChaCha8Rng) -> Vec<u8> {
@@ -154,9 +154,9 @@ fn http1(random: &mut ChaCha8Rng) -> Vec<u8> {
     requests.choose(random).cloned().unwrap_or_default().into_bytes()
 }
 
-fn path(door: Door, random: &mut ChaCha8Rng) -> &'static str {
-    let paths: &[&str] = match door {
-        Door::Client => &[
+fn path(port: Port, random: &mut ChaCha8Rng) -> &'static str {
+    let paths: &[&str] = match port {
+        Port::Client => &[
             "/apache.rocketmq.v2.MessagingService/SendMessage",
             "/apache.rocketmq.v2.MessagingService/ReceiveMessage",
             "/apache.rocketmq.v2.MessagingService/AckMessage",
@@ -167,7 +167,7 @@ fn path(door: Door, random: &mut ChaCha8Rng) -> &'static str {
             "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
             "/grpc.health.v1.Health/Check",
         ],
-        Door::Peer => &[
+        Port::Peer => &[
             "/raftmq.v1.Peer/Append",
             "/raftmq.v1.Peer/AppendOne",
             "/raftmq.v1.Peer/Vote",
@@ -177,7 +177,7 @@ fn path(door: Door, random: &mut ChaCha8Rng) -> &'static str {
             "/raftmq.v1.Peer/Join",
             "/raftmq.v1.Peer/NodeStatus",
         ],
-        Door::Admin | Door::Http => &[
+        Port::Admin | Port::Http => &[
             "/raftmq.v1.Admin/CreateTopic",
             "/raftmq.v1.Admin/DescribeTopic",
             "/raftmq.v1.Admin/PeekMessages",
@@ -185,7 +185,7 @@ fn path(door: Door, random: &mut ChaCha8Rng) -> &'static str {
             "/raftmq.v1.Admin/ClusterStatus",
             "/raftmq.v1.Admin/NoSuchCall",
         ],
-        Door::NameServer => &[
+        Port::NameServer => &[
             "/raftmq.v1.NameServer/Register",
             "/raftmq.v1.NameServer/ListRoutes",
             "/apache.rocketmq.v2.MessagingService/QueryRoute",

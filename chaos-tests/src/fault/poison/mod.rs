@@ -4,7 +4,7 @@
 
 mod http2;
 mod input;
-mod stranger;
+mod invalid_request;
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -19,28 +19,28 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::input::{Input, Manner};
+use self::input::{AfterWrite, Input};
 use super::kernel::MemoryWatch;
-use super::{Effect, Field};
+use super::{Effect, Testbed};
 use crate::cluster::Cluster;
 use crate::must;
 
 /// The maximum allowed memory growth of a server.
 const GROWTH_BYTES_MAX: u64 = 200 << 20;
 /// The maximum allowed increase of the Raft term, which grows by one per election.
-const TERMS_MAX: u64 = 1000;
+const TERM_INCREASE_MAX: u64 = 1000;
 /// The number of concurrent senders.
 const WORKERS: u64 = 12;
 /// The pause between two inputs of a worker. The fault tests their content, not their rate.
 const PAUSE: Duration = Duration::from_millis(4);
 /// The timeout of one write or read.
-const ANSWER_LIMIT: Duration = Duration::from_millis(150);
+const IO_TIMEOUT: Duration = Duration::from_millis(150);
 /// The maximum number of connections that a worker keeps open with an incomplete request.
-const HELD_MAX: usize = 50;
+const IDLE_CONNECTIONS_MAX: usize = 50;
 
 /// The kind of port that receives the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub enum Port {
     /// The client port of every broker.
     Client,
     /// The peer port of every broker.
@@ -57,13 +57,13 @@ pub enum Door {
 #[derive(Default)]
 struct Tally {
     sent: AtomicU64,
-    answered: AtomicU64,
+    responded: AtomicU64,
     closed: AtomicU64,
-    held: AtomicU64,
+    kept_open: AtomicU64,
     refused: AtomicU64,
 }
 
-impl Door {
+impl Port {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Client => "poison-client-port",
@@ -86,78 +86,81 @@ impl Door {
 }
 
 pub(super) async fn poison(
-    field: &mut Field,
-    door: Door,
-    hold: Duration,
+    testbed: &mut Testbed,
+    port: Port,
+    duration: Duration,
 ) -> anyhow::Result<Effect> {
-    let addresses = door.addresses(&field.cluster);
-    field.begins_at(addresses.clone(), json!({}));
-    let (inventory, term) = (field.cluster.inventory().await?, field.cluster.term().await?);
-    let memory = MemoryWatch::start(field.cluster.pids());
+    let addresses = port.addresses(&testbed.cluster);
+    testbed.record_start_with(addresses.clone(), json!({}));
+    let (inventory, term) = (testbed.cluster.inventory().await?, testbed.cluster.term().await?);
+    let memory = MemoryWatch::start(testbed.cluster.pids());
     let (tally, stop) = (Arc::new(Tally::default()), CancellationToken::new());
     let mut workers = JoinSet::new();
     for _ in 0..WORKERS {
         let worker = Worker {
-            door,
+            port,
             addresses: addresses.clone(),
-            random: ChaCha8Rng::seed_from_u64(field.random.random()),
+            random: ChaCha8Rng::seed_from_u64(testbed.random.random()),
             tally: tally.clone(),
-            held: Vec::new(),
+            idle_connections: Vec::new(),
         };
         let stop = stop.clone();
         workers.spawn(async move {
             stop.run_until_cancelled_owned(worker.run()).await;
         });
     }
-    tokio::time::sleep(hold).await;
+    tokio::time::sleep(duration).await;
     stop.cancel();
     while workers.join_next().await.is_some() {}
 
     let grown_bytes = memory.growth_bytes().await?;
-    field.cluster.ensure_alive()?;
+    testbed.cluster.ensure_alive()?;
     let (limit, grown) = (GROWTH_BYTES_MAX >> 20, grown_bytes >> 20);
     must!(grown_bytes < GROWTH_BYTES_MAX, "server memory grew by {grown} MiB (limit {limit} MiB)");
-    let after = field.cluster.inventory().await?;
+    let after = testbed.cluster.inventory().await?;
     must!(inventory == after, "metadata changed from {inventory:?} to {after:?}");
-    let now = field.cluster.term().await?;
-    must!(now < term.saturating_add(TERMS_MAX), "the term jumped from {term} to {now}");
+    let new_term = testbed.cluster.term().await?;
+    must!(
+        new_term < term.saturating_add(TERM_INCREASE_MAX),
+        "the term jumped from {term} to {new_term}"
+    );
 
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-    let Tally { sent, answered, closed, held, refused } = &*tally;
-    let (answered, closed) = (count(answered), count(closed));
+    let Tally { sent, responded, closed, kept_open, refused } = &*tally;
+    let (responded, closed) = (count(responded), count(closed));
     let evidence = format!(
-        "{} inputs: {answered} connections got a response, {closed} were closed by the server, {} \
+        "{} inputs: {responded} connections got a response, {closed} were closed by the server, {} \
          kept open, {} refused; server memory grew by at most {grown} MiB",
         count(sent),
-        count(held),
+        count(kept_open),
         count(refused)
     );
-    Ok(Effect { is_seen: answered + closed > 0, evidence })
+    Ok(Effect { observed: responded + closed > 0, evidence })
 }
 
 /// Returns the start of a send request that declares `length` bytes but never completes.
-pub(super) fn beginning_of_send(length: u32) -> Vec<u8> {
+pub(super) fn incomplete_send(length: u32) -> Vec<u8> {
     let path = "/apache.rocketmq.v2.MessagingService/SendMessage";
-    let head = [http2::opening(), http2::call_head(1, path, true)].concat();
-    let begun = [&[0_u8][..], &length.to_be_bytes(), &[0; 1000]].concat();
+    let head = [http2::opening(), http2::request_headers(1, path, true)].concat();
+    let partial_body = [&[0_u8][..], &length.to_be_bytes(), &[0; 1000]].concat();
     // Omit END_STREAM, which would let the server free its buffer immediately.
-    [head, http2::frame(http2::DATA, 0, 1, &begun)].concat()
+    [head, http2::frame(http2::DATA, 0, 1, &partial_body)].concat()
 }
 
 /// Sends random inputs to the servers, one at a time.
 struct Worker {
-    door: Door,
+    port: Port,
     addresses: Vec<String>,
     random: ChaCha8Rng,
     tally: Arc<Tally>,
-    held: Vec<TcpStream>,
+    idle_connections: Vec<TcpStream>,
 }
 
 impl Worker {
     async fn run(mut self) {
         loop {
             let address = self.addresses[self.random.random_range(0..self.addresses.len())].clone();
-            let input = Input::draw(self.door, &mut self.random);
+            let input = Input::generate(self.port, &mut self.random);
             for _ in 0..input.times {
                 // The server may close the connection at any point, which is the desired behaviour.
                 self.send(&address, &input).await.ok();
@@ -173,34 +176,34 @@ impl Worker {
         })?;
         add(&self.tally.sent);
         // A server that has stopped reading must not block the inputs for other servers.
-        let written = tokio::time::timeout(ANSWER_LIMIT, stream.write_all(&input.bytes)).await;
-        match (written, input.manner) {
+        let written = tokio::time::timeout(IO_TIMEOUT, stream.write_all(&input.bytes)).await;
+        match (written, input.after_write) {
             (Ok(Err(_)), _) => _ = add(&self.tally.closed),
-            (_, Manner::Leave) => (),
-            (_, Manner::Reset) => stream.set_zero_linger()?,
-            (_, Manner::Hold) => {
-                if self.held.len() < HELD_MAX {
-                    add(&self.tally.held);
-                    self.held.push(stream);
+            (_, AfterWrite::Close) => (),
+            (_, AfterWrite::Reset) => stream.set_zero_linger()?,
+            (_, AfterWrite::KeepOpen) => {
+                if self.idle_connections.len() < IDLE_CONNECTIONS_MAX {
+                    add(&self.tally.kept_open);
+                    self.idle_connections.push(stream);
                 }
             }
-            (_, Manner::Listen) => self.listen(stream).await,
+            (_, AfterWrite::Read) => self.read_response(stream).await,
         }
         Ok(())
     }
 
     /// Reads until the server closes the connection or a read times out.
-    async fn listen(&self, mut stream: TcpStream) {
-        let (mut bytes, mut answered) = ([0; 4096], false);
+    async fn read_response(&self, mut stream: TcpStream) {
+        let (mut bytes, mut responded) = ([0; 4096], false);
         let closed = loop {
-            match tokio::time::timeout(ANSWER_LIMIT, stream.read(&mut bytes)).await {
+            match tokio::time::timeout(IO_TIMEOUT, stream.read(&mut bytes)).await {
                 Ok(Ok(0)) => break true,
-                Ok(Ok(_)) => answered = true,
+                Ok(Ok(_)) => responded = true,
                 Ok(Err(error)) => break error.kind() != ErrorKind::Interrupted,
                 Err(_) => break false,
             }
         };
-        self.tally.answered.fetch_add(u64::from(answered), Ordering::Relaxed);
+        self.tally.responded.fetch_add(u64::from(responded), Ordering::Relaxed);
         self.tally.closed.fetch_add(u64::from(closed), Ordering::Relaxed);
     }
 }

@@ -16,42 +16,42 @@ use raftmq_raft_store::commit_log::format::Frame;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::Meter;
+use super::TransferMeter;
 use super::manifest;
 use super::manifest::LogPart;
 use super::manifest::Manifest;
 use super::manifest::SnapshotFile;
-use super::store::Store;
+use super::store::BackupStore;
 use crate::exit::Exit;
 use crate::exit::Failure;
-use crate::quantity;
+use crate::parse;
 
 /// The target size of one log part, which is buffered in memory.
 const PART_BYTES: usize = 64 << 20;
 /// The request timeout. It exceeds the one minute that a node allows for building a snapshot.
-const ANSWER_WITHIN: Duration = Duration::from_secs(70);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 
 pub async fn create(
     admin: &Admin,
-    store: &Store,
+    store: &BackupStore,
     skip_tiered: bool,
-    mut meter: Meter,
+    mut meter: TransferMeter,
 ) -> Result<Manifest, Failure> {
-    let begun_ms = quantity::now_ms();
+    let begun_ms = parse::now_ms();
     // The node pins the snapshot and the log after it while this stream is open.
     let (node, mut guard) = begin(admin).await?;
-    let source = guard.message().await.map_err(broken_off)?;
+    let source = guard.message().await.map_err(interrupted)?;
     let source =
-        source.ok_or_else(|| broken_off(Status::unavailable("the node offered no snapshot")))?;
+        source.ok_or_else(|| interrupted(Status::unavailable("the node offered no snapshot")))?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
     let needed = (!skip_tiered).then_some(source.needed_first_index);
     let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
     let tiered_bytes = if skip_tiered { 0 } else { source.tiered_bytes };
-    meter.expect(snapshot_bytes + source.log_bytes + tiered_bytes);
+    meter.set_total(snapshot_bytes + source.log_bytes + tiered_bytes);
     let mut transfer = Transfer { node, store, meter };
     let snapshot = transfer.snapshot(&source).await?;
     let broker_group_id = format!("{:016x}", source.group_id);
-    let earlier = manifest::newest_of(store, &broker_group_id).await?;
+    let earlier = manifest::newest_for_group(store, &broker_group_id).await?;
     let mut log = earlier.map_or_else(Vec::new, |earlier| earlier.log);
     // Drop the parts whose entries retention has deleted.
     log.retain(|part| part.last_index >= first_index);
@@ -59,16 +59,16 @@ pub async fn create(
         tracing::warn!("the previous backup lacks old messages; copying the whole log again");
         log.clear();
     }
-    let mut there = 0;
-    while there < log.len() && store.has(&log[there].content).await? {
-        transfer.meter.pass(log[there].content.bytes);
-        there += 1;
+    let mut intact_count = 0;
+    while intact_count < log.len() && store.has(&log[intact_count].content).await? {
+        transfer.meter.advance(log[intact_count].content.bytes);
+        intact_count += 1;
     }
-    if there < log.len() {
+    if intact_count < log.len() {
         tracing::warn!(
             "a file of the previous backup is missing or corrupt; copying the log again from there"
         );
-        log.truncate(there);
+        log.truncate(intact_count);
     }
     let log = transfer.log(log, first_index).await?;
     drop(guard);
@@ -85,11 +85,11 @@ pub async fn create(
         ..Manifest::new()
     };
     manifest.write(store).await?;
-    let note = NoteBackupRequest { begun_ms };
+    let request = NoteBackupRequest { begun_ms };
     // Record the backup on the source node, because other addresses in `--admin` may belong to
     // another broker group.
-    let noted = transfer.node.call(note, AdminClient::note_backup).await;
-    if let Err(error) = noted {
+    let recorded = transfer.node.call(request, AdminClient::note_backup).await;
+    if let Err(error) = recorded {
         tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
     Ok(manifest)
@@ -97,28 +97,28 @@ pub async fn create(
 
 /// Requests a snapshot from the first reachable follower, falling back to the leader.
 async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failure> {
-    let (mut causes, mut has_answered) = (Vec::new(), false);
+    let (mut causes, mut has_responded) = (Vec::new(), false);
     for at_leader in [false, true] {
         causes.clear();
         for address in admin.addresses() {
-            let node = Admin::new(vec![address.clone()]).with_timeout(ANSWER_WITHIN);
+            let node = Admin::new(vec![address.clone()]).with_timeout(REQUEST_TIMEOUT);
             let node = admin
                 .broker_group()
-                .map_or(node.clone(), |broker_group| node.of_broker_group(broker_group));
+                .map_or(node.clone(), |broker_group| node.for_broker_group(broker_group));
             let request = BeginBackupRequest { at_leader };
             match node.call(request, AdminClient::begin_backup).await {
                 Ok(source) => return Ok((node, source)),
                 Err(AdminError::Unreachable(cause)) => causes.extend(cause),
-                Err(AdminError::Unserved(cause)) => {
-                    has_answered = true;
+                Err(AdminError::Unavailable(cause)) => {
+                    has_responded = true;
                     causes.extend(cause);
                 }
                 Err(error) => return Err(error.into()),
             }
         }
     }
-    let error = match has_answered {
-        true => AdminError::Unserved(causes),
+    let error = match has_responded {
+        true => AdminError::Unavailable(causes),
         false => AdminError::Unreachable(causes),
     };
     Err(error.into())
@@ -126,8 +126,8 @@ async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failur
 
 struct Transfer<'a> {
     node: Admin,
-    store: &'a Store,
-    meter: Meter,
+    store: &'a BackupStore,
+    meter: TransferMeter,
 }
 
 impl Transfer<'_> {
@@ -140,15 +140,17 @@ impl Transfer<'_> {
             };
             let read = self.node.call(request, AdminClient::read_backup_file);
             let (mut chunks, mut bytes) = (read.await?, Vec::new());
-            while let Some(chunk) = chunks.message().await.map_err(broken_off)? {
+            while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
                 if chunk.crc32c != crc32c::crc32c(&chunk.data) {
-                    return Err(broken_off(Status::data_loss("checksum mismatch in a snapshot chunk")));
+                    return Err(interrupted(Status::data_loss(
+                        "checksum mismatch in a snapshot chunk",
+                    )));
                 }
-                self.meter.add(chunk.data.len()).await;
+                self.meter.advance_throttled(chunk.data.len()).await;
                 bytes.extend_from_slice(&chunk.data);
             }
             if bytes.len() as u64 != file.size_bytes {
-                return Err(broken_off(Status::data_loss(format!("{} is truncated", file.name))));
+                return Err(interrupted(Status::data_loss(format!("{} is truncated", file.name))));
             }
             let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
             files.push(SnapshotFile { name: file.name.clone(), content });
@@ -163,12 +165,12 @@ impl Transfer<'_> {
         mut parts: Vec<LogPart>,
         mut first_index: u64,
     ) -> Result<Vec<LogPart>, Failure> {
-        while let Some(begin) = self.copy_log(&mut parts, first_index).await? {
+        while let Some(restart_index) = self.copy_log(&mut parts, first_index).await? {
             parts.clear();
-            first_index = begin;
+            first_index = restart_index;
         }
         match parts.is_empty() {
-            true => Err(broken_off(Status::unavailable("the node has no log entries"))),
+            true => Err(interrupted(Status::unavailable("the node has no log entries"))),
             false => Ok(parts),
         }
     }
@@ -180,16 +182,16 @@ impl Transfer<'_> {
         parts: &mut Vec<LogPart>,
         first_index: u64,
     ) -> Result<Option<u64>, Failure> {
-        let known = parts.last().cloned();
-        let mut next = known.as_ref().map_or(first_index, |known| known.last_index);
+        let previous = parts.last().cloned();
+        let mut next = previous.as_ref().map_or(first_index, |part| part.last_index);
         let request =
             ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
         let read = self.node.call(request, AdminClient::read_backup_log);
-        let (mut chunks, mut is_behind) = (read.await?, known.is_some());
-        let mut gathered = Gathered::after(known.as_ref());
-        while let Some(chunk) = chunks.message().await.map_err(broken_off)? {
+        let (mut chunks, mut is_behind) = (read.await?, previous.is_some());
+        let mut builder = LogPartBuilder::after(previous.as_ref());
+        while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
             is_behind = false;
-            self.meter.add(chunk.frames.len()).await;
+            self.meter.advance_throttled(chunk.frames.len()).await;
             if chunk.first_index > next {
                 // Retention has deleted entries during the backup, and the snapshot may still refer
                 // to them. The command that trimmed them is committed by now, so the next attempt
@@ -198,15 +200,15 @@ impl Transfer<'_> {
             }
             for (frame, raw) in format::decode_frames(chunk.frames).map_err(Failure::failed)? {
                 next = frame.index + 1;
-                match known.as_ref().filter(|known| known.last_index == frame.index) {
-                    Some(known) if known.last_term == frame.term => (),
+                match previous.as_ref().filter(|part| part.last_index == frame.index) {
+                    Some(part) if part.last_term == frame.term => (),
                     // The terms differ, so the broker group has lost entries that the backup
                     // contains.
                     Some(_) => return Ok(Some(first_index)),
-                    None => gathered.add(&frame, &raw),
+                    None => builder.add(&frame, &raw),
                 }
-                if gathered.frames.len() >= PART_BYTES {
-                    let stored = gathered.store(self.store);
+                if builder.frames.len() >= PART_BYTES {
+                    let stored = builder.store(self.store);
                     parts.push(self.meter.watch(self.store, stored).await?);
                 }
             }
@@ -216,8 +218,8 @@ impl Transfer<'_> {
             return Err(Failure::new(Exit::Unavailable, text)
                 .hint("retry once the node has caught up: `raftmq cluster status`"));
         }
-        if !gathered.frames.is_empty() {
-            let stored = gathered.store(self.store);
+        if !builder.frames.is_empty() {
+            let stored = builder.store(self.store);
             parts.push(self.meter.watch(self.store, stored).await?);
         }
         Ok(None)
@@ -225,14 +227,14 @@ impl Transfer<'_> {
 }
 
 /// Buffers the entries of the next log part.
-struct Gathered {
+struct LogPartBuilder {
     frames: Vec<u8>,
     part: LogPart,
 }
 
-impl Gathered {
-    fn after(known: Option<&LogPart>) -> Self {
-        Self { frames: Vec::new(), part: known.cloned().unwrap_or_default() }
+impl LogPartBuilder {
+    fn after(previous: Option<&LogPart>) -> Self {
+        Self { frames: Vec::new(), part: previous.cloned().unwrap_or_default() }
     }
 
     fn add(&mut self, frame: &Frame, raw: &[u8]) {
@@ -246,14 +248,14 @@ impl Gathered {
             manifest::written_ms(frame).unwrap_or(self.part.last_written_ms);
     }
 
-    async fn store(&mut self, store: &Store) -> Result<LogPart, Failure> {
+    async fn store(&mut self, store: &BackupStore) -> Result<LogPart, Failure> {
         self.part.content = store.put(&self.frames).await?;
         self.frames.clear();
         Ok(self.part.clone())
     }
 }
 
-fn broken_off(status: Status) -> Failure {
+fn interrupted(status: Status) -> Failure {
     let text = format!("the backup was interrupted: {}", status.message());
     Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
 }

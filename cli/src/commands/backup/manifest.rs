@@ -6,8 +6,8 @@ use raftmq_raft_store::commit_log::format::FrameKind;
 use serde::Deserialize;
 use serde::Serialize;
 
+use super::store::BackupStore;
 use super::store::Content;
-use super::store::Store;
 use super::store::md5;
 use crate::exit::Exit;
 use crate::exit::Failure;
@@ -78,7 +78,8 @@ impl Manifest {
         let (seconds, ms) = (self.begun_ms / 1000, self.begun_ms % 1000);
         let time = output::time_ms(seconds * 1000).replace(['-', ':', 'Z'], "");
         // Replace the characters that object stores would escape.
-        let is_special = |it: char| !it.is_ascii_alphanumeric() && !"-_.".contains(it);
+        let is_special =
+            |character: char| !character.is_ascii_alphanumeric() && !"-_.".contains(character);
         format!("{}-{time}.{ms:03}Z", self.broker_group.replace(is_special, "-"))
     }
 
@@ -99,7 +100,7 @@ impl Manifest {
 
     /// Describes the entries missing between the snapshot and the log, if any. A node deletes them
     /// if a backup stalls for too long.
-    pub fn hole(&self) -> Option<String> {
+    pub fn gap(&self) -> Option<String> {
         let (needed, first) = (self.snapshot_index()? + 1, self.log.first()?.first_index);
         (first > needed).then(|| {
             format!("entries {needed} to {} are neither in the snapshot nor in the log", first - 1)
@@ -112,8 +113,8 @@ impl Manifest {
     /// Fails if the manifest cannot be written, a file of the backup is missing, or the log and the
     /// snapshot do not connect. The log can end before the snapshot if the source address led to
     /// different nodes.
-    pub async fn write(&self, store: &Store) -> Result<(), Failure> {
-        if let Some(text) = self.hole() {
+    pub async fn write(&self, store: &BackupStore) -> Result<(), Failure> {
+        if let Some(text) = self.gap() {
             return Err(
                 Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
             );
@@ -127,7 +128,8 @@ impl Manifest {
         let log = self.log.iter().map(|part| &part.content);
         for content in log.chain(self.snapshot.iter().map(|file| &file.content)) {
             if !store.still_has(content).await? {
-                let text = "files of this backup have disappeared: was the directory moved or unmounted?";
+                let text =
+                    "files of this backup have disappeared: was the directory moved or unmounted?";
                 return Err(
                     Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
                 );
@@ -139,13 +141,14 @@ impl Manifest {
         store.complete(&self.name(), sealed.as_bytes()).await
     }
 
-    async fn read(store: &Store, name: &str) -> Result<Self, Failure> {
+    async fn read(store: &BackupStore, name: &str) -> Result<Self, Failure> {
         let hint = || format!("to use the other backups, move {name}.json out of this location");
-        let damaged =
-            |why: String| Failure::failed(format!("backup {name} is corrupt: {why}")).hint(hint());
+        let corrupt = |reason: String| {
+            Failure::failed(format!("backup {name} is corrupt: {reason}")).hint(hint())
+        };
         let text = store.manifest(name).await?;
         let Version { format } =
-            serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+            serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         if format != FORMAT {
             let text = format!(
                 "backup {name} has format {format}, but raftmq {} reads format {FORMAT}: use the \
@@ -155,18 +158,18 @@ impl Manifest {
             return Err(Failure::failed(text).hint(hint()));
         }
         let manifest: Self =
-            serde_json::from_slice(&text).map_err(|error| damaged(error.to_string()))?;
+            serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         let expected = &manifest.manifest_md5;
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
         match md5(unsealed.as_bytes()) == *expected {
             true => Ok(manifest),
-            false => Err(damaged("checksum mismatch in the manifest".to_owned())),
+            false => Err(corrupt("checksum mismatch in the manifest".to_owned())),
         }
     }
 }
 
 /// Returns all backups, oldest first.
-pub async fn all(store: &Store) -> Result<Vec<Manifest>, Failure> {
+pub async fn all(store: &BackupStore) -> Result<Vec<Manifest>, Failure> {
     store.check_directory()?;
     let mut all = Vec::new();
     for name in store.names().await? {
@@ -177,7 +180,10 @@ pub async fn all(store: &Store) -> Result<Vec<Manifest>, Failure> {
 }
 
 /// Returns the newest readable backup of a broker group.
-pub async fn newest_of(store: &Store, broker_group_id: &str) -> Result<Option<Manifest>, Failure> {
+pub async fn newest_for_group(
+    store: &BackupStore,
+    broker_group_id: &str,
+) -> Result<Option<Manifest>, Failure> {
     let mut names = store.names().await?;
     // Within one broker group, names sort by time.
     names.sort();
@@ -195,18 +201,22 @@ pub async fn newest_of(store: &Store, broker_group_id: &str) -> Result<Option<Ma
 
 /// Returns the backups of one broker group in log order, ending with the backup `name`, or with the
 /// latest one.
-pub async fn of_one_broker_group(
-    store: &Store,
+pub async fn list_for_restore(
+    store: &BackupStore,
     name: Option<&str>,
 ) -> Result<Vec<Manifest>, Failure> {
     let mut all = all(store).await?;
-    let is_meant = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
+    let is_selected = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
     let missing = || {
         let text = name.map(|name| format!("there is no backup {name}"));
         Failure::new(Exit::NotFound, text.as_deref().unwrap_or("there are no backups"))
     };
-    let broker_group_id =
-        all.iter().rfind(|it| is_meant(it)).ok_or_else(missing)?.broker_group_id.clone();
+    let broker_group_id = all
+        .iter()
+        .rfind(|manifest| is_selected(manifest))
+        .ok_or_else(missing)?
+        .broker_group_id
+        .clone();
     let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
     if name.is_none() && all.iter().any(is_other) {
         let failure = Failure::usage("this location has backups of more than one group");
@@ -216,7 +226,7 @@ pub async fn of_one_broker_group(
     // Do not sort by start time, which comes from the clocks of different machines; also, two
     // backups may have run concurrently.
     all.sort_by_key(|manifest| (manifest.last().last_term, manifest.last().last_index));
-    all.truncate(all.iter().rposition(is_meant).map_or(0, |place| place + 1));
+    all.truncate(all.iter().rposition(is_selected).map_or(0, |index| index + 1));
     Ok(all)
 }
 
@@ -238,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn names_tell_group_and_time() {
+    fn name_contains_the_group_and_the_time() {
         let name = manifest("1", 1_609_459_200_007).name();
         assert_eq!(name, "broker-a-20210101T000000.007Z");
         assert!(name < manifest("1", 1_609_459_200_010).name());
@@ -247,45 +257,45 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_that_begins_after_a_hole_makes_no_backup() {
+    async fn gap_between_snapshot_and_log_fails_the_backup() {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
+        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
         let content = store.put(b"entries").await.unwrap();
         let log = vec![LogPart { content, first_index: 5, last_index: 9, ..LogPart::default() }];
         let mut backup = Manifest { log, snapshot_id: "1-3".to_owned(), ..manifest("1", 0) };
-        let refused = backup.write(&store).await.unwrap_err().to_string();
-        assert!(refused.contains("entries 4 to 4"), "{refused}");
+        let error = backup.write(&store).await.unwrap_err().to_string();
+        assert!(error.contains("entries 4 to 4"), "{error}");
         backup.snapshot_id = "1-4".to_owned();
         backup.write(&store).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_backup_of_a_newer_version_is_not_called_damaged() {
+    async fn newer_format_is_not_reported_as_corrupt() {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
+        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
         store.complete("newer", br#"{"format": 99, "log": "other"}"#).await.unwrap();
-        let refused = all(&store).await.unwrap_err().to_string();
-        assert!(refused.contains("format 99") && refused.contains("move newer.json"), "{refused}");
+        let error = all(&store).await.unwrap_err().to_string();
+        assert!(error.contains("format 99") && error.contains("move newer.json"), "{error}");
     }
 
     #[tokio::test]
-    async fn only_backups_of_one_group_go_together() {
+    async fn restore_uses_only_the_backups_of_one_group() {
         let directory = tempfile::tempdir().unwrap();
-        let store = Store::open(directory.path().to_str().unwrap()).unwrap();
-        assert!(of_one_broker_group(&store, None).await.is_err());
+        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
+        assert!(list_for_restore(&store, None).await.is_err());
         let backups = [manifest("1", 1000), manifest("2", 2000), manifest("1", 3000)];
         for backup in &backups {
             backup.write(&store).await.unwrap();
         }
-        assert!(of_one_broker_group(&store, None).await.is_err());
-        let begun = async |name: &str| {
-            let backups = of_one_broker_group(&store, Some(name)).await.unwrap();
+        assert!(list_for_restore(&store, None).await.is_err());
+        let start_times = async |name: &str| {
+            let backups = list_for_restore(&store, Some(name)).await.unwrap();
             Vec::from_iter(backups.iter().map(|backup| backup.begun_ms))
         };
-        assert_eq!(begun(&backups[2].name()).await, [1000, 3000]);
-        assert_eq!(begun(&backups[1].name()).await, [2000]);
-        assert_eq!(newest_of(&store, "1").await.unwrap().unwrap().begun_ms, 3000);
-        assert!(newest_of(&store, "3").await.unwrap().is_none());
+        assert_eq!(start_times(&backups[2].name()).await, [1000, 3000]);
+        assert_eq!(start_times(&backups[1].name()).await, [2000]);
+        assert_eq!(newest_for_group(&store, "1").await.unwrap().unwrap().begun_ms, 3000);
+        assert!(newest_for_group(&store, "3").await.unwrap().is_none());
         // This backup was taken on a machine whose clock is behind.
         let content = store.put(b"entries").await.unwrap();
         let part = LogPart { content, last_index: 7, ..LogPart::default() };
@@ -294,17 +304,17 @@ mod tests {
         let snapshot_id = "0000000001-00000000000000000008".to_owned();
         assert!(Manifest { snapshot_id, ..late.clone() }.write(&store).await.is_err());
         // Simulate a network share that was unmounted before the backup completed.
-        let elsewhere = Store::open(directory.path().join("new").to_str().unwrap()).unwrap();
+        let elsewhere = BackupStore::open(directory.path().join("new").to_str().unwrap()).unwrap();
         assert!(late.write(&elsewhere).await.is_err());
         assert_eq!(elsewhere.names().await.unwrap(), Vec::<String>::new());
         assert!(all(&elsewhere).await.is_err(), "a missing directory must be an error");
-        assert_eq!(begun(&late.name()).await, [1000, 3000, 500]);
-        assert_eq!(begun(&backups[2].name()).await, [1000, 3000]);
+        assert_eq!(start_times(&late.name()).await, [1000, 3000, 500]);
+        assert_eq!(start_times(&backups[2].name()).await, [1000, 3000]);
 
         let name = backups[2].name();
         let text = String::from_utf8(store.manifest(&name).await.unwrap()).unwrap();
-        let damaged = text.replace("\"begun_ms\": 3000", "\"begun_ms\": 3001");
-        store.complete(&name, damaged.as_bytes()).await.unwrap();
+        let corrupt = text.replace("\"begun_ms\": 3000", "\"begun_ms\": 3001");
+        store.complete(&name, corrupt.as_bytes()).await.unwrap();
         assert!(Manifest::read(&store, &name).await.is_err());
         let without_checksum = serde_json::to_vec(&backups[2]).unwrap();
         store.complete(&name, &without_checksum).await.unwrap();

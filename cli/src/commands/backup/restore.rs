@@ -13,21 +13,21 @@ use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Target;
 
-use super::Meter;
+use super::TransferMeter;
 use super::manifest;
 use super::manifest::LogPart;
 use super::manifest::Manifest;
-use super::store::Store;
+use super::store::BackupStore;
 use crate::commands::recovery;
 use crate::commands::recovery::MissingView;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
-use crate::quantity;
+use crate::parse;
 
 /// The snapshot and the log parts that reproduce a broker group at a point in time.
 #[derive(Debug)]
-pub struct Plan {
+pub struct RestorePlan {
     /// The newest usable backup that ends at or before `until_ms`. `None` if the log is replayed
     /// from its first entry.
     base: Option<Manifest>,
@@ -36,7 +36,7 @@ pub struct Plan {
     until_ms: u64,
 }
 
-impl Plan {
+impl RestorePlan {
     /// Plans a restore from the backups of one broker group, which must be sorted oldest first.
     pub fn new(backups: &[Manifest], until_ms: u64) -> Result<Self, Failure> {
         let is_early = |backup: &Manifest| backup.last().last_written_ms <= until_ms;
@@ -49,8 +49,8 @@ impl Plan {
         // The next backup does not always continue the latest earlier one: corrupt parts are copied
         // again, and two backups may have run concurrently.
         let joined = early.iter().rev().find_map(|base| {
-            let place = next.log.iter().position(|part| *part == base.last())?;
-            Some((Some(base.clone()), [&base.log[..], &next.log[place + 1..]].concat()))
+            let index = next.log.iter().position(|part| *part == base.last())?;
+            Some((Some(base.clone()), [&base.log[..], &next.log[index + 1..]].concat()))
         });
         let (base, log) = match (joined, early.last()) {
             (Some(joined), _) => joined,
@@ -62,11 +62,9 @@ impl Plan {
             }
             (None, None) => {
                 let earliest = output::time_ms(next.last().last_written_ms);
-                let text =
-                    format!("the earliest time that can be restored is {earliest}");
-                return Err(
-                    Failure::new(Exit::NotFound, text).hint("pass that time or a later one as --until")
-                );
+                let text = format!("the earliest time that can be restored is {earliest}");
+                return Err(Failure::new(Exit::NotFound, text)
+                    .hint("pass that time or a later one as --until"));
             }
             (None, Some(last)) => {
                 let end = output::time_ms(last.last().last_written_ms);
@@ -88,16 +86,16 @@ impl Plan {
     pub async fn add_to(
         &self,
         recovery: &mut Recovery,
-        store: &Store,
+        store: &BackupStore,
         target: &Target,
-        meter: &mut Meter,
+        meter: &mut TransferMeter,
     ) -> Result<(), Failure> {
-        meter.expect(self.bytes());
+        meter.set_total(self.bytes());
         for (base, file) in
             self.base.iter().flat_map(|base| base.snapshot.iter().map(move |file| (base, file)))
         {
             let bytes = meter.watch(store, store.get(&file.content)).await?;
-            meter.add(bytes.len()).await;
+            meter.advance_throttled(bytes.len()).await;
             target.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
         }
         let parts = self
@@ -111,23 +109,24 @@ impl Plan {
     /// Restores into `directory`, which must be empty or missing.
     pub async fn restore(
         &self,
-        store: &Store,
+        store: &BackupStore,
         mut recovery: Recovery,
         directory: &Path,
-        accepts_damage: bool,
-        meter: Meter,
+        accept_corruption: bool,
+        meter: TransferMeter,
     ) -> Result<Report, Failure> {
         self.check_time(store).await?;
         let target = Target::empty(directory).map_err(|error| {
-            Failure::failed(error).hint("use a new or empty directory on a disk with enough free space")
+            Failure::failed(error)
+                .hint("use a new or empty directory on a disk with enough free space")
         })?;
         let unfinished = |failure: Failure| {
             failure.or_hint(format!("delete {} and start over", directory.display()))
         };
-        recovery.renew_ms = Some(quantity::now_ms());
+        recovery.retention_start_ms = Some(parse::now_ms());
         let report = self.merge(store, recovery, &target, meter).await.map_err(unfinished)?;
-        if !report.is_complete() && !accepts_damage {
-            return Err(self.damage(store, &report).await.hint(format!(
+        if !report.is_complete() && !accept_corruption {
+            return Err(self.corruption_error(store, &report).await.hint(format!(
                 "delete {} and start over; add --accept-damage to restore everything else",
                 directory.display()
             )));
@@ -147,16 +146,16 @@ impl Plan {
     /// checks that it has the tiered storage objects that the backup depends on.
     pub async fn verify(
         &self,
-        store: &Store,
-        tier: Option<&Store>,
+        store: &BackupStore,
+        tier: Option<&BackupStore>,
         directory: &Path,
-        meter: Meter,
+        meter: TransferMeter,
     ) -> Result<Report, Failure> {
         let mut recovery = Recovery::default();
         recovery.is_dry_run = true;
         let report = self.merge(store, recovery, &Target::empty(directory)?, meter).await?;
         if !report.is_complete() {
-            return Err(self.damage(store, &report).await);
+            return Err(self.corruption_error(store, &report).await);
         }
         if let Some(tier) = tier {
             tier.check_tiered(&report.objects).await?;
@@ -166,10 +165,10 @@ impl Plan {
 
     async fn merge(
         &self,
-        store: &Store,
+        store: &BackupStore,
         mut recovery: Recovery,
         target: &Target,
-        mut meter: Meter,
+        mut meter: TransferMeter,
     ) -> Result<Report, Failure> {
         self.add_to(&mut recovery, store, target, &mut meter).await?;
         recovery.until_ms = Some(self.until_ms);
@@ -179,7 +178,7 @@ impl Plan {
     }
 
     /// Builds an error that lists the missing entries and names the first unreadable file.
-    async fn damage(&self, store: &Store, report: &Report) -> Failure {
+    async fn corruption_error(&self, store: &BackupStore, report: &Report) -> Failure {
         let gaps = || report.missing.iter().chain(&report.unapplied);
         let mut cause = "the backup is corrupt".to_owned();
         for part in &self.log {
@@ -199,7 +198,7 @@ impl Plan {
     }
 
     /// Rejects a restore point before the first log entry.
-    async fn check_time(&self, store: &Store) -> Result<(), Failure> {
+    async fn check_time(&self, store: &BackupStore) -> Result<(), Failure> {
         if self.base.is_some() {
             return Ok(());
         }
@@ -210,9 +209,8 @@ impl Plan {
                 Some(first_ms) if first_ms > self.until_ms => {
                     let earliest = output::time_ms(first_ms);
                     let text = format!("the broker group has no entries before {earliest}");
-                    return Err(
-                        Failure::new(Exit::NotFound, text).hint("pass that time or a later one as --until")
-                    );
+                    return Err(Failure::new(Exit::NotFound, text)
+                        .hint("pass that time or a later one as --until"));
                 }
                 Some(_) => break,
                 None => (),
@@ -246,13 +244,13 @@ mod tests {
         manifest
     }
 
-    fn parts(plan: &Plan) -> Vec<u64> {
+    fn parts(plan: &RestorePlan) -> Vec<u64> {
         plan.log.iter().map(|part| part.last_index).collect()
     }
 
     #[test]
     fn the_newest_backup_is_restored_whole() {
-        let plan = Plan::new(&[backup(3, &[5]), backup(3, &[5, 9])], u64::MAX).unwrap();
+        let plan = RestorePlan::new(&[backup(3, &[5]), backup(3, &[5, 9])], u64::MAX).unwrap();
         assert_eq!((parts(&plan), plan.base.unwrap().last().last_index), (vec![5, 9], 9));
     }
 
@@ -260,43 +258,43 @@ mod tests {
     fn a_time_between_two_backups_takes_both() {
         // Retention deleted entries 3 and 4 before the second backup.
         let backups = [backup(3, &[4, 6]), backup(5, &[6, 9])];
-        let plan = Plan::new(&backups, 75).unwrap();
+        let plan = RestorePlan::new(&backups, 75).unwrap();
         assert_eq!((parts(&plan), plan.base.unwrap().last().last_index), (vec![4, 6, 9], 6));
     }
 
     #[test]
     fn a_time_before_the_first_backup_needs_the_whole_log() {
-        let plan = Plan::new(&[backup(0, &[5])], 30).unwrap();
+        let plan = RestorePlan::new(&[backup(0, &[5])], 30).unwrap();
         assert!(plan.base.is_none() && parts(&plan) == [5]);
-        assert!(Plan::new(&[backup(1, &[5])], 30).is_err());
+        assert!(RestorePlan::new(&[backup(1, &[5])], 30).is_err());
     }
 
     #[test]
-    fn what_no_backup_has_is_not_made_up() {
+    fn time_in_a_gap_between_backups_is_rejected() {
         let backups = [backup(0, &[5]), backup(7, &[9])];
-        assert!(Plan::new(&backups, 75).is_err());
-        assert!(Plan::new(&backups, 50).is_ok_and(|plan| parts(&plan) == [5]));
+        assert!(RestorePlan::new(&backups, 75).is_err());
+        assert!(RestorePlan::new(&backups, 50).is_ok_and(|plan| parts(&plan) == [5]));
     }
 
     #[test]
-    fn what_was_copied_twice_in_other_parts_is_found_all_the_same() {
+    fn plan_handles_entries_recopied_into_different_parts() {
         let backups = [backup(3, &[5]), backup(3, &[5, 8]), backup(3, &[5, 7, 12])];
-        let plan = Plan::new(&backups, 95).unwrap();
+        let plan = RestorePlan::new(&backups, 95).unwrap();
         assert_eq!((parts(&plan), plan.base.unwrap().last().last_index), (vec![5, 7, 12], 5));
-        let plan = Plan::new(&[backup(0, &[5]), backup(0, &[4, 9])], 75).unwrap();
+        let plan = RestorePlan::new(&[backup(0, &[5]), backup(0, &[4, 9])], 75).unwrap();
         assert!(plan.base.is_none() && parts(&plan) == [4, 9]);
     }
 
     #[tokio::test]
-    async fn a_time_before_the_first_entry_is_refused_with_the_earliest_there_is() {
+    async fn time_before_the_first_entry_is_rejected_with_the_earliest_time() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(scratch.path().join("backups").to_str().unwrap()).unwrap();
+        let store = BackupStore::open(scratch.path().join("backups").to_str().unwrap()).unwrap();
         let entry = command::encode_entry(40, &[]);
         let entry = format::encode_frame(1, 0, format::FrameKind::Normal, &entry);
         let mut backup = backup(0, &[5]);
         backup.log[0].content = store.put(&entry).await.unwrap();
-        let plan = Plan::new(&[backup], 30).unwrap();
-        let meter = Meter::new(output::OutputArgs { output: output::Format::Json }, 0);
+        let plan = RestorePlan::new(&[backup], 30).unwrap();
+        let meter = TransferMeter::new(output::OutputArgs { output: output::Format::Json }, 0);
         let data = scratch.path().join("data");
         let failure = plan
             .restore(&store, Recovery::default(), &data, false, meter)
@@ -308,11 +306,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_has_half_a_restored_group_is_told_what_to_do() {
+    async fn failed_restore_suggests_deleting_the_directory() {
         let scratch = tempfile::tempdir().unwrap();
-        let store = Store::open(scratch.path().join("backups").to_str().unwrap()).unwrap();
-        let plan = Plan::new(&[backup(0, &[5])], u64::MAX).unwrap();
-        let meter = Meter::new(output::OutputArgs { output: output::Format::Json }, 0);
+        let store = BackupStore::open(scratch.path().join("backups").to_str().unwrap()).unwrap();
+        let plan = RestorePlan::new(&[backup(0, &[5])], u64::MAX).unwrap();
+        let meter = TransferMeter::new(output::OutputArgs { output: output::Format::Json }, 0);
         let data = scratch.path().join("data");
         let failure = plan
             .restore(&store, Recovery::default(), &data, false, meter)

@@ -12,17 +12,17 @@ use futures::future::join_all;
 use md5::Digest as _;
 use md5::Md5;
 use raftmq_proto::raftmq::StoredObject;
-use raftmq_raft_store::objects::Objects;
-use raftmq_raft_store::objects::name_of;
+use raftmq_raft_store::objects::ObjectStore;
+use raftmq_raft_store::objects::object_name;
 use serde::Deserialize;
 use serde::Serialize;
 
 use crate::exit::Exit;
 use crate::exit::Failure;
 
-const MANIFEST: &str = ".json";
+const MANIFEST_SUFFIX: &str = ".json";
 /// The number of tiered storage objects that are checked concurrently.
-const ASKED_TOGETHER: usize = 16;
+const CHECK_CONCURRENCY: usize = 16;
 
 /// The hash and the size of a stored file.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
@@ -31,35 +31,35 @@ pub struct Content {
     pub bytes: u64,
 }
 
-pub struct Store(Arc<Objects>);
+pub struct BackupStore(Arc<ObjectStore>);
 
-impl Store {
+impl BackupStore {
     /// Opens the store at `place`, a directory or a URL such as `s3://bucket/folder`.
-    pub fn open(place: &str) -> Result<Self, Failure> {
-        if place.is_empty() {
+    pub fn open(url: &str) -> Result<Self, Failure> {
+        if url.is_empty() {
             // This is typically an unset variable in a script, and would write the files to the
             // current directory.
             return Err(Failure::usage("PLACE is empty: expected a directory or a URL"));
         }
-        Objects::open(place).map(|objects| Self(Arc::new(objects))).map_err(Failure::usage)
+        ObjectStore::open(url).map(|objects| Self(Arc::new(objects))).map_err(Failure::usage)
     }
 
-    pub fn objects(&self) -> &Arc<Objects> {
+    pub fn objects(&self) -> &Arc<ObjectStore> {
         &self.0
     }
 
-    /// Returns the number of bytes transferred so far; see [`Objects::moved_bytes`].
+    /// Returns the number of bytes transferred so far; see [`ObjectStore::transferred_bytes`].
     pub fn moved_bytes(&self) -> u64 {
-        self.0.moved_bytes()
+        self.0.transferred_bytes()
     }
 
     /// Fails if the store is a directory that does not exist. Only the first backup creates the
     /// directory.
     pub fn check_directory(&self) -> Result<(), Failure> {
-        let place = self.0.place();
-        match self.is_bucket() || Path::new(place).exists() {
+        let url = self.0.location();
+        match self.is_bucket() || Path::new(url).exists() {
             true => Ok(()),
-            false => Err(Failure::new(Exit::NotFound, format!("directory {place} does not exist"))),
+            false => Err(Failure::new(Exit::NotFound, format!("directory {url} does not exist"))),
         }
     }
 
@@ -67,19 +67,19 @@ impl Store {
     pub async fn names(&self) -> Result<Vec<String>, Failure> {
         let listed = self.0.names().await;
         let files = listed.map_err(|error| self.failed("list", "backups", &error))?;
-        let names = files.iter().filter_map(|file| file.strip_suffix(MANIFEST));
+        let names = files.iter().filter_map(|file| file.strip_suffix(MANIFEST_SUFFIX));
         Ok(names.map(str::to_owned).collect())
     }
 
     /// Reads the manifest of the backup `name`.
     pub async fn manifest(&self, name: &str) -> Result<Vec<u8>, Failure> {
-        self.read(&format!("{name}{MANIFEST}")).await
+        self.read(&format!("{name}{MANIFEST_SUFFIX}")).await
     }
 
     /// Commits the backup `name` by writing its manifest, and deletes partial files left by killed
     /// backups.
     pub async fn complete(&self, name: &str, manifest: &[u8]) -> Result<(), Failure> {
-        self.write(&format!("{name}{MANIFEST}"), manifest).await?;
+        self.write(&format!("{name}{MANIFEST_SUFFIX}"), manifest).await?;
         for folder in ["", "files"] {
             self.0.delete_unfinished(folder);
         }
@@ -100,29 +100,29 @@ impl Store {
     /// Returns whether `content` is stored and intact. Files in a bucket are not read back, because
     /// object stores verify integrity themselves and charge for reads.
     pub async fn has(&self, content: &Content) -> Result<bool, Failure> {
-        let is_there = self.finds(&content.name(), content.bytes).await?;
-        Ok(is_there && (self.is_bucket() || self.get(content).await.is_ok()))
+        let exists = self.exists(&content.name(), content.bytes).await?;
+        Ok(exists && (self.is_bucket() || self.get(content).await.is_ok()))
     }
 
     /// Returns whether content that was just stored still exists. Only a directory can disappear in
     /// between, for example when a network share is unmounted.
     pub async fn still_has(&self, content: &Content) -> Result<bool, Failure> {
-        Ok(self.is_bucket() || self.finds(&content.name(), content.bytes).await?)
+        Ok(self.is_bucket() || self.exists(&content.name(), content.bytes).await?)
     }
 
     /// Reads `content` and verifies its hash. Fails if the file is missing or corrupt.
     pub async fn get(&self, content: &Content) -> Result<Vec<u8>, Failure> {
         let name = content.name();
-        let what = match self.0.read(&name).await {
+        let problem = match self.0.read(&name).await {
             Ok(bytes) if md5(&bytes) == content.md5 => return Ok(bytes),
             Ok(_) => "corrupt",
             Err(error) if error.kind() == io::ErrorKind::NotFound => "missing",
             Err(error) => return Err(self.failed("read", &name, &error)),
         };
         Err(Failure::failed(format!(
-            "{name} in {} is {what}: make a new backup with `raftmq backup create`; if the broker \
+            "{name} in {} is {problem}: make a new backup with `raftmq backup create`; if the broker \
              group no longer exists, try another backup with --backup",
-            self.0.place()
+            self.0.location()
         )))
     }
 
@@ -130,10 +130,11 @@ impl Store {
     /// expected size.
     pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
-        for some in segments.chunks(ASKED_TOGETHER) {
-            let names = Vec::from_iter(some.iter().map(name_of));
-            let asked = names.iter().zip(some).map(|(name, it)| self.finds(name, it.bytes));
-            for (name, found) in names.iter().zip(join_all(asked).await) {
+        for batch in segments.chunks(CHECK_CONCURRENCY) {
+            let names = Vec::from_iter(batch.iter().map(object_name));
+            let checks =
+                names.iter().zip(batch).map(|(name, object)| self.exists(name, object.bytes));
+            for (name, found) in names.iter().zip(join_all(checks).await) {
                 if !found? {
                     missing.push(name.clone());
                 }
@@ -145,7 +146,7 @@ impl Store {
              wrong size; the first is {first}",
             missing.len(),
             segments.len(),
-            self.0.place()
+            self.0.location()
         );
         Err(Failure::failed(text).hint(
             "a running broker group deletes them after retention_ms: restore them from the \
@@ -155,11 +156,14 @@ impl Store {
 
     /// Returns whether the store is a bucket URL rather than a directory.
     fn is_bucket(&self) -> bool {
-        self.0.place().contains("://")
+        self.0.location().contains("://")
     }
 
-    async fn finds(&self, name: &str, bytes: u64) -> Result<bool, Failure> {
-        self.0.has(name, bytes).await.map_err(|error| self.failed("check", name, &error))
+    async fn exists(&self, name: &str, bytes: u64) -> Result<bool, Failure> {
+        self.0
+            .exists_with_size(name, bytes)
+            .await
+            .map_err(|error| self.failed("check", name, &error))
     }
 
     async fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
@@ -171,7 +175,7 @@ impl Store {
     }
 
     fn failed(&self, verb: &str, name: &str, error: &io::Error) -> Failure {
-        Failure::failed(format!("failed to {verb} {name} in {}: {error}", self.0.place()))
+        Failure::failed(format!("failed to {verb} {name} in {}: {error}", self.0.location()))
     }
 }
 
@@ -193,8 +197,8 @@ mod tests {
 
     use super::*;
 
-    async fn keeps_what_it_is_given(place: &str) {
-        let store = Store::open(place).unwrap();
+    async fn check_round_trip(url: &str) {
+        let store = BackupStore::open(url).unwrap();
         assert_eq!(store.names().await.unwrap(), Vec::<String>::new());
         let content = store.put(b"hello").await.unwrap();
         assert_eq!((&*content.md5, content.bytes), ("5d41402abc4b2a76b9719d911017c592", 5));
@@ -211,17 +215,17 @@ mod tests {
     #[tokio::test]
     async fn a_directory_keeps_backups() {
         let directory = tempfile::tempdir().unwrap();
-        let place = directory.path().join("new");
-        keeps_what_it_is_given(place.to_str().unwrap()).await;
-        assert!(Store::open("").is_err());
+        let path = directory.path().join("new");
+        check_round_trip(path.to_str().unwrap()).await;
+        assert!(BackupStore::open("").is_err());
         // Corrupt content is stored again.
-        let store = Store::open(place.to_str().unwrap()).unwrap();
+        let store = BackupStore::open(path.to_str().unwrap()).unwrap();
         let content = store.put(b"hello").await.unwrap();
-        std::fs::write(place.join(content.name()), "jello").unwrap();
+        std::fs::write(path.join(content.name()), "jello").unwrap();
         assert_eq!(store.put(b"hello").await.unwrap(), content);
         assert_eq!(store.get(&content).await.unwrap(), b"hello");
         // Leave partial files from a killed backup and from a running backup.
-        let [killed, running] = ["1.part", "2.part"].map(|name| place.join("files").join(name));
+        let [killed, running] = ["1.part", "2.part"].map(|name| path.join("files").join(name));
         std::fs::write(&running, "").unwrap();
         let two_days_ago = SystemTime::now() - Duration::from_secs(2 * 86_400);
         std::fs::File::create(&killed).unwrap().set_modified(two_days_ago).unwrap();
@@ -232,12 +236,12 @@ mod tests {
     #[cfg(feature = "object-store")]
     #[tokio::test]
     async fn an_object_store_keeps_backups() {
-        keeps_what_it_is_given("memory:///backups").await;
+        check_round_trip("memory:///backups").await;
     }
 
     #[cfg(not(feature = "object-store"))]
     #[test]
-    fn without_object_stores_that_is_said() {
-        assert!(Store::open("s3://bucket").is_err());
+    fn bucket_url_is_rejected_without_the_object_store_feature() {
+        assert!(BackupStore::open("s3://bucket").is_err());
     }
 }

@@ -13,17 +13,17 @@ use raftmq_proto::raftmq::DrainBrokerGroupResponse;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use serde::Serialize;
 
-use super::wait_out;
+use super::tolerate_transient;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
 use crate::progress::Progress;
 
 /// The interval between polls of the remaining backlog.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without new messages after which the broker group counts as drained. Clients refresh
 /// their routes every 30 s.
-const QUIET: Duration = Duration::from_secs(35);
+const QUIET_PERIOD: Duration = Duration::from_secs(35);
 
 #[derive(Args)]
 pub struct DrainGroupArgs {
@@ -42,7 +42,7 @@ pub struct DrainGroupArgs {
 #[derive(Serialize)]
 struct DrainView {
     broker_group: String,
-    /// Whether the broker group is empty and has received no message for `QUIET`.
+    /// Whether the broker group is empty and has received no message for `QUIET_PERIOD`.
     can_be_removed: bool,
     unconsumed_count: u64,
     /// The largest backlogs that make up `unconsumed_count`.
@@ -66,48 +66,59 @@ struct BacklogView {
 }
 
 pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let broker_group = admin.of_broker_group(&args.name);
+    let broker_group = admin.for_broker_group(&args.name);
     let mut request = DrainBrokerGroupRequest { cancel: args.cancel, has_begun: false };
     let mut progress = Progress::new(output, 1);
-    let mut answered = None;
+    let mut last_response_at = None;
     // The broker group's count of sent messages, and the time at which it last changed.
-    let mut quiet = (0, Instant::now());
+    let mut last_send = (0, Instant::now());
     loop {
-        let left = broker_group.call(request, AdminClient::drain_broker_group).await;
-        let left = match left {
-            Ok(left) => left,
+        let response = broker_group.call(request, AdminClient::drain_broker_group).await;
+        let remaining = match response {
+            Ok(remaining) => remaining,
             Err(error) => {
-                wait_out(error, &mut answered)?;
-                tokio::time::sleep(ASK_INTERVAL).await;
+                tolerate_transient(error, &mut last_response_at)?;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
         };
-        answered = Some(Instant::now());
+        last_response_at = Some(Instant::now());
         request.has_begun = true;
         if args.cancel {
-            let view = DrainView::new(args.name, left, false);
+            let view = DrainView::new(args.name, remaining, false);
             return output.print(&view, |view| {
-                format!("drain canceled; producers send to broker group {} again", view.broker_group)
+                format!(
+                    "drain canceled; producers send to broker group {} again",
+                    view.broker_group
+                )
             });
         }
-        if left.sent_count != quiet.0 {
-            quiet = (left.sent_count, Instant::now());
+        if remaining.sent_count != last_send.0 {
+            last_send = (remaining.sent_count, Instant::now());
         }
-        let is_empty = left.unconsumed_count == 0
-            && left.fifo_topic_count == 0
-            && left.compacted_topics.is_empty()
-            && left.next_due_ms == 0;
-        let view = DrainView::new(args.name.clone(), left, is_empty && quiet.1.elapsed() >= QUIET);
+        let is_empty = remaining.unconsumed_count == 0
+            && remaining.fifo_topic_count == 0
+            && remaining.compacted_topics.is_empty()
+            && remaining.next_due_ms == 0;
+        let view = DrainView::new(
+            args.name.clone(),
+            remaining,
+            is_empty && last_send.1.elapsed() >= QUIET_PERIOD,
+        );
         if view.can_be_removed || args.no_wait {
             return output.print(&view, text);
         }
-        progress.show(0, &waits_for(&view));
-        tokio::time::sleep(ASK_INTERVAL).await;
+        progress.show(0, &blocker_text(&view));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl DrainView {
-    fn new(broker_group: String, left: DrainBrokerGroupResponse, can_be_removed: bool) -> Self {
+    fn new(
+        broker_group: String,
+        remaining: DrainBrokerGroupResponse,
+        can_be_removed: bool,
+    ) -> Self {
         let backlog = |backlog: Backlog| BacklogView {
             consumer_group: backlog.consumer_group,
             topic: backlog.topic,
@@ -116,69 +127,69 @@ impl DrainView {
         Self {
             broker_group,
             can_be_removed,
-            unconsumed_count: left.unconsumed_count,
-            backlogs: left.backlogs.into_iter().map(backlog).collect(),
-            fifo_topic_count: left.fifo_topic_count,
-            compacted_topics: left.compacted_topics,
-            next_due: (left.next_due_ms > 0).then(|| output::time_ms(left.next_due_ms)),
-            dead_letter_count: left.dead_letter_count,
+            unconsumed_count: remaining.unconsumed_count,
+            backlogs: remaining.backlogs.into_iter().map(backlog).collect(),
+            fifo_topic_count: remaining.fifo_topic_count,
+            compacted_topics: remaining.compacted_topics,
+            next_due: (remaining.next_due_ms > 0).then(|| output::time_ms(remaining.next_due_ms)),
+            dead_letter_count: remaining.dead_letter_count,
         }
     }
 }
 
-fn waits_for(left: &DrainView) -> String {
-    if let Some(BacklogView { consumer_group, topic, count }) = left.backlogs.first() {
+fn blocker_text(view: &DrainView) -> String {
+    if let Some(BacklogView { consumer_group, topic, count }) = view.backlogs.first() {
         if consumer_group.is_empty() {
             return format!(
                 "no consumer group reads the {count} messages of topic {topic}: consume them, or \
                  delete the topic from the whole cluster with `raftmq topic delete {}`",
-                names::quoted(topic)
+                names::shell_quote(topic)
             );
         }
         return format!(
             "{} messages are not consumed, {count} of them by consumer group {consumer_group} in \
              topic {topic}",
-            left.unconsumed_count
+            view.unconsumed_count
         );
     }
-    if left.fifo_topic_count > 0 {
-        let waits = left.next_due.as_ref().map_or_else(String::new, |time| {
+    if view.fifo_topic_count > 0 {
+        let detail = view.next_due.as_ref().map_or_else(String::new, |time| {
             format!(
                 ": topics with delayed messages or open transactions wait for them; the next is \
                  due at {time}"
             )
         });
-        return format!("{} FIFO topics are moving{waits}", left.fifo_topic_count);
+        return format!("{} FIFO topics are moving{detail}", view.fifo_topic_count);
     }
-    if let Some(topic) = left.compacted_topics.first() {
+    if let Some(topic) = view.compacted_topics.first() {
         return format!(
             "topic {topic} is compacted and cannot be moved: copy its messages to a topic in \
              another broker group, then delete it"
         );
     }
-    match &left.next_due {
+    match &view.next_due {
         Some(time) => format!("a delayed message or a transaction check is due at {time}"),
         None => format!(
             "clients may not have fetched the new routes yet. If this takes longer than {} s, \
              pause the producers that still send to this broker group, as the gRPC clients for Go, \
              Rust and C++ do",
-            2 * QUIET.as_secs()
+            2 * QUIET_PERIOD.as_secs()
         ),
     }
 }
 
-fn text(left: &DrainView) -> String {
-    let name = &left.broker_group;
-    let mut text = match left.can_be_removed {
+fn text(view: &DrainView) -> String {
+    let name = &view.broker_group;
+    let mut text = match view.can_be_removed {
         true => format!("broker group {name} is empty: stop its nodes"),
-        false => format!("broker group {name} is not empty yet: {}", waits_for(left)),
+        false => format!("broker group {name} is not empty yet: {}", blocker_text(view)),
     };
-    if left.dead_letter_count > 0 {
+    if view.dead_letter_count > 0 {
         text.push_str(&format!(
             "\n{} dead letters will be lost with the broker group unless you redrive them first: \
              raftmq dlq list --broker-group {}",
-            left.dead_letter_count,
-            names::quoted(name)
+            view.dead_letter_count,
+            names::shell_quote(name)
         ));
     }
     text
@@ -189,14 +200,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_that_nobody_reads_has_a_remedy() {
-        let told = |consumer_group: &str| {
+    fn topic_without_consumers_suggests_a_remedy() {
+        let blocker = |consumer_group: &str| {
             let (consumer_group, topic) = (consumer_group.to_owned(), "logs".to_owned());
             let backlogs = vec![Backlog { consumer_group, topic, count: 7 }];
-            let left = DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };
-            waits_for(&DrainView::new("broker-b".to_owned(), left, false))
+            let remaining =
+                DrainBrokerGroupResponse { backlogs, ..DrainBrokerGroupResponse::default() };
+            blocker_text(&DrainView::new("broker-b".to_owned(), remaining, false))
         };
-        assert!(told("").ends_with("`raftmq topic delete logs`"));
-        assert!(told("readers").ends_with("by consumer group readers in topic logs"));
+        assert!(blocker("").ends_with("`raftmq topic delete logs`"));
+        assert!(blocker("readers").ends_with("by consumer group readers in topic logs"));
     }
 }

@@ -29,15 +29,12 @@ fn parse_range(text: &str) -> Result<IndexRange, String> {
         (Ok(first_index), Ok(last)) if first_index <= last => {
             Ok(IndexRange { first_index, next_index: last.saturating_add(1) })
         }
-        _ => {
-            Err("expected a log index or an ascending range, such as 412 or 500-730"
-                .to_owned())
-        }
+        _ => Err("expected a log index or an ascending range, such as 412 or 500-730".to_owned()),
     }
 }
 
 #[derive(Serialize)]
-struct View {
+struct LossesView {
     /// Entries that are missing from every node and from the object store, and whose loss has not
     /// been accepted.
     unavailable_entries: Vec<EntriesView>,
@@ -59,21 +56,25 @@ pub async fn accept(
 }
 
 fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    let view = View {
+    let view = LossesView {
         unavailable_entries: losses
             .unavailable
             .iter()
-            .map(|it| (&(it.first_index..it.next_index)).into())
+            .map(|range| (&(range.first_index..range.next_index)).into())
             .collect(),
         accepted: losses.accepted.iter().map(LossView::from).collect(),
         lost_messages: losses.lost_messages,
     };
     output.print(&view, |view| {
-        let accepted = recovery::losses_table(&view.accepted).text_or("no accepted loss has removed a message");
+        let accepted = recovery::losses_table(&view.accepted)
+            .text_or("no accepted loss has removed a message");
         if view.unavailable_entries.is_empty() {
             return accepted;
         }
-        let ranges = losses.unavailable.iter().map(|it| format!("{}-{}", it.first_index, it.next_index - 1));
+        let ranges = losses
+            .unavailable
+            .iter()
+            .map(|range| format!("{}-{}", range.first_index, range.next_index - 1));
         format!(
             "{}\nNo node or object store has an intact copy of these log entries: {}. If no copy \
              can be restored, remove their messages permanently:\n  \

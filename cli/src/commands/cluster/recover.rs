@@ -15,7 +15,7 @@ use clap::Args;
 use futures::future::join_all;
 use raftmq_broker::command;
 use raftmq_proto::names;
-use raftmq_raft_store::commit_log::inspect::Damage;
+use raftmq_raft_store::commit_log::inspect::Corruption;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Survivor;
@@ -25,7 +25,7 @@ use serde::Serialize;
 use crate::commands::backup;
 use crate::commands::recovery;
 use crate::commands::recovery::MissingView;
-use crate::commands::recovery::Scratch;
+use crate::commands::recovery::ScratchDir;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
@@ -73,7 +73,7 @@ pub struct RecoverArgs {
 }
 
 #[derive(Serialize)]
-struct View {
+struct RecoveryView {
     #[serde(rename = "group_id")]
     broker_group_id: String,
     /// The surviving nodes, most up-to-date first.
@@ -113,7 +113,9 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
     let mut survivors = survivors.collect::<Result<Vec<_>, _>>()?;
     // Compare terms before indexes: the last entries of an earlier term may never have been
     // acknowledged.
-    survivors.sort_by_key(|it| (Reverse(it.last), may_lack_end(it), it.damages.len()));
+    survivors.sort_by_key(|survivor| {
+        (Reverse(survivor.last), may_have_lost_tail(survivor), survivor.corruptions.len())
+    });
     let (best, broker_group_id) = (&survivors[0], format!("{:016x}", survivors[0].group_id));
     if let Some(other) = survivors.iter().find(|other| other.group_id != best.group_id) {
         let text = format!(
@@ -128,32 +130,37 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
                 format!("--group-id does not match the id of this broker group, {broker_group_id}");
             return Err(Failure::usage(text));
         }
-        check_that_nobody_runs(&survivors).await?;
+        ensure_no_member_is_running(&survivors).await?;
     }
-    let scratch = (!args.execute).then(|| Scratch::new(args.scratch.clone())).transpose()?;
-    let target = match scratch.as_ref().map(|it| &it.0).or(args.into.as_ref()) {
+    let scratch = (!args.execute).then(|| ScratchDir::new(args.scratch.clone())).transpose()?;
+    let target = match scratch.as_ref().map(|dir| &dir.0).or(args.into.as_ref()) {
         Some(directory) => Target::empty(directory)?,
         None => Target::replacing(best)?,
     };
-    let report = recovery::unless_stopped(merge(&args, &survivors, &target, output)).await;
+    let report = recovery::until_interrupted(merge(&args, &survivors, &target, output)).await;
     let report =
         report.or_else(|failure| target.discard().map_err(Failure::from).and(Err(failure)))?;
-    let mut view = View {
+    let mut view = RecoveryView {
         broker_group_id,
         nodes: survivors.iter().map(NodeView::from).collect(),
         last_index: report.last_index,
         last_written: output::time_ms(report.last_written_ms),
         missing: MissingView::from(&report),
-        is_damaged: !report.is_complete() || may_lack_end(best),
+        is_damaged: !report.is_complete() || may_have_lost_tail(best),
         executed: args.execute,
         data_dir: args.into.as_ref().unwrap_or(&best.directory).display().to_string(),
         replaced: None,
     };
     if args.execute {
-        let damage = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
+        let corruption = format!("{}\n{}", view.nodes[0].damages.join("; "), view.missing.text());
         if view.is_damaged && !args.accept_damage {
             target.discard()?;
-            return Err(Failure::failed(format!("the data of node {} is corrupt or incomplete: {}", best.node_id, damage.trim())).hint(
+            return Err(Failure::failed(format!(
+                "the data of node {} is corrupt or incomplete: {}",
+                best.node_id,
+                corruption.trim()
+            ))
+            .hint(
                 "another node (--data-dir), --backup or --tier-to may have the missing entries. To \
                  accept the loss, add --accept-damage",
             ));
@@ -163,7 +170,7 @@ pub async fn run(args: RecoverArgs, output: OutputArgs) -> Result<(), Failure> {
             output::time(SystemTime::now()),
             view.broker_group_id,
             report.last_index,
-            damage.trim_start()
+            corruption.trim_start()
         );
         view.replaced = target.commit(&report, &origin)?.map(|folder| folder.display().to_string());
     }
@@ -180,13 +187,13 @@ async fn merge(
     recovery.is_dry_run = !args.execute;
     survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
     let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();
-    if let Some(place) = &args.backup {
+    if let Some(url) = &args.backup {
         bytes +=
-            backup::add_newest(&mut recovery, place, &format!("{group_id:016x}"), target, output)
+            backup::add_newest(&mut recovery, url, &format!("{group_id:016x}"), target, output)
                 .await?;
     }
-    if let Some(place) = &args.tier_to {
-        let store = backup::Store::open(place)?;
+    if let Some(url) = &args.tier_to {
+        let store = backup::BackupStore::open(url)?;
         store.check_directory()?;
         recovery.add_object_store(store.objects().clone(), group_id);
     }
@@ -195,11 +202,10 @@ async fn merge(
 
 /// Returns whether the node may have had entries after its last intact entry. The report cannot
 /// list such entries.
-fn may_lack_end(survivor: &Survivor) -> bool {
-    survivor
-        .damages
-        .iter()
-        .any(|damage| damage.entries.is_empty() || damage.entries.end > survivor.last.index)
+fn may_have_lost_tail(survivor: &Survivor) -> bool {
+    survivor.corruptions.iter().any(|corruption| {
+        corruption.entries.is_empty() || corruption.entries.end > survivor.last.index
+    })
 }
 
 fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
@@ -215,13 +221,13 @@ fn read(directory: &Path, output: OutputArgs) -> Result<Survivor, Failure> {
 
 /// Fails if a member of the old group may still be running, or has joined a recovered group. A
 /// quorum that came back would continue as the old group alongside the new one.
-async fn check_that_nobody_runs(survivors: &[Survivor]) -> Result<(), Failure> {
-    let members: BTreeSet<_> = survivors.iter().flat_map(|it| &it.members).collect();
-    let asked = members.into_iter().map(async |(node_id, address)| {
-        let objection = survivors[0].objection(address).await?;
+async fn ensure_no_member_is_running(survivors: &[Survivor]) -> Result<(), Failure> {
+    let members: BTreeSet<_> = survivors.iter().flat_map(|survivor| &survivor.members).collect();
+    let probes = members.into_iter().map(async |(node_id, address)| {
+        let objection = survivors[0].find_conflict(address).await?;
         Some(format!("node {node_id} at {address} {objection}"))
     });
-    let objections: Vec<String> = join_all(asked).await.into_iter().flatten().collect();
+    let objections: Vec<String> = join_all(probes).await.into_iter().flatten().collect();
     if objections.is_empty() {
         return Ok(());
     }
@@ -234,8 +240,9 @@ async fn check_that_nobody_runs(survivors: &[Survivor]) -> Result<(), Failure> {
 
 impl From<&Survivor> for NodeView {
     fn from(survivor: &Survivor) -> Self {
-        let damages = survivor.damages.iter();
-        let gaps = damages.clone().filter(|damage| damage.entries.start < survivor.last.index);
+        let corruptions = survivor.corruptions.iter();
+        let gaps =
+            corruptions.clone().filter(|corruption| corruption.entries.start < survivor.last.index);
         Self {
             data_dir: survivor.directory.display().to_string(),
             node_id: survivor.node_id,
@@ -247,25 +254,25 @@ impl From<&Survivor> for NodeView {
                 Some(time_ms) => output::time_ms(time_ms),
                 None => String::new(),
             },
-            damages: damages.map(damage_text).collect(),
+            damages: corruptions.map(corruption_text).collect(),
         }
     }
 }
 
-fn entry_count(damage: &Damage) -> u64 {
-    damage.entries.end.saturating_sub(damage.entries.start)
+fn entry_count(corruption: &Corruption) -> u64 {
+    corruption.entries.end.saturating_sub(corruption.entries.start)
 }
 
-fn damage_text(damage: &Damage) -> String {
-    let Damage { path, entries, what, .. } = damage;
-    let entries = match entry_count(damage) {
+fn corruption_text(corruption: &Corruption) -> String {
+    let Corruption { path, entries, reason: what, .. } = corruption;
+    let entries = match entry_count(corruption) {
         0 => String::new(),
         _ => format!(" (entries {})", recovery::entries_text(&[entries.into()])),
     };
     format!("{}: {what}{entries}", path.display())
 }
 
-fn text(view: &View, args: &RecoverArgs) -> String {
+fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
     let mut table = Table::new([
         ">NODE",
         ">FIRST",
@@ -288,7 +295,7 @@ fn text(view: &View, args: &RecoverArgs) -> String {
             node.damages.join("; "),
         ]);
     }
-    let View { broker_group_id, last_written, data_dir, .. } = view;
+    let RecoveryView { broker_group_id, last_written, data_dir, .. } = view;
     let next = if view.executed {
         let old = view.replaced.as_ref().map(|folder| {
             format!("\nThe old data is in {folder}: delete it once the new broker group works.")
@@ -301,7 +308,8 @@ fn text(view: &View, args: &RecoverArgs) -> String {
         )
     } else {
         let path = |path: &PathBuf| path.display().to_string();
-        let directories = args.data_dirs.iter().map(|it| ("data-dir", Some(path(it))));
+        let directories =
+            args.data_dirs.iter().map(|directory| ("data-dir", Some(path(directory))));
         let others = [
             ("backup", args.backup.clone()),
             ("tier-to", args.tier_to.clone()),
@@ -309,7 +317,7 @@ fn text(view: &View, args: &RecoverArgs) -> String {
         ];
         let options = directories
             .chain(others)
-            .filter_map(|(name, value)| Some(format!("--{name} {}", names::quoted(&value?))));
+            .filter_map(|(name, value)| Some(format!("--{name} {}", names::shell_quote(&value?))));
         format!(
             "Writes that the broker group acknowledged after {last_written} may be missing. If the \
              quorum is permanently lost, create a new broker group in {data_dir}:\n  \

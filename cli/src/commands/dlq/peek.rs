@@ -40,7 +40,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         this_node: false,
         ..PeekMessagesRequest::default()
     };
-    let peeked = admin.each(request, AdminClient::peek_messages).await;
+    let peeked = admin.query_all(request, AdminClient::peek_messages).await;
     let parts = match peeked {
         Ok(parts) => parts,
         // The dead-letter topic is created only with the first dead letter.
@@ -51,9 +51,9 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         Err(error) => return Err(error.into()),
     };
     let letters = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.messages.into_iter().map(move |message| LetterView {
+        part.messages.into_iter().map(move |message| DeadLetterView {
             broker_group: broker_group.clone(),
-            ..LetterView::from(message)
+            ..DeadLetterView::from(message)
         })
     });
     let letters: Vec<_> = letters.collect();
@@ -64,7 +64,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
 }
 
 #[derive(Serialize)]
-struct LetterView {
+struct DeadLetterView {
     message_id: String,
     /// The message's broker group, or empty if the cluster has only one.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -88,7 +88,7 @@ struct LetterView {
     body: BodyView,
 }
 
-impl From<Message> for LetterView {
+impl From<Message> for DeadLetterView {
     fn from(message: Message) -> Self {
         let system = message.system_properties.unwrap_or_default();
         let dead = system.store_timestamp.and_then(|stored| SystemTime::try_from(stored).ok());
@@ -109,7 +109,7 @@ impl From<Message> for LetterView {
     }
 }
 
-fn text(letter: &LetterView) -> String {
+fn text(letter: &DeadLetterView) -> String {
     let mut line = format!(
         "{}  offset {}  from topic {}",
         letter.message_id, letter.queue_offset, letter.origin_topic
@@ -152,7 +152,7 @@ mod tests {
         };
         let message =
             Message { system_properties: Some(system), body: "hello".into(), ..Message::default() };
-        let shown = text(&LetterView::from(message));
+        let shown = text(&DeadLetterView::from(message));
         assert_eq!(
             shown,
             "id  offset 4  from topic orders  after 17 attempts  tag new  key k\n  hello\n"

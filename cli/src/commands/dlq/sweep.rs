@@ -9,8 +9,8 @@ use std::time::Instant;
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_client::AdminError;
-use raftmq_client::Answers;
-use raftmq_client::gather;
+use raftmq_client::GroupResults;
+use raftmq_client::collect_results;
 use raftmq_proto::names::dead_letter_topic;
 use raftmq_proto::raftmq::DeadLettersRequest;
 use raftmq_proto::raftmq::DeadLettersResponse;
@@ -23,8 +23,8 @@ use serde::Serialize;
 use super::check_group;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
+use crate::parse;
 use crate::progress::Progress;
-use crate::quantity;
 
 /// The maximum number of dead letters scanned per request.
 const PAGE_MAX: u32 = 1000;
@@ -55,7 +55,7 @@ pub struct SweepArgs {
     offset: Option<u64>,
 
     /// Maximum number of messages per second, such as 100/s [default: no limit]
-    #[arg(long, value_parser = quantity::rate, value_name = "RATE")]
+    #[arg(long, value_parser = parse::rate, value_name = "RATE")]
     rate: Option<u32>,
 
     /// Apply the change; without this flag, the command is a dry run
@@ -65,46 +65,48 @@ pub struct SweepArgs {
 
 /// The action applied to the selected dead letters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum SweepAction {
     Redrive,
     Purge,
 }
 
-impl Verb {
-    async fn page(
+impl SweepAction {
+    async fn process_page(
         self,
         admin: &Admin,
         request: DeadLettersRequest,
     ) -> Result<DeadLettersResponse, AdminError> {
         match self {
-            Verb::Redrive => admin.call(request, AdminClient::redrive_dead_letters).await,
-            Verb::Purge => admin.call(request, AdminClient::purge_dead_letters).await,
+            SweepAction::Redrive => admin.call(request, AdminClient::redrive_dead_letters).await,
+            SweepAction::Purge => admin.call(request, AdminClient::purge_dead_letters).await,
         }
     }
 
-    fn done(self) -> &'static str {
+    fn past_participle(self) -> &'static str {
         match self {
-            Verb::Redrive => "sent back",
-            Verb::Purge => "removed",
+            SweepAction::Redrive => "sent back",
+            SweepAction::Purge => "removed",
         }
     }
 }
 
 pub async fn run(
-    verb: Verb,
+    action: SweepAction,
     args: SweepArgs,
     admin: &Admin,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let mut swept = SweptView::new(verb, args.group.clone(), args.execute);
-    let pace = Pace { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
+    let mut swept = SweptView::new(action, args.group.clone(), args.execute);
+    let throttle = Throttle { started: Instant::now(), rate: args.rate.filter(|_| args.execute) };
     let mut outcomes = Vec::new();
     let admins = admin.by_broker_group().await;
     if args.offset.is_some() && admins.len() > 1 {
-        return Err(Failure::usage("--offset requires --broker-group, because offsets are per broker group"));
+        return Err(Failure::usage(
+            "--offset requires --broker-group, because offsets are per broker group",
+        ));
     }
     for admin in admins {
-        let outcome = sweep(&admin, &args, &pace, output, &mut swept).await;
+        let outcome = sweep(&admin, &args, &throttle, output, &mut swept).await;
         outcomes.push((admin.broker_group().unwrap_or_default().to_owned(), outcome));
     }
     swept.finish(outcomes)?;
@@ -115,26 +117,27 @@ pub async fn run(
 async fn sweep(
     admin: &Admin,
     args: &SweepArgs,
-    pace: &Pace,
+    throttle: &Throttle,
     output: OutputArgs,
     swept: &mut SweptView,
 ) -> Result<(), AdminError> {
     let Some((first, end)) = range(admin, args).await? else { return Ok(()) };
-    let (first, end) = args.offset.map_or((first, end), |at| (at, at.saturating_add(1)));
-    let verb = swept.verb;
+    let (first, end) =
+        args.offset.map_or((first, end), |offset| (offset, offset.saturating_add(1)));
+    let action = swept.action;
     let mut progress = Progress::new(output, end - first);
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
-        let count = u64::from(pace.page()).min(end - from_offset) as u32;
+        let count = u64::from(throttle.page_size()).min(end - from_offset) as u32;
         let request = request(args, from_offset, count);
-        let page = verb.page(admin, request).await?;
+        let page = action.process_page(admin, request).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
         next = page.next_offset;
-        let so_far = format!("{} {}", swept.done_count, verb.done());
+        let so_far = format!("{} {}", swept.done_count, action.past_participle());
         progress.show(next.unwrap_or(end) - first, &so_far);
         if next.is_some() {
-            tokio::time::sleep(pace.pause(swept.done_count)).await;
+            tokio::time::sleep(throttle.pause(swept.done_count)).await;
         }
     }
     Ok(())
@@ -166,21 +169,21 @@ fn request(args: &SweepArgs, from_offset: u64, count: u32) -> DeadLettersRequest
         topic: args.topic.clone().unwrap_or_default(),
         filter: tags.or(sql),
         from_offset,
-        to_offset: args.offset.map(|at| at.saturating_add(1)),
+        to_offset: args.offset.map(|offset| offset.saturating_add(1)),
         count,
         dry_run: !args.execute,
     }
 }
 
 /// Enforces `--rate` by choosing the page size and the pause between pages.
-struct Pace {
+struct Throttle {
     started: Instant,
     /// The limit in messages per second.
     rate: Option<u32>,
 }
 
-impl Pace {
-    fn page(&self) -> u32 {
+impl Throttle {
+    fn page_size(&self) -> u32 {
         self.rate.map_or(PAGE_MAX, |rate| (rate / PAGES_PER_S).clamp(1, PAGE_MAX))
     }
 
@@ -203,28 +206,28 @@ struct SweptView {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unknown_in: Vec<String>,
     #[serde(skip)]
-    verb: Verb,
+    action: SweepAction,
 }
 
 impl SweptView {
-    fn new(verb: Verb, group: String, executed: bool) -> Self {
-        Self { group, executed, done_count: 0, skipped_count: 0, unknown_in: Vec::new(), verb }
+    fn new(action: SweepAction, group: String, executed: bool) -> Self {
+        Self { group, executed, done_count: 0, skipped_count: 0, unknown_in: Vec::new(), action }
     }
 
     /// Records the outcome of each broker group. Fails if any broker group failed, or if none knows
     /// the consumer group.
-    fn finish(&mut self, outcomes: Answers<()>) -> Result<(), Failure> {
+    fn finish(&mut self, outcomes: GroupResults<()>) -> Result<(), Failure> {
         for (broker_group, outcome) in &outcomes {
             if outcome.as_ref().is_err_and(AdminError::is_not_found) {
                 self.unknown_in.push(broker_group.clone());
             }
         }
-        let Err(error) = gather(outcomes, true) else { return Ok(()) };
+        let Err(error) = collect_results(outcomes, true) else { return Ok(()) };
         let failure = Failure::from(error);
         Err(match (self.executed, self.done_count) {
             (true, done @ 1..) => failure.hint(format!(
                 "{done} dead letters were {}; run the same command again to continue",
-                self.verb.done()
+                self.action.past_participle()
             )),
             _ => failure,
         })
@@ -232,21 +235,21 @@ impl SweptView {
 }
 
 fn text(swept: &SweptView) -> String {
-    let SweptView { group, executed, done_count, skipped_count, unknown_in, verb } = swept;
+    let SweptView { group, executed, done_count, skipped_count, unknown_in, action: verb } = swept;
     let skipped = match (skipped_count, verb) {
         (0, _) => String::new(),
-        (count, Verb::Redrive) => {
+        (count, SweepAction::Redrive) => {
             format!(
                 ", {count} skipped (filtered out, or their topic is deleted, compacted or in \
                  another broker group)"
             )
         }
-        (count, Verb::Purge) => format!(", {count} skipped"),
+        (count, SweepAction::Purge) => format!(", {count} skipped"),
     };
     let unknown =
         unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
     let unknown = String::from_iter(unknown);
-    let done = verb.done();
+    let done = verb.past_participle();
     match executed {
         true => format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}"),
         false => format!(
@@ -261,50 +264,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_makes_small_pages_and_pauses() {
-        let pace = |rate| Pace { started: Instant::now(), rate };
-        assert_eq!(pace(None).page(), PAGE_MAX);
-        assert_eq!(pace(Some(5)).page(), 1);
-        assert_eq!(pace(Some(200)).page(), 20);
-        assert_eq!(pace(Some(1_000_000)).page(), PAGE_MAX);
-        assert_eq!(pace(None).pause(1_000), Duration::ZERO);
-        let limited = pace(Some(100));
+    fn rate_limit_shrinks_pages_and_adds_pauses() {
+        let throttle = |rate| Throttle { started: Instant::now(), rate };
+        assert_eq!(throttle(None).page_size(), PAGE_MAX);
+        assert_eq!(throttle(Some(5)).page_size(), 1);
+        assert_eq!(throttle(Some(200)).page_size(), 20);
+        assert_eq!(throttle(Some(1_000_000)).page_size(), PAGE_MAX);
+        assert_eq!(throttle(None).pause(1_000), Duration::ZERO);
+        let limited = throttle(Some(100));
         let (pause, wanted) = (limited.pause(200), Duration::from_secs(2));
         assert!(pause <= wanted && pause + limited.started.elapsed() >= wanted, "{pause:?}");
     }
 
     #[test]
-    fn a_dry_run_says_how_to_carry_it_out() {
-        let mut swept = SweptView::new(Verb::Redrive, "g".to_owned(), false);
+    fn dry_run_suggests_the_execute_flag() {
+        let mut swept = SweptView::new(SweepAction::Redrive, "g".to_owned(), false);
         (swept.done_count, swept.skipped_count) = (3, 2);
         let dry = text(&swept);
         for part in ["3 dead letters of group g would be sent back", "2 skipped", "--execute"] {
             assert!(dry.contains(part), "{part} is not in {dry}");
         }
         swept.executed = true;
-        swept.verb = Verb::Purge;
+        swept.action = SweepAction::Purge;
         assert_eq!(text(&swept), "3 dead letters of group g were removed, 2 skipped");
     }
 
     #[test]
-    fn a_broker_group_without_the_consumer_group_is_named_and_is_no_failure() {
-        let refused = |code| {
+    fn consumer_group_missing_in_one_broker_group_is_not_a_failure() {
+        let rejected = |code| {
             let (address, message) = ("a:1".to_owned(), "no".to_owned());
-            Err(AdminError::Refused { address, code, message })
+            Err(AdminError::Rejected { address, code, message })
         };
         let finish = |outcomes: [Result<(), AdminError>; 2]| {
-            let mut swept = SweptView::new(Verb::Purge, "g".to_owned(), true);
+            let mut swept = SweptView::new(SweepAction::Purge, "g".to_owned(), true);
             swept.done_count = 3;
             let names = ["a", "b"].map(str::to_owned);
             let finished = swept.finish(names.into_iter().zip(outcomes).collect());
             finished.map(|()| text(&swept)).map_err(|failure| failure.to_string())
         };
-        let missing = || refused(tonic::Code::NotFound);
+        let missing = || rejected(tonic::Code::NotFound);
         let done =
             "3 dead letters of group g were removed\nbroker group a has no such consumer group";
         assert_eq!(finish([missing(), Ok(())]).unwrap(), done);
         assert!(finish([missing(), missing()]).is_err());
-        let broken_off = finish([refused(tonic::Code::Internal), Ok(())]).unwrap_err();
-        assert!(broken_off.contains("3 dead letters were removed; run"), "{broken_off}");
+        let failure = finish([rejected(tonic::Code::Internal), Ok(())]).unwrap_err();
+        assert!(failure.contains("3 dead letters were removed; run"), "{failure}");
     }
 }

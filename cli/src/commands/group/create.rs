@@ -13,7 +13,7 @@ use super::GroupView;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
-use crate::quantity;
+use crate::parse;
 
 #[derive(Args)]
 pub struct CreateArgs {
@@ -32,12 +32,12 @@ pub struct CreateArgs {
 
     /// Delay before each retry: a list such as 1s,5s,30s, whose last delay repeats, or
     /// exponential:initial=5s,max=2h,multiplier=2 [default: the client API's backoff]
-    #[arg(long, value_parser = backoff, value_name = "DELAYS")]
+    #[arg(long, value_parser = parse_backoff, value_name = "DELAYS")]
     backoff: Option<Backoff>,
 
     /// Start position in a topic that the group has not consumed before: first, last, or a time
     /// such as 2026-01-31T10:00:00Z
-    #[arg(long, default_value = "first", value_parser = quantity::position, value_name = "PLACE")]
+    #[arg(long, default_value = "first", value_parser = parse::position, value_name = "PLACE")]
     start: Start,
 
     /// Receive rate limit of the whole group, in messages per second; 0 means no limit
@@ -55,7 +55,7 @@ pub struct CreateArgs {
 }
 
 pub async fn run(args: CreateArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
-    names::new_consumer_group(&args.name).map_err(Failure::usage)?;
+    names::validate_new_consumer_group(&args.name).map_err(Failure::usage)?;
     let request = CreateGroupRequest {
         name: args.name,
         max_attempts: args.max_attempts,
@@ -96,24 +96,22 @@ impl BackoffView {
             BackoffView::DelaysMs(delays) => {
                 delays.iter().map(duration).collect::<Vec<_>>().join(", ")
             }
-            BackoffView::Exponential { initial_ms, max_ms, multiplier } => format!(
-                "{} to {}, multiplier {multiplier}",
-                duration(initial_ms),
-                duration(max_ms)
-            ),
+            BackoffView::Exponential { initial_ms, max_ms, multiplier } => {
+                format!("{} to {}, multiplier {multiplier}", duration(initial_ms), duration(max_ms))
+            }
         }
     }
 }
 
 /// Parses the `--backoff` value of `group update`, which also accepts `default`.
-pub fn changed_backoff(text: &str) -> Result<Backoff, String> {
-    if text == "default" { Ok(Backoff::default()) } else { backoff(text) }
+pub fn parse_backoff_update(text: &str) -> Result<Backoff, String> {
+    if text == "default" { Ok(Backoff::default()) } else { parse_backoff(text) }
 }
 
 /// Parses a list such as `1s,5s,30s`, or `exponential:` followed by overrides of
 /// `initial=1s,max=2h,multiplier=2`.
-fn backoff(text: &str) -> Result<Backoff, String> {
-    let ms = |text: &str| quantity::duration(text).map(|duration| duration.as_millis() as u64);
+fn parse_backoff(text: &str) -> Result<Backoff, String> {
+    let ms = |text: &str| parse::duration(text).map(|duration| duration.as_millis() as u64);
     let Some(parts) = text.strip_prefix("exponential") else {
         let delays_ms = text.split(',').map(ms).collect::<Result<_, _>>()?;
         return Ok(Backoff { delays_ms, ..Backoff::default() });
@@ -125,8 +123,9 @@ fn backoff(text: &str) -> Result<Backoff, String> {
             Some(("initial", value)) => backoff.initial_ms = ms(value)?,
             Some(("max", value)) => backoff.max_ms = ms(value)?,
             Some(("multiplier", value)) => {
-                backoff.multiplier =
-                    value.parse().map_err(|_| format!("invalid multiplier {value:?}: expected a number"))?;
+                backoff.multiplier = value
+                    .parse()
+                    .map_err(|_| format!("invalid multiplier {value:?}: expected a number"))?;
             }
             _ => {
                 return Err(format!(
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
 
     fn text(option: &str) -> String {
-        BackoffView::from(backoff(option).unwrap()).text()
+        BackoffView::from(parse_backoff(option).unwrap()).text()
     }
 
     #[test]
@@ -155,8 +154,8 @@ mod tests {
             "5.0 s to 3.0 h, multiplier 1.5"
         );
         assert_eq!(text("exponential"), "1.0 s to 2.0 h, multiplier 2");
-        for wrong in ["", "5", "1s,", "exponential:least=1s", "exponential:multiplier=x"] {
-            assert!(backoff(wrong).is_err(), "{wrong}");
+        for invalid in ["", "5", "1s,", "exponential:least=1s", "exponential:multiplier=x"] {
+            assert!(parse_backoff(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -26,9 +26,9 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let request = DescribeGroupRequest { name, this_node: read.this_node };
-    let admin = read.of(admin);
-    let parts = admin.each(request, AdminClient::describe_group).await?;
-    output.print(&DescriptionView::of(parts), text)
+    let admin = read.scoped_admin(admin);
+    let parts = admin.query_all(request, AdminClient::describe_group).await?;
+    output.print(&DescriptionView::from_responses(parts), text)
 }
 
 #[derive(Serialize)]
@@ -108,8 +108,8 @@ impl From<&QueueProgress> for LagView {
 
 impl LagView {
     /// Sums the lag over `queues`.
-    pub fn of(queues: &[QueueProgress]) -> Self {
-        queues.iter().map(Self::from).fold(Self::default(), Self::and)
+    pub fn total(queues: &[QueueProgress]) -> Self {
+        queues.iter().map(Self::from).fold(Self::default(), Self::combine)
     }
 
     pub fn text(&self) -> String {
@@ -127,7 +127,7 @@ impl LagView {
         }
     }
 
-    fn and(self, other: Self) -> Self {
+    fn combine(self, other: Self) -> Self {
         Self {
             lag_count: self.lag_count + other.lag_count,
             ready_count: self.ready_count + other.ready_count,
@@ -174,17 +174,17 @@ impl ProgressView {
 
     /// Formats a queue id or an offset. A row that aggregates lite topics has neither, and shows
     /// `-`.
-    fn place(&self, place: impl ToString) -> String {
+    fn position_cell(&self, position_cell: impl ToString) -> String {
         match self.lite_topic_count {
             Some(_) => "-".to_owned(),
-            None => place.to_string(),
+            None => position_cell.to_string(),
         }
     }
 }
 
 impl ClientView {
     /// Merges another broker group's view of the same client.
-    fn add(&mut self, other: &Self) {
+    fn merge(&mut self, other: &Self) {
         self.last_seen_ms_ago = self.last_seen_ms_ago.min(other.last_seen_ms_ago);
         self.alive |= other.alive;
         self.kept_count += other.kept_count;
@@ -206,7 +206,7 @@ impl From<GroupClient> for ClientView {
 
 impl DescriptionView {
     /// Merges the responses of all broker groups.
-    fn of(parts: Vec<(String, DescribeGroupResponse)>) -> Self {
+    fn from_responses(parts: Vec<(String, DescribeGroupResponse)>) -> Self {
         let mut group = None;
         let (mut topics, mut progress) = (BTreeMap::<String, LagView>::new(), Vec::new());
         let mut clients: BTreeMap<String, ClientView> = BTreeMap::new();
@@ -214,18 +214,18 @@ impl DescriptionView {
             group = group.or(part.group);
             for queue in part.progress {
                 let lag = topics.entry(queue.topic.clone()).or_default();
-                *lag = lag.and(LagView::from(&queue));
+                *lag = lag.combine(LagView::from(&queue));
                 progress.push(ProgressView::new(broker_group.clone(), queue));
             }
             // A client connects to every broker group, so it appears in several responses.
             for client in part.clients.into_iter().map(ClientView::from) {
-                let add = |known: &mut ClientView| known.add(&client);
+                let add = |known: &mut ClientView| known.merge(&client);
                 clients.entry(client.client_id.clone()).and_modify(add).or_insert(client);
             }
         }
         Self {
             group: group.unwrap_or_default().into(),
-            total: topics.values().copied().fold(LagView::default(), LagView::and),
+            total: topics.values().copied().fold(LagView::default(), LagView::combine),
             topics: topics.into_iter().map(|(topic, lag)| TopicView { topic, lag }).collect(),
             progress,
             clients: clients.into_values().collect(),
@@ -282,11 +282,11 @@ fn progress_table(description: &DescriptionView) -> Table {
             let [ready, inflight, retry, held, lag, age] = queue.lag.cells();
             table.row([
                 queue.topic.clone(),
-                queue.place(queue_name(&queue.broker_group, queue.queue_id)),
-                queue.place(queue.min_offset),
-                queue.place(queue.commit_offset),
-                queue.place(queue.next_offset),
-                queue.place(queue.max_offset),
+                queue.position_cell(queue_name(&queue.broker_group, queue.queue_id)),
+                queue.position_cell(queue.min_offset),
+                queue.position_cell(queue.commit_offset),
+                queue.position_cell(queue.next_offset),
+                queue.position_cell(queue.max_offset),
                 ready,
                 inflight,
                 retry,
@@ -299,8 +299,8 @@ fn progress_table(description: &DescriptionView) -> Table {
             let [ready, inflight, retry, held, lag, age] = topic.lag.cells();
             let none = String::new;
             let (topic, all) = (topic.topic.clone(), "all".to_owned());
-            let places = [topic, all, none(), none(), none(), none()];
-            let [topic, all, min, committed, next, max] = places;
+            let cells = [topic, all, none(), none(), none(), none()];
+            let [topic, all, min, committed, next, max] = cells;
             table.row([
                 topic, all, min, committed, next, max, ready, inflight, retry, held, lag, age,
             ]);
@@ -346,13 +346,13 @@ mod tests {
     }
 
     #[test]
-    fn lag_is_added_up_for_topics_and_in_all() {
+    fn lag_is_summed_per_topic_and_in_total() {
         let described = DescribeGroupResponse {
             group: Some(ConsumerGroup::default()),
             progress: vec![queue("a", 0, 500), queue("a", 1, 60_000), queue("b", 0, 7_000)],
             ..DescribeGroupResponse::default()
         };
-        let view = DescriptionView::of(vec![(String::new(), described)]);
+        let view = DescriptionView::from_responses(vec![(String::new(), described)]);
         assert_eq!((view.total.lag_count, view.total.lag_ms), (18, 60_000));
         let topics: Vec<_> =
             view.topics.iter().map(|topic| (&*topic.topic, topic.lag.lag_count)).collect();

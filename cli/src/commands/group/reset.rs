@@ -12,7 +12,7 @@ use crate::commands::queue_name;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::output::Table;
-use crate::quantity;
+use crate::parse;
 
 #[derive(Args)]
 pub struct ResetArgs {
@@ -32,7 +32,7 @@ pub struct ResetArgs {
     lite_topic: String,
 
     /// New position: first, last, offset:N, or a time such as 2026-01-31T10:00:00Z
-    #[arg(long, value_parser = target, value_name = "PLACE")]
+    #[arg(long, value_parser = parse_target, value_name = "PLACE")]
     to: To,
 
     /// Reset the offsets; without this flag, the command is a dry run
@@ -41,13 +41,14 @@ pub struct ResetArgs {
 }
 
 /// Parses `offset:N` or a start position (`first`, `last` or a timestamp).
-fn target(text: &str) -> Result<To, String> {
+fn parse_target(text: &str) -> Result<To, String> {
     match text.strip_prefix("offset:") {
         Some(offset) => {
-            let wrong = |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
-            offset.parse().map(To::Offset).map_err(wrong)
+            let invalid =
+                |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
+            offset.parse().map(To::Offset).map_err(invalid)
         }
-        None => quantity::position(text).map(To::Position),
+        None => parse::position(text).map(To::Position),
     }
 }
 
@@ -60,7 +61,7 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
         dry_run: !args.execute,
         lite_topic: args.lite_topic,
     };
-    let reset = admin.everywhere(request, AdminClient::reset_offset);
+    let reset = admin.apply_to_all(request, AdminClient::reset_offset);
     let parts = reset.await?;
     let queues = parts.into_iter().flat_map(|(broker_group, part)| {
         part.queues.into_iter().map(move |queue| QueueView::new(broker_group.clone(), &queue))
@@ -140,15 +141,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_places_or_offsets() {
-        assert_eq!(target("offset:7"), Ok(To::Offset(7)));
-        assert_eq!(target("last"), quantity::position("last").map(To::Position));
-        assert!(target("offset:-1").unwrap_err().contains("offset:100"));
-        assert!(target("7").is_err());
+    fn targets_are_positions_or_offsets() {
+        assert_eq!(parse_target("offset:7"), Ok(To::Offset(7)));
+        assert_eq!(parse_target("last"), parse::position("last").map(To::Position));
+        assert!(parse_target("offset:-1").unwrap_err().contains("offset:100"));
+        assert!(parse_target("7").is_err());
     }
 
     #[test]
-    fn a_dry_run_says_how_to_carry_it_out() {
+    fn dry_run_suggests_the_execute_flag() {
         let queue = |from_offset, to_offset| QueueView {
             broker_group: String::new(),
             queue_id: 0,

@@ -26,8 +26,8 @@ use crate::exit::Failure;
 use crate::logging;
 use crate::output;
 use crate::output::OutputArgs;
+use crate::parse;
 use crate::progress::Progress;
-use crate::quantity;
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).args(["id", "key", "from"])))]
@@ -44,11 +44,11 @@ pub struct FindArgs {
     key: Option<String>,
 
     /// Find messages stored at or after this time, such as 2026-01-31T10:00:00Z, oldest first
-    #[arg(long, value_parser = time_ms, value_name = "TIME")]
+    #[arg(long, value_parser = parse_time_ms, value_name = "TIME")]
     from: Option<u64>,
 
     /// With --from: find only messages stored before this time [default: now]
-    #[arg(long, value_parser = time_ms, value_name = "TIME", requires = "from")]
+    #[arg(long, value_parser = parse_time_ms, value_name = "TIME", requires = "from")]
     to: Option<u64>,
 
     /// Search only this queue [default: all queues]
@@ -74,8 +74,8 @@ pub struct FindArgs {
     admin: AdminArgs,
 }
 
-fn time_ms(text: &str) -> Result<u64, String> {
-    quantity::since_1970_ms(quantity::time(text)?)
+fn parse_time_ms(text: &str) -> Result<u64, String> {
+    parse::unix_time_ms(parse::time(text)?)
 }
 
 pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
@@ -96,9 +96,9 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         lite_topic: args.lite_topic,
         this_node,
     };
-    let admin = args.read.of(&args.admin.admin());
-    let parts = admin.each(request, AdminClient::find_messages).await?;
-    let is_cut = parts.iter().any(|(_, part)| part.cut);
+    let admin = args.read.scoped_admin(&args.admin.admin());
+    let parts = admin.query_all(request, AdminClient::find_messages).await?;
+    let is_truncated = parts.iter().any(|(_, part)| part.cut);
     let found = parts.into_iter().flat_map(|(broker_group, part)| {
         part.messages.into_iter().map(move |found| FoundView::new(&broker_group, found))
     });
@@ -107,7 +107,7 @@ pub async fn run(args: FindArgs, output: OutputArgs) -> Result<(), Failure> {
         let text = format!("no matching message found in topic {}", args.topic);
         return Err(Failure::new(Exit::NotFound, text));
     }
-    if is_cut {
+    if is_truncated {
         logging::print("warning: too many messages have this key; older ones may be missing\n");
     }
     if args.history {
@@ -136,9 +136,9 @@ async fn history(
         return Ok(None);
     }
     let request = MessageHistoryRequest { topic: topic.to_owned(), queue_id, offset, this_node };
-    let admin = admin.of_part(&found.broker_group);
-    let told = admin.call(request, AdminClient::message_history).await?;
-    Ok(Some(HistoryView::from(told)))
+    let admin = admin.for_listed_group(&found.broker_group);
+    let response = admin.call(request, AdminClient::message_history).await?;
+    Ok(Some(HistoryView::from(response)))
 }
 
 #[derive(Serialize)]
@@ -161,7 +161,7 @@ struct FoundView {
     #[serde(skip_serializing_if = "Option::is_none")]
     message: Option<MessageView>,
     groups: Vec<GroupView>,
-    copies: Vec<PlaceView>,
+    copies: Vec<PositionView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     history: Option<HistoryView>,
 }
@@ -179,7 +179,7 @@ struct GroupView {
 
 /// The position of a message. The queue and offset are `None` until the message enters a queue.
 #[derive(Serialize)]
-pub struct PlaceView {
+pub struct PositionView {
     pub topic: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue_id: Option<u32>,
@@ -189,7 +189,7 @@ pub struct PlaceView {
 
 impl FoundView {
     fn new(broker_group: &str, found: FoundMessage) -> Self {
-        let (whereabouts, waits) = match found.whereabouts() {
+        let (whereabouts, is_pending) = match found.whereabouts() {
             Whereabouts::InQueue => ("in queue", false),
             Whereabouts::Delayed => ("delayed", true),
             Whereabouts::Half => ("in a pending transaction", true),
@@ -204,45 +204,45 @@ impl FoundView {
             queue_id: found.queue_id,
             queue_offset: found.offset,
             since: output::time_ms(found.since_ms),
-            next: waits.then(|| output::time_ms(found.next_ms)),
+            next: is_pending.then(|| output::time_ms(found.next_ms)),
             checks: (found.whereabouts() == Whereabouts::Half).then_some(found.checks),
             message: found.message.map(|message| MessageView::new(broker_group, message)),
             groups: found.groups.into_iter().map(GroupView::from).collect(),
-            copies: found.copies.into_iter().map(PlaceView::from).collect(),
+            copies: found.copies.into_iter().map(PositionView::from).collect(),
             history: None,
         }
     }
 }
 
 impl From<GroupState> for GroupView {
-    fn from(told: GroupState) -> Self {
-        let out = told.state() == State::InFlight;
+    fn from(group_state: GroupState) -> Self {
+        let is_inflight = group_state.state() == State::InFlight;
         Self {
-            state: match told.state() {
+            state: match group_state.state() {
                 State::NotReached => "not reached",
                 State::InFlight => "in flight",
                 State::HeldBack => "held back",
                 State::Consumed => "consumed",
             },
-            attempt: out.then_some(told.attempt),
-            until: out.then(|| output::time_ms(told.until_ms)),
-            group: told.group,
+            attempt: is_inflight.then_some(group_state.attempt),
+            until: is_inflight.then(|| output::time_ms(group_state.until_ms)),
+            group: group_state.group,
         }
     }
 }
 
-impl From<MessagePlace> for PlaceView {
-    fn from(place: MessagePlace) -> Self {
-        let in_queue = place.offset != u64::MAX;
+impl From<MessagePlace> for PositionView {
+    fn from(position: MessagePlace) -> Self {
+        let in_queue = position.offset != u64::MAX;
         Self {
-            topic: place.topic,
-            queue_id: in_queue.then_some(place.queue_id),
-            queue_offset: in_queue.then_some(place.offset),
+            topic: position.topic,
+            queue_id: in_queue.then_some(position.queue_id),
+            queue_offset: in_queue.then_some(position.offset),
         }
     }
 }
 
-impl PlaceView {
+impl PositionView {
     pub fn text(&self) -> String {
         match (self.queue_id, self.queue_offset) {
             (Some(queue_id), Some(offset)) => {
@@ -260,12 +260,14 @@ fn text(found: &FoundView) -> String {
     };
     if found.whereabouts != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
-        let asked = found.checks.map(|it| format!(", checked {it} times")).unwrap_or_default();
-        text += &format!("  {} since {}{next}{asked}\n", found.whereabouts, found.since);
+        let checks =
+            found.checks.map(|count| format!(", checked {count} times")).unwrap_or_default();
+        text += &format!("  {} since {}{next}{checks}\n", found.whereabouts, found.since);
     }
     for group in &found.groups {
-        let attempt = group.attempt.map(|it| format!(", attempt {it}")).unwrap_or_default();
-        let until = group.until.as_ref().map(|it| format!(", until {it}")).unwrap_or_default();
+        let attempt =
+            group.attempt.map(|attempt| format!(", attempt {attempt}")).unwrap_or_default();
+        let until = group.until.as_ref().map(|time| format!(", until {time}")).unwrap_or_default();
         text += &format!("  group {}: {}{attempt}{until}\n", group.group, group.state);
     }
     for copy in &found.copies {
@@ -282,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_that_waits_is_told_with_its_time() {
+    fn delayed_message_shows_its_delivery_time() {
         let mut found = FoundMessage { next_ms: 1_609_459_200_000, ..FoundMessage::default() };
         found.set_whereabouts(Whereabouts::Delayed);
         let shown = text(&FoundView::new("", found));
@@ -291,11 +293,12 @@ mod tests {
     }
 
     #[test]
-    fn each_group_is_told() {
+    fn state_is_shown_for_each_consumer_group() {
         let state = |group: &str, state: State| {
-            let mut told = GroupState { group: group.into(), attempt: 2, ..GroupState::default() };
-            told.set_state(state);
-            told
+            let mut group_state =
+                GroupState { group: group.into(), attempt: 2, ..GroupState::default() };
+            group_state.set_state(state);
+            group_state
         };
         let groups = vec![state("one", State::InFlight), state("two", State::Consumed)];
         let shown = text(&FoundView::new("", FoundMessage { groups, ..FoundMessage::default() }));

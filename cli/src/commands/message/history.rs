@@ -5,7 +5,7 @@ use raftmq_proto::raftmq::MessageHistoryResponse;
 use raftmq_proto::raftmq::history_event::Kind;
 use serde::Serialize;
 
-use super::find::PlaceView;
+use super::find::PositionView;
 use crate::output;
 
 /// The events of one message, in log order.
@@ -26,7 +26,7 @@ struct EventView {
     log_index: u64,
     event: &'static str,
     #[serde(flatten)]
-    place: Option<PlaceView>,
+    place: Option<PositionView>,
     #[serde(skip_serializing_if = "String::is_empty")]
     group: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -42,12 +42,12 @@ struct EventView {
 }
 
 impl From<MessageHistoryResponse> for HistoryView {
-    fn from(told: MessageHistoryResponse) -> Self {
+    fn from(response: MessageHistoryResponse) -> Self {
         Self {
-            cut_at: told.cut.then(|| output::time_ms(told.read_until_ms)),
-            events: told.events.into_iter().map(EventView::from).collect(),
-            read_entries: told.read_entries,
-            read_bytes: told.read_bytes,
+            cut_at: response.cut.then(|| output::time_ms(response.read_until_ms)),
+            events: response.events.into_iter().map(EventView::from).collect(),
+            read_entries: response.read_entries,
+            read_bytes: response.read_bytes,
         }
     }
 }
@@ -78,7 +78,7 @@ impl From<HistoryEvent> for EventView {
                 Kind::Redriven => "redriven",
                 Kind::OffsetReset => "offset reset",
             },
-            place: event.place.map(PlaceView::from),
+            place: event.place.map(PositionView::from),
             group: event.group,
             attempt: (event.attempt > 0).then_some(event.attempt),
             client_id: event.client_id,
@@ -127,8 +127,8 @@ impl EventView {
         if !self.client_id.is_empty() {
             text += &format!("  client {}", self.client_id);
         }
-        if let Some(place) = &self.place {
-            text += &format!("  ({})", place.text());
+        if let Some(position) = &self.place {
+            text += &format!("  ({})", position.text());
         }
         text
     }
@@ -141,11 +141,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_a_line() {
-        let place = MessagePlace { topic: "t".into(), queue_id: 3, offset: 7 };
+    fn each_event_is_formatted_as_one_line() {
+        let position = MessagePlace { topic: "t".into(), queue_id: 3, offset: 7 };
         let mut event = HistoryEvent {
             time_ms: 1_609_459_200_000,
-            place: Some(place),
+            place: Some(position),
             group: "g".into(),
             attempt: 2,
             client_id: "c@1".into(),
@@ -153,13 +153,15 @@ mod tests {
             ..HistoryEvent::default()
         };
         event.set_kind(Kind::HandedOut);
-        let told = MessageHistoryResponse { events: vec![event], ..Default::default() };
+        let response = MessageHistoryResponse { events: vec![event], ..Default::default() };
         assert_eq!(
-            HistoryView::from(told.clone()).text(),
+            HistoryView::from(response.clone()).text(),
             "  2021-01-01T00:00:00Z      handed out, attempt 2, until 2021-01-01T00:00:10Z  \
              group g  client c@1  (t queue 3 offset 7)\n"
         );
-        let told = MessageHistoryResponse { cut: true, ..told };
-        assert!(HistoryView::from(told).text().contains("is truncated at 1970-01-01T00:00:00Z"));
+        let response = MessageHistoryResponse { cut: true, ..response };
+        assert!(
+            HistoryView::from(response).text().contains("is truncated at 1970-01-01T00:00:00Z")
+        );
     }
 }

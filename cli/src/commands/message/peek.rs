@@ -50,8 +50,8 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
         this_node: args.read.this_node,
         lite_topic: args.lite_topic,
     };
-    let admin = args.read.of(&args.admin.admin());
-    let parts = admin.each(request, AdminClient::peek_messages).await?;
+    let admin = args.read.scoped_admin(&args.admin.admin());
+    let parts = admin.query_all(request, AdminClient::peek_messages).await?;
     let messages = parts.into_iter().flat_map(|(broker_group, part)| {
         part.messages.into_iter().map(move |message| MessageView::new(&broker_group, message))
     });
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_shown_with_its_place() {
+    fn message_is_shown_with_its_queue_and_offset() {
         let message = Message { body: OutgoingMessage::new("hello").body, ..Message::default() };
         let shown = text(&MessageView::new("", message));
         assert_eq!(shown, "  queue 0  offset 0  stored at an unknown time\n  hello\n");

@@ -14,7 +14,7 @@ use crate::commands::EndpointArgs;
 use crate::commands::body::ContentView;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
-use crate::quantity;
+use crate::parse;
 
 #[derive(Args)]
 pub struct PullArgs {
@@ -38,7 +38,7 @@ pub struct PullArgs {
     count: u32,
 
     /// Time to wait for the first message
-    #[arg(long, default_value = "5s", value_parser = quantity::duration, value_name = "DURATION")]
+    #[arg(long, default_value = "5s", value_parser = parse::duration, value_name = "DURATION")]
     wait: Duration,
 
     /// Only messages with one of these tags, such as 'a || b'
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_offset_is_told() {
+    fn output_shows_the_next_offset() {
         let pulled = Pulled { deliveries: Vec::new(), next_offset: 7 };
         assert_eq!(text(&PulledView::from(pulled)), "continue with --offset 7\n");
     }

@@ -19,7 +19,7 @@ use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
-use crate::quantity;
+use crate::parse;
 
 /// The longest long-polling time that servers allow.
 const POLL_MAX: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ pub struct ReceiveArgs {
     count: u64,
 
     /// Total time to wait for messages; servers wait at least 5 s
-    #[arg(long, default_value = "10s", value_parser = quantity::duration, value_name = "DURATION")]
+    #[arg(long, default_value = "10s", value_parser = parse::duration, value_name = "DURATION")]
     wait: Duration,
 
     /// Do not acknowledge the messages, so that they are redelivered after --invisible
@@ -50,7 +50,7 @@ pub struct ReceiveArgs {
     no_ack: bool,
 
     /// Time for which received messages stay invisible to other consumers, 10s to 12h
-    #[arg(long, default_value = "30s", value_parser = quantity::duration, value_name = "DURATION")]
+    #[arg(long, default_value = "30s", value_parser = parse::duration, value_name = "DURATION")]
     invisible: Duration,
 
     /// Only messages with one of these tags, such as 'a || b'
@@ -80,7 +80,7 @@ pub async fn run(args: ReceiveArgs, output: OutputArgs) -> Result<(), Failure> {
     let received = receive(&consumer, &args, output).await;
     consumer.close().await;
     match received? {
-        count if count < args.count => Err(nothing_more(&args, count)),
+        count if count < args.count => Err(timeout_failure(&args, count)),
         _ => Ok(()),
     }
 }
@@ -94,16 +94,16 @@ async fn receive(
     let deadline = Instant::now() + args.wait;
     let mut count = 0;
     while count < args.count {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if count > 0 && left.is_zero() {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if count > 0 && remaining.is_zero() {
             break;
         }
         let receive = ReceiveOptions {
             count_max: (args.count - count).min(BATCH_MAX) as u32,
-            wait: left.clamp(POLL_MIN, POLL_MAX),
+            wait: remaining.clamp(POLL_MIN, POLL_MAX),
             invisible: args.invisible,
         };
-        let received = consumer.receive_in_turn(receive).await?;
+        let received = consumer.receive_round_robin(receive).await?;
         if received.deliveries.is_empty() && Instant::now() >= deadline {
             break;
         }
@@ -126,7 +126,7 @@ fn show(received: &Received, no_ack: bool, output: OutputArgs) -> Result<(), Fai
     })
 }
 
-fn nothing_more(args: &ReceiveArgs, count: u64) -> Failure {
+fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {
     let wait = output::duration(args.wait);
     let message = match count {
         0 => format!("no message arrived within {wait}"),
@@ -134,8 +134,8 @@ fn nothing_more(args: &ReceiveArgs, count: u64) -> Failure {
     };
     Failure::new(Exit::NotFound, message).hint(format!(
         "check the backlog with `raftmq group describe {}` and `raftmq topic describe {}`",
-        names::quoted(&args.group),
-        names::quoted(&args.topic)
+        names::shell_quote(&args.group),
+        names::shell_quote(&args.topic)
     ))
 }
 
@@ -200,7 +200,7 @@ fn text(delivery: &DeliveryView, no_ack: bool) -> String {
     if !labels.is_empty() {
         lines.push(format!("  {}", labels.join("  ")));
     }
-    lines.push(format!("  {}", travel(delivery, no_ack)));
+    lines.push(format!("  {}", latency_text(delivery, no_ack)));
     if delivery.is_corrupted {
         lines.push("  THE BODY DOES NOT MATCH ITS DIGEST".to_owned());
     }
@@ -208,9 +208,9 @@ fn text(delivery: &DeliveryView, no_ack: bool) -> String {
     lines.join("\n")
 }
 
-fn travel(delivery: &DeliveryView, no_ack: bool) -> String {
-    let step = |us: Option<u128>, what: &str| {
-        us.map(|us| format!("{what} {}", output::duration(Duration::from_micros(us as u64))))
+fn latency_text(delivery: &DeliveryView, no_ack: bool) -> String {
+    let step = |us: Option<u128>, label: &str| {
+        us.map(|us| format!("{label} {}", output::duration(Duration::from_micros(us as u64))))
     };
     let steps = [
         step(delivery.born_to_stored_us, "stored after"),

@@ -9,14 +9,14 @@ use clap::Args;
 use raftmq_client::OutgoingMessage;
 use raftmq_client::Producer;
 use raftmq_client::ProducerOptions;
-use raftmq_client::Sent;
+use raftmq_client::SendReceipt;
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
-use crate::quantity;
+use crate::parse;
 
 #[derive(Args)]
 pub struct SendArgs {
@@ -35,7 +35,7 @@ pub struct SendArgs {
     keys: Vec<String>,
 
     /// User property of the message; can be repeated
-    #[arg(long = "property", value_name = "KEY=VALUE", value_parser = quantity::property)]
+    #[arg(long = "property", value_name = "KEY=VALUE", value_parser = parse::property)]
     properties: Vec<(String, String)>,
 
     /// Message group within which messages are delivered in order; for topics of type fifo
@@ -43,11 +43,11 @@ pub struct SendArgs {
     message_group: Option<String>,
 
     /// Deliver no earlier than after this delay; for topics of type delay
-    #[arg(long, value_parser = quantity::duration, value_name = "DURATION")]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
     delay: Option<Duration>,
 
     /// Deliver no earlier than this time, such as 2026-01-31T10:00:00Z; for topics of type delay
-    #[arg(long, value_parser = quantity::time, value_name = "TIME", conflicts_with = "delay")]
+    #[arg(long, value_parser = parse::time, value_name = "TIME", conflicts_with = "delay")]
     at: Option<SystemTime>,
 
     /// Message priority, where higher values are delivered first; for topics of type priority
@@ -135,8 +135,8 @@ struct AttemptView {
     error: String,
 }
 
-impl From<Sent> for SentView {
-    fn from(sent: Sent) -> Self {
+impl From<SendReceipt> for SentView {
+    fn from(sent: SendReceipt) -> Self {
         let attempt = |attempt: raftmq_client::Attempt| AttemptView {
             broker_name: attempt.broker_name,
             latency_us: attempt.elapsed.as_micros(),
@@ -157,12 +157,12 @@ impl From<Sent> for SentView {
 
 fn text(sent: &SentView) -> String {
     // A delayed message has no queue offset yet.
-    let place = match sent.recall_handle.as_str() {
+    let position = match sent.recall_handle.as_str() {
         "" => format!("offset {}", sent.queue_offset),
         handle => format!("recall handle {handle}"),
     };
     let mut text = format!(
-        "{}  {place}  by {} at {}  attempt {}  {}\n",
+        "{}  {position}  by {} at {}  attempt {}  {}\n",
         sent.message_id,
         sent.broker_name,
         sent.address,

@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 
 /// Starts one server that acts as the name server and as the brokers `a` and `b`, and returns a
 /// client for it. `answer` computes the response to each request.
-pub async fn cluster(answer: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
+pub async fn cluster(respond: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let [a, b] =
@@ -20,13 +20,13 @@ pub async fn cluster(answer: impl Fn(&Frame) -> Frame + Send + 'static) -> Clust
     tokio::spawn(async move {
         let mut stream = BufReader::new(listener.accept().await.unwrap().0);
         while let Ok(Some(request)) = read_frame(&mut stream, |_| true).await {
-            let answer = match request.code {
+            let response = match request.code {
                 codes::GET_BROKER_CLUSTER_INFO => {
                     request.response(codes::SUCCESS).with_body(clusters.to_string())
                 }
-                _ => answer(&request),
+                _ => respond(&request),
             };
-            stream.write_all(&answer.encode()).await.unwrap();
+            stream.write_all(&response.encode()).await.unwrap();
         }
     });
     Cluster::new(address)

@@ -3,17 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 
+use super::metadata;
 use super::queue::CopiedOffset;
-use super::queue::QueueCopy;
+use super::queue::QueueCopier;
 use super::retries;
-use super::settings;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,36 +30,36 @@ pub async fn copy(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     topic: &str,
-    queues: &[Arc<QueueCopy>],
-) -> Result<usize, CallError> {
-    let (mut groups, mut trouble) = (Vec::new(), None);
+    queues: &[Arc<QueueCopier>],
+) -> Result<usize, RemotingError> {
+    let (mut groups, mut failure) = (Vec::new(), None);
     let brokers: BTreeSet<&String> = queues.iter().map(|queue| &queue.source.broker).collect();
     for broker in brokers {
-        let ask = Frame::request(codes::QUERY_TOPIC_CONSUME_BY_WHO).with("topic", topic);
-        match from.ask_broker(broker, ask).await {
-            Ok(answer) => groups.extend(from.json::<Groups>(&answer.body)?.group_list),
-            Err(error) => trouble = Some(error),
+        let request = Frame::request(codes::QUERY_TOPIC_CONSUME_BY_WHO).with("topic", topic);
+        match from.call_broker(broker, request).await {
+            Ok(response) => groups.extend(from.json::<Groups>(&response.body)?.group_list),
+            Err(error) => failure = Some(error),
         }
     }
     groups.sort_unstable();
     groups.dedup();
-    groups.retain(|group| !settings::is_own_group(group));
+    groups.retain(|group| !metadata::is_system_group(group));
     let mut count = 0;
     for group in &groups {
         match copy_group(from, to, topic, group, queues).await {
             Ok(()) => count += 1,
             Err(error) if was_deleted(from, group, &error).await => {}
-            Err(error) => trouble = trouble.or(Some(error)),
+            Err(error) => failure = failure.or(Some(error)),
         }
     }
-    trouble.map_or(Ok(count), Err)
+    failure.map_or(Ok(count), Err)
 }
 
 /// Returns whether `error` means that the group was deleted at the source. RocketMQ keeps the
 /// offsets of deleted groups.
-async fn was_deleted(from: &Cluster, group: &str, error: &CallError) -> bool {
-    error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
-        && settings::groups_of_applications(from).await.is_ok_and(|all| !all.contains_key(group))
+async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool {
+    error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST)
+        && metadata::application_groups(from).await.is_ok_and(|all| !all.contains_key(group))
 }
 
 /// Copies the offsets of one group.
@@ -72,11 +72,11 @@ async fn copy_group(
     to: &Arc<Cluster>,
     topic: &str,
     group: &str,
-    queues: &[Arc<QueueCopy>],
-) -> Result<(), CallError> {
+    queues: &[Arc<QueueCopier>],
+) -> Result<(), RemotingError> {
     if has_members(to, group, &queues[0].target.broker).await? {
         if !has_members(from, group, &queues[0].source.broker).await? {
-            retries::take_along(from, to, group).await?;
+            retries::move_retries(from, to, group).await?;
         }
         for queue in queues {
             queue.offsets.lock().entry(group.to_owned()).or_default();
@@ -89,11 +89,11 @@ async fn copy_group(
     Ok(())
 }
 
-async fn has_members(cluster: &Cluster, group: &str, broker: &str) -> Result<bool, CallError> {
-    let ask = Frame::request(codes::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", group);
-    match cluster.ask_broker(broker, ask).await {
+async fn has_members(cluster: &Cluster, group: &str, broker: &str) -> Result<bool, RemotingError> {
+    let request = Frame::request(codes::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", group);
+    match cluster.call_broker(broker, request).await {
         Ok(_) => Ok(true),
-        Err(error) if error.is(codes::CONSUMER_NOT_ONLINE) => Ok(false),
+        Err(error) if error.has_code(codes::CONSUMER_NOT_ONLINE) => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -103,21 +103,21 @@ async fn copy_one(
     to: &Cluster,
     topic: &str,
     group: &str,
-    queue: &QueueCopy,
-) -> Result<(), CallError> {
+    queue: &QueueCopier,
+) -> Result<(), RemotingError> {
     let Some(source) = get(from, topic, group, &queue.source).await? else { return Ok(()) };
     let known = queue.offsets.lock().get(group).copied();
     // The source offset is unchanged, so keep any change that was made in the target cluster.
     if known.is_some_and(|last| last.source == Some(source)) {
         return Ok(());
     }
-    let now = get(to, topic, group, &queue.target).await?;
+    let current = get(to, topic, group, &queue.target).await?;
     // RocketMQ 4 keeps the offsets of a deleted topic. An offset in a queue that started empty is
     // therefore stale and may be overwritten.
-    let first = CopiedOffset { source: None, target: now.filter(|_| queue.is_new()) };
+    let first = CopiedOffset { source: None, target: current.filter(|_| queue.is_new()) };
     let last = *queue.offsets.lock().entry(group.to_owned()).or_insert(first);
     let Some(offset) = queue.translate(source).await? else { return Ok(()) };
-    if follows(now, offset, last.target) {
+    if should_update(current, offset, last.target) {
         set(to, topic, group, &queue.target, offset).await?;
     }
     let copied = CopiedOffset { source: Some(source), target: Some(offset) };
@@ -125,11 +125,11 @@ async fn copy_one(
     Ok(())
 }
 
-/// Returns whether the target offset `now` should be set to `offset`. It moves backwards only if it
+/// Returns whether the target offset `current` should be set to `offset`. It moves backwards only if it
 /// still has the value that the migration wrote `last`.
-fn follows(now: Option<i64>, offset: i64, last: Option<i64>) -> bool {
+fn should_update(current: Option<i64>, offset: i64, last: Option<i64>) -> bool {
     // RocketMQ reports 0 for a group that has not consumed the queue yet.
-    now.is_none_or(|now| now == 0 || now < offset || Some(now) == last)
+    current.is_none_or(|current| current == 0 || current < offset || Some(current) == last)
 }
 
 /// Returns a group's offset in a queue, or `None` if the group has not consumed the queue yet.
@@ -138,8 +138,8 @@ pub async fn get(
     topic: &str,
     group: &str,
     queue: &Queue,
-) -> Result<Option<i64>, CallError> {
-    query(cluster, queue, about(codes::QUERY_CONSUMER_OFFSET, topic, group, queue)).await
+) -> Result<Option<i64>, RemotingError> {
+    query(cluster, queue, offset_request(codes::QUERY_CONSUMER_OFFSET, topic, group, queue)).await
 }
 
 /// Like [`get`], but returns only a committed offset. By default, brokers report 0 for a topic that
@@ -149,15 +149,19 @@ pub async fn committed(
     topic: &str,
     group: &str,
     queue: &Queue,
-) -> Result<Option<i64>, CallError> {
-    let ask = about(codes::QUERY_CONSUMER_OFFSET, topic, group, queue);
-    query(cluster, queue, ask.with("setZeroIfNotFound", false)).await
+) -> Result<Option<i64>, RemotingError> {
+    let request = offset_request(codes::QUERY_CONSUMER_OFFSET, topic, group, queue);
+    query(cluster, queue, request.with("setZeroIfNotFound", false)).await
 }
 
-async fn query(cluster: &Cluster, queue: &Queue, ask: Frame) -> Result<Option<i64>, CallError> {
-    match cluster.ask_broker(&queue.broker, ask).await {
-        Ok(answer) => Ok(answer.number("offset")),
-        Err(error) if error.is(codes::QUERY_NOT_FOUND) => Ok(None),
+async fn query(
+    cluster: &Cluster,
+    queue: &Queue,
+    request: Frame,
+) -> Result<Option<i64>, RemotingError> {
+    match cluster.call_broker(&queue.broker, request).await {
+        Ok(response) => Ok(response.int_field("offset")),
+        Err(error) if error.has_code(codes::QUERY_NOT_FOUND) => Ok(None),
         Err(error) => Err(error),
     }
 }
@@ -168,12 +172,12 @@ pub async fn set(
     group: &str,
     queue: &Queue,
     offset: i64,
-) -> Result<(), CallError> {
-    let set = about(codes::UPDATE_CONSUMER_OFFSET, topic, group, queue);
-    cluster.ask_broker(&queue.broker, set.with("commitOffset", offset)).await.map(drop)
+) -> Result<(), RemotingError> {
+    let set = offset_request(codes::UPDATE_CONSUMER_OFFSET, topic, group, queue);
+    cluster.call_broker(&queue.broker, set.with("commitOffset", offset)).await.map(drop)
 }
 
-fn about(code: i32, topic: &str, group: &str, queue: &Queue) -> Frame {
+fn offset_request(code: i32, topic: &str, group: &str, queue: &Queue) -> Frame {
     Frame::request(code).with("consumerGroup", group).with("topic", topic).with("queueId", queue.id)
 }
 
@@ -183,20 +187,25 @@ mod tests {
     use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
-    async fn groups_that_are_not_known_are_not_taken_for_none() {
-        let busy = |request: &Frame| request.refusal(codes::SYSTEM_ERROR, String::new());
+    async fn failure_to_list_groups_is_an_error() {
+        let busy =
+            |request: &Frame| request.response_with_remark(codes::SYSTEM_ERROR, String::new());
         let cluster = Arc::new(cluster(busy).await);
         let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
-        let queue = QueueCopy::new(cluster.clone(), cluster.clone(), topic, queue.clone(), queue);
+        let queue = QueueCopier::new(cluster.clone(), cluster.clone(), topic, queue.clone(), queue);
         let copied = copy(&cluster, &cluster, "t", &[Arc::new(queue)]).await;
         assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 
     #[test]
-    fn what_a_group_consumed_in_the_new_cluster_is_not_taken_back() {
-        assert!(follows(None, 5, None) && follows(Some(0), 0, None) && follows(Some(4), 5, None));
-        assert!(!follows(Some(6), 5, None), "an earlier run or the group itself was ahead");
-        assert!(!follows(Some(6), 5, Some(4)), "the group has advanced from 4 in the target");
-        assert!(follows(Some(6), 5, Some(6)), "the offset was rewound at the source");
+    fn progress_in_the_target_cluster_is_never_rewound() {
+        assert!(
+            should_update(None, 5, None)
+                && should_update(Some(0), 0, None)
+                && should_update(Some(4), 5, None)
+        );
+        assert!(!should_update(Some(6), 5, None), "an earlier run or the group itself was ahead");
+        assert!(!should_update(Some(6), 5, Some(4)), "the group has advanced from 4 in the target");
+        assert!(should_update(Some(6), 5, Some(6)), "the offset was rewound at the source");
     }
 }

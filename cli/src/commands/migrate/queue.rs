@@ -9,12 +9,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::settings;
+use super::metadata;
 use parking_lot::Mutex;
 use raftmq_client::remoting;
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::names::COPY_BORN_MS;
 use raftmq_proto::names::COPY_OF;
@@ -23,7 +23,7 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::properties;
 use raftmq_proto::remoting::record;
-use raftmq_proto::remoting::record::Batched;
+use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::record::Record;
 
 /// The maximum number of messages that servers return for one pull.
@@ -35,18 +35,18 @@ const MIRROR_PULL_MAX: i64 = 256;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of messages to scan backwards for the last copy, past messages that producers
 /// have already sent to the target.
-const LOOK_BACK_MAX: i64 = 100_000;
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RESUME_SCAN_MAX: i64 = 100_000;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Bits of a pull's `sysFlag`: the request commits an offset, uses long polling, and carries its
 /// filter.
-const COMMITS: i64 = 1;
-const WAITS: i64 = 2;
-const HAS_FILTER: i64 = 4;
+const FLAG_COMMIT_OFFSET: i64 = 1;
+const FLAG_SUSPEND: i64 = 2;
+const FLAG_SUBSCRIPTION: i64 = 4;
 /// The bits of a message's system flag that indicate compression and its algorithm.
-const COMPRESSION: i32 = 0x701;
+const COMPRESSION_MASK: i32 = 0x701;
 /// Properties that the source broker has already acted on. They are removed, because the copy would
 /// otherwise be delayed or treated as a half message again.
-const DONE: [&str; 11] = [
+const STRIPPED_PROPERTIES: [&str; 11] = [
     "CLUSTER",
     "DELAY",
     "TIMER_DELAY_SEC",
@@ -72,13 +72,13 @@ struct Progress {
     /// The first source offset for which `shift` is exact. Earlier offsets may include gaps without
     /// a message.
     shift_from: i64,
-    /// Whether the target was empty at the start; see [`QueueCopy::is_new`].
+    /// Whether the target was empty at the start; see [`QueueCopier::is_new`].
     is_new: bool,
-    trouble: Option<String>,
+    last_error: Option<String>,
 }
 
 /// Copies one source queue into one target queue.
-pub struct QueueCopy {
+pub struct QueueCopier {
     from: Arc<Cluster>,
     to: Arc<Cluster>,
     topic: String,
@@ -98,7 +98,7 @@ pub struct CopiedOffset {
     pub target: Option<i64>,
 }
 
-impl QueueCopy {
+impl QueueCopier {
     pub fn new(
         from: Arc<Cluster>,
         to: Arc<Cluster>,
@@ -124,7 +124,7 @@ impl QueueCopy {
     }
 
     /// Returns the number of messages still to be copied, or `None` if it is not known yet.
-    pub fn left(&self) -> Option<u64> {
+    pub fn remaining(&self) -> Option<u64> {
         let progress = self.progress.lock();
         progress.end.map(|end| (end - progress.next).max(0) as u64)
     }
@@ -134,13 +134,13 @@ impl QueueCopy {
         self.progress.lock().is_new
     }
 
-    pub fn trouble(&self) -> Option<String> {
-        self.progress.lock().trouble.clone()
+    pub fn last_error(&self) -> Option<String> {
+        self.progress.lock().last_error.clone()
     }
 
     /// Translates a source offset into a target offset. Returns `None` if the copy has not reached
     /// `offset` yet.
-    pub async fn translate(&self, offset: i64) -> Result<Option<i64>, CallError> {
+    pub async fn translate(&self, offset: i64) -> Result<Option<i64>, RemotingError> {
         let (shift, shift_from) = {
             let progress = self.progress.lock();
             let known = progress.shift.filter(|_| offset <= progress.next);
@@ -155,18 +155,20 @@ impl QueueCopy {
 
     /// Binary-searches the target below `end` for the copy of the first message at or after the
     /// source `offset`. The search starts at `guess`.
-    async fn find_copy(&self, offset: i64, guess: i64, mut end: i64) -> Result<i64, CallError> {
-        let mut begin = bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
-        let mut look_at = guess.max(begin);
+    async fn find_copy(&self, offset: i64, guess: i64, mut end: i64) -> Result<i64, RemotingError> {
+        let mut begin =
+            queue_bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
+        let mut probe = guess.max(begin);
         while begin < end {
-            let (_, records) = self.pull(&self.to, &self.target, look_at, Duration::ZERO).await?;
-            let copy = records.iter().find_map(|it| Some((it.queue_offset, self.origin(it)?)));
+            let (_, records) = self.pull(&self.to, &self.target, probe, Duration::ZERO).await?;
+            let copy =
+                records.iter().find_map(|record| Some((record.queue_offset, self.origin(record)?)));
             match copy {
                 Some((copy, original)) if original == offset => return Ok(copy),
                 Some((copy, original)) if original < offset => begin = copy + 1,
-                _ => end = look_at,
+                _ => end = probe,
             }
-            look_at = begin + (end - begin) / 2;
+            probe = begin + (end - begin) / 2;
         }
         Ok(begin)
     }
@@ -174,34 +176,34 @@ impl QueueCopy {
     /// Copies messages until the future is dropped, starting at the position that [`Self::begin`]
     /// found.
     pub async fn run(self: Arc<Self>) {
-        let mut ended = self.copy().await;
+        let mut result = self.copy().await;
         loop {
-            let Err(error) = ended;
-            self.progress.lock().trouble = Some(error.to_string());
-            tokio::time::sleep(RETRY_PAUSE).await;
+            let Err(error) = result;
+            self.progress.lock().last_error = Some(error.to_string());
+            tokio::time::sleep(RETRY_DELAY).await;
             // The send that was in flight may have been stored, so find the resume position again.
-            ended = match self.begin().await {
+            result = match self.resume().await {
                 Ok(()) => self.copy().await,
                 Err(error) => Err(error),
             };
         }
     }
 
-    async fn copy(&self) -> Result<Infallible, CallError> {
+    async fn copy(&self) -> Result<Infallible, RemotingError> {
         loop {
             let next = self.progress.lock().next;
-            let (answer, records) = self.pull(&self.from, &self.source, next, PULL_WAIT).await?;
+            let (response, records) = self.pull(&self.from, &self.source, next, PULL_WAIT).await?;
             self.send(&records).await?;
-            let after = next_offset(&answer, &records);
+            let after = next_offset(&response, &records);
             let mut progress = self.progress.lock();
-            progress.trouble = None;
+            progress.last_error = None;
             progress.copied += records.len() as u64;
             progress.next = after.unwrap_or(next);
-            progress.end = answer.number("maxOffset").or(progress.end);
+            progress.end = response.int_field("maxOffset").or(progress.end);
             // Source offsets without a message have no copy, which changes the shift.
-            let without = progress.next - next - records.len() as i64;
-            if without != 0 {
-                progress.shift = progress.shift.map(|shift| shift - without);
+            let gap = progress.next - next - records.len() as i64;
+            if gap != 0 {
+                progress.shift = progress.shift.map(|shift| shift - gap);
                 progress.shift_from = progress.next;
             }
         }
@@ -209,30 +211,31 @@ impl QueueCopy {
 
     /// Finds the resume position: after the last copied message, or else at the start of the
     /// source.
-    pub async fn begin(&self) -> Result<(), CallError> {
+    pub async fn resume(&self) -> Result<(), RemotingError> {
         // A dead-letter queue mixes copies from several source brokers with the target cluster's
         // own dead letters.
-        let is_mixed = settings::holds_dead_letters(&self.topic);
+        let is_mixed = metadata::is_dead_letter_topic(&self.topic);
         if is_mixed {
             // A dead-letter topic is created by its first read.
             self.pull(&self.to, &self.target, 0, Duration::ZERO).await?;
         }
-        let end = bound(&self.to, &self.topic, &self.target, codes::GET_MAX_OFFSET).await?;
-        let begin = bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
+        let end = queue_bound(&self.to, &self.topic, &self.target, codes::GET_MAX_OFFSET).await?;
+        let begin = queue_bound(&self.to, &self.topic, &self.target, codes::GET_MIN_OFFSET).await?;
         let mut from = end;
-        while from > begin && (is_mixed || end - from < LOOK_BACK_MAX) {
+        while from > begin && (is_mixed || end - from < RESUME_SCAN_MAX) {
             let until = from;
             from = (from - PULL_MAX).max(begin);
             let (mut next, mut last) = (from, None);
             // A response contains fewer messages than requested if they are large.
             while next < until {
-                let (answer, records) =
+                let (response, records) =
                     self.pull(&self.to, &self.target, next, Duration::ZERO).await?;
                 let copies = records.iter().rev();
-                let found =
-                    copies.filter_map(|it| Some((it.queue_offset, self.origin(it)?))).next();
+                let found = copies
+                    .filter_map(|record| Some((record.queue_offset, self.origin(record)?)))
+                    .next();
                 last = found.or(last);
-                next = next_offset(&answer, &records).unwrap_or(until).max(next + 1);
+                next = next_offset(&response, &records).unwrap_or(until).max(next + 1);
             }
             if let Some((copy, original)) = last {
                 let mut progress = self.progress.lock();
@@ -249,14 +252,15 @@ impl QueueCopy {
             return Ok(());
         }
         if end > 0 && !is_mixed {
-            return Err(CallError::Impossible(format!(
+            return Err(RemotingError::Permanent(format!(
                 "queue {} of broker {} has messages, but none of the latest is a copy from this \
                  source. If its producers have already moved, the migration cannot be restarted; \
                  otherwise copy into an empty topic",
                 self.target.id, self.target.broker
             )));
         }
-        let first = bound(&self.from, &self.topic, &self.source, codes::GET_MIN_OFFSET).await?;
+        let first =
+            queue_bound(&self.from, &self.topic, &self.source, codes::GET_MIN_OFFSET).await?;
         let mut progress = self.progress.lock();
         progress.next = first;
         progress.shift = Some(-first);
@@ -269,12 +273,14 @@ impl QueueCopy {
     pub fn origin(&self, copy: &Record) -> Option<i64> {
         let properties = properties::parse(&copy.properties);
         let mut originals = properties.get(COPY_OF)?.split(' ');
-        originals.find_map(|it| it.strip_prefix(&self.source_name)?.strip_prefix(':')?.parse().ok())
+        originals.find_map(|marker| {
+            marker.strip_prefix(&self.source_name)?.strip_prefix(':')?.parse().ok()
+        })
     }
 
     /// Returns the source offset that follows the last copied message, if a copy is among the last
     /// messages of the offset range `target`.
-    pub async fn copied_until(&self, target: &Range<i64>) -> Result<Option<i64>, CallError> {
+    pub async fn copied_until(&self, target: &Range<i64>) -> Result<Option<i64>, RemotingError> {
         let from = (target.end - PULL_MAX).max(target.start);
         let (_, records) = self.pull(&self.to, &self.target, from, Duration::ZERO).await?;
         let mut last = records.iter().rev().filter(|record| record.queue_offset < target.end);
@@ -287,7 +293,7 @@ impl QueueCopy {
         queue: &Queue,
         offset: i64,
         wait: Duration,
-    ) -> Result<(Frame, Vec<Record>), CallError> {
+    ) -> Result<(Frame, Vec<Record>), RemotingError> {
         read(cluster, queue, self.pull_request(queue, offset, wait)).await
     }
 
@@ -296,18 +302,18 @@ impl QueueCopy {
         &self,
         group: &str,
         offset: i64,
-    ) -> Result<(Frame, Vec<Record>), CallError> {
+    ) -> Result<(Frame, Vec<Record>), RemotingError> {
         let pull = self
             .pull_request(&self.source, offset, PULL_WAIT)
             .with("consumerGroup", group)
             .with("maxMsgNums", MIRROR_PULL_MAX)
-            .with("sysFlag", COMMITS | WAITS | HAS_FILTER)
+            .with("sysFlag", FLAG_COMMIT_OFFSET | FLAG_SUSPEND | FLAG_SUBSCRIPTION)
             .with("commitOffset", offset);
         read(&self.from, &self.source, pull).await
     }
 
     fn pull_request(&self, queue: &Queue, offset: i64, wait: Duration) -> Frame {
-        let flags = HAS_FILTER | if wait.is_zero() { 0 } else { WAITS };
+        let flags = FLAG_SUBSCRIPTION | if wait.is_zero() { 0 } else { FLAG_SUSPEND };
         Frame::request(codes::PULL_MESSAGE)
             .with("consumerGroup", TOOLS_GROUP)
             .with("topic", &self.topic)
@@ -327,19 +333,19 @@ impl QueueCopy {
     /// Compressed and retried messages are sent individually, because a batch has one system flag
     /// and one retry count for all its messages. So are large messages, which the batch overhead
     /// could push over the broker's limit.
-    pub async fn send(&self, records: &[Record]) -> Result<Vec<i64>, CallError> {
+    pub async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
         let (mut batch, mut bytes, mut offsets) = (Vec::new(), 0, Vec::new());
         for record in records {
             let copy = self.copy_of(record);
             let size = copy.body.len() + copy.properties.len();
-            let is_alone = record.system_flag & COMPRESSION != 0
+            let is_unbatched = record.system_flag & COMPRESSION_MASK != 0
                 || record.reconsume_times > 0
                 || size > BATCH_BYTES_MAX;
-            if is_alone || bytes + size > BATCH_BYTES_MAX {
+            if is_unbatched || bytes + size > BATCH_BYTES_MAX {
                 offsets.extend(self.send_batch(&std::mem::take(&mut batch), record).await?);
                 bytes = 0;
             }
-            match is_alone {
+            match is_unbatched {
                 true => offsets.push(self.send_one(copy, record).await?),
                 false => {
                     bytes += size;
@@ -353,31 +359,32 @@ impl QueueCopy {
         Ok(offsets)
     }
 
-    fn copy_of(&self, record: &Record) -> Batched {
+    fn copy_of(&self, record: &Record) -> BatchMessage {
         let mut properties: BTreeMap<_, _> = properties::parse(&record.properties);
-        let earlier = properties.remove(COPY_OF).map_or(String::new(), |it| format!(" {it}"));
+        let earlier =
+            properties.remove(COPY_OF).map_or(String::new(), |markers| format!(" {markers}"));
         // Keep the original creation time if the record is itself a copy stored in RocketMQ.
         let born_ms = properties.remove(COPY_BORN_MS).unwrap_or_else(|| record.born_ms.to_string());
-        properties.retain(|name, _| !DONE.contains(&name.as_str()));
-        let own = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let mut text = properties::to_text(own);
+        properties.retain(|name, _| !STRIPPED_PROPERTIES.contains(&name.as_str()));
+        let kept = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let mut text = properties::encode(kept);
         let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
-        let origin = properties::to_text([(COPY_OF, origin.as_str())]);
+        let origin = properties::encode([(COPY_OF, origin.as_str())]);
         // Add the markers only if they fit. Without `COPY_OF`, a restart right after this message
         // copies it twice.
-        for added in [origin, properties::to_text([(COPY_BORN_MS, born_ms.as_str())])] {
+        for added in [origin, properties::encode([(COPY_BORN_MS, born_ms.as_str())])] {
             if text.len() + added.len() <= PROPERTY_BYTES_MAX {
                 text += &added;
             }
         }
-        Batched { flag: record.flag, body: record.body.clone(), properties: text }
+        BatchMessage { flag: record.flag, body: record.body.clone(), properties: text }
     }
 
     async fn send_batch(
         &self,
-        batch: &[Batched],
+        batch: &[BatchMessage],
         record: &Record,
-    ) -> Result<Range<i64>, CallError> {
+    ) -> Result<Range<i64>, RemotingError> {
         if batch.is_empty() {
             return Ok(0..0);
         }
@@ -387,21 +394,22 @@ impl QueueCopy {
         Ok(first..first + batch.len() as i64)
     }
 
-    async fn send_one(&self, copy: Batched, record: &Record) -> Result<i64, CallError> {
+    async fn send_one(&self, copy: BatchMessage, record: &Record) -> Result<i64, RemotingError> {
         let request = self
-            .header(codes::SEND_MESSAGE_V2, record, record.system_flag & COMPRESSION)
+            .header(codes::SEND_MESSAGE_V2, record, record.system_flag & COMPRESSION_MASK)
             .with("j", record.reconsume_times)
             // Keep a retry message from being dead-lettered: its consumers may allow more attempts
             // than the group's setting.
             .with("l", i32::MAX);
-        let Batched { flag, body, properties } = copy;
+        let BatchMessage { flag, body, properties } = copy;
         let request =
             request.with("h", flag).with("i", properties).with("m", false).with_body(body);
         match self.store(request.clone()).await {
             // RaftMQ rejects a body that consumers cannot decompress. Send the same bytes without
             // the compression flag, so that the copy continues.
             Err(error)
-                if error.is(codes::MESSAGE_ILLEGAL) && record.system_flag & COMPRESSION != 0 =>
+                if error.has_code(codes::MESSAGE_ILLEGAL)
+                    && record.system_flag & COMPRESSION_MASK != 0 =>
             {
                 let stored = self.store(request.with("f", 0)).await?;
                 let (topic, offset) = (&self.topic, record.queue_offset);
@@ -419,9 +427,9 @@ impl QueueCopy {
     }
 
     /// Sends `request` to the target broker and returns the offset of the first stored message.
-    async fn store(&self, request: Frame) -> Result<i64, CallError> {
-        let answer = self.to.ask_broker(&self.target.broker, request).await?;
-        Ok(answer.number("queueOffset").unwrap_or(0))
+    async fn store(&self, request: Frame) -> Result<i64, RemotingError> {
+        let response = self.to.call_broker(&self.target.broker, request).await?;
+        Ok(response.int_field("queueOffset").unwrap_or(0))
     }
 }
 
@@ -429,34 +437,34 @@ async fn read(
     cluster: &Cluster,
     queue: &Queue,
     pull: Frame,
-) -> Result<(Frame, Vec<Record>), CallError> {
-    let mut answer = cluster.ask_broker(&queue.broker, pull).await?;
-    let body = std::mem::take(&mut answer.body);
-    let records = match answer.code {
+) -> Result<(Frame, Vec<Record>), RemotingError> {
+    let mut response = cluster.call_broker(&queue.broker, pull).await?;
+    let body = std::mem::take(&mut response.body);
+    let records = match response.code {
         codes::SUCCESS => Record::decode_all(body),
         _ => Some(Vec::new()),
     };
-    let records = records.ok_or_else(|| CallError::Malformed(queue.broker.clone()))?;
-    Ok((answer, records))
+    let records = records.ok_or_else(|| RemotingError::Malformed(queue.broker.clone()))?;
+    Ok((response, records))
 }
 
 /// Returns the start or the end offset of a queue, for `code` `GET_MIN_OFFSET` or `GET_MAX_OFFSET`.
-pub async fn bound(
+pub async fn queue_bound(
     cluster: &Cluster,
     topic: &str,
     queue: &Queue,
     code: i32,
-) -> Result<i64, CallError> {
-    let ask = Frame::request(code).with("topic", topic).with("queueId", queue.id);
-    let answer = cluster.ask_broker(&queue.broker, ask).await?;
-    answer.number("offset").ok_or_else(|| CallError::Malformed(queue.broker.clone()))
+) -> Result<i64, RemotingError> {
+    let request = Frame::request(code).with("topic", topic).with("queueId", queue.id);
+    let response = cluster.call_broker(&queue.broker, request).await?;
+    response.int_field("offset").ok_or_else(|| RemotingError::Malformed(queue.broker.clone()))
 }
 
 /// Returns the offset at which to continue after a pull. An empty response supplies it, skipping
 /// offsets that were deleted or have no message.
-pub fn next_offset(answer: &Frame, records: &[Record]) -> Option<i64> {
+pub fn next_offset(response: &Frame, records: &[Record]) -> Option<i64> {
     let after_last = records.last().map(|last| last.queue_offset + 1);
-    after_last.or(answer.number("nextBeginOffset"))
+    after_last.or(response.int_field("nextBeginOffset"))
 }
 
 #[cfg(test)]
@@ -466,8 +474,8 @@ mod tests {
 
     /// Returns a copier whose broker rejects batches and compressed messages and has an unavailable
     /// replica. The queue ends at offset 7 and contains no copies.
-    async fn copy(min_offset: i64) -> QueueCopy {
-        let cluster = cluster(move |request| match (request.code, request.text("f")) {
+    async fn copy(min_offset: i64) -> QueueCopier {
+        let cluster = cluster(move |request| match (request.code, request.field("f")) {
             (codes::SEND_MESSAGE_V2, "0") => {
                 request.response(codes::SLAVE_NOT_AVAILABLE).with("queueOffset", 7)
             }
@@ -476,36 +484,36 @@ mod tests {
             }
             (codes::GET_MAX_OFFSET, _) => request.response(codes::SUCCESS).with("offset", 7),
             (codes::PULL_MESSAGE, _) => request.response(codes::SUCCESS),
-            _ => request.refusal(codes::MESSAGE_ILLEGAL, String::new()),
+            _ => request.response_with_remark(codes::MESSAGE_ILLEGAL, String::new()),
         });
         let cluster = Arc::new(cluster.await);
         let queue = Queue { broker: "b".to_owned(), id: 0 };
-        QueueCopy::new(cluster.clone(), cluster, "t".to_owned(), queue.clone(), queue)
+        QueueCopier::new(cluster.clone(), cluster, "t".to_owned(), queue.clone(), queue)
     }
 
     #[tokio::test]
-    async fn a_copy_goes_on_when_its_last_message_is_deleted_or_far_behind_those_of_producers() {
+    async fn resume_keeps_its_position_when_the_last_copy_is_not_found() {
         for min_offset in [7, 0] {
             let copy = copy(min_offset).await;
             *copy.progress.lock() = Progress { next: 5, shift: Some(2), ..Progress::default() };
-            copy.begin().await.unwrap();
+            copy.resume().await.unwrap();
             assert_eq!(copy.progress.lock().next, 5);
         }
     }
 
     #[tokio::test]
-    async fn a_body_that_is_large_or_cannot_be_decompressed_does_not_end_the_copy() {
+    async fn large_and_undecompressable_bodies_are_copied() {
         let copy = copy(7).await;
-        let damaged = Record {
+        let corrupt = Record {
             queue_id: 0,
             flag: 0,
             queue_offset: 3,
             physical_offset: 0,
             system_flag: 1,
             born_ms: 0,
-            born_host: record::host(""),
+            born_host: record::parse_host(""),
             stored_ms: 0,
-            store_host: record::host(""),
+            store_host: record::parse_host(""),
             reconsume_times: 0,
             prepared_offset: 0,
             body: "x".into(),
@@ -513,8 +521,8 @@ mod tests {
             properties: String::new(),
         };
         let body = vec![0_u8; BATCH_BYTES_MAX + 1].into();
-        let large = Record { system_flag: 0, body, ..damaged.clone() };
-        let records = [damaged, large];
+        let large = Record { system_flag: 0, body, ..corrupt.clone() };
+        let records = [corrupt, large];
         assert_eq!(copy.send(&records).await.unwrap(), [7, 7]);
     }
 }

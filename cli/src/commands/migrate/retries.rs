@@ -6,43 +6,44 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::names;
 
 use super::offsets;
-use super::queue::QueueCopy;
+use super::queue::QueueCopier;
 use super::queue::next_offset;
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source.
-pub async fn take_along(
+pub async fn move_retries(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     group: &str,
-) -> Result<(), CallError> {
+) -> Result<(), RemotingError> {
     let topic = names::retry_topic(group);
     let targets = to.queues(&topic).await?.unwrap_or_default();
     let Some(target) = targets.first() else { return Ok(()) };
     for source in from.queues(&topic).await?.unwrap_or_default() {
-        let queue = QueueCopy::new(from.clone(), to.clone(), topic.clone(), source, target.clone());
-        take_queue(from, &topic, group, &queue).await?;
+        let queue =
+            QueueCopier::new(from.clone(), to.clone(), topic.clone(), source, target.clone());
+        move_queue(from, &topic, group, &queue).await?;
     }
     Ok(())
 }
 
-async fn take_queue(
+async fn move_queue(
     from: &Cluster,
     topic: &str,
     group: &str,
-    queue: &QueueCopy,
-) -> Result<(), CallError> {
+    queue: &QueueCopier,
+) -> Result<(), RemotingError> {
     let source = &queue.source;
     let mut next = offsets::get(from, topic, group, source).await?.unwrap_or(0);
     loop {
-        let (answer, records) = queue.pull(from, source, next, Duration::ZERO).await?;
+        let (response, records) = queue.pull(from, source, next, Duration::ZERO).await?;
         queue.send(&records).await?;
-        let after = next_offset(&answer, &records).unwrap_or(next);
+        let after = next_offset(&response, &records).unwrap_or(next);
         if after <= next {
             return Ok(());
         }

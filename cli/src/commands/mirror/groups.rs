@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt;
-use raftmq_client::remoting::CallError;
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 
-use super::Topic;
+use super::MirroredTopic;
 use crate::commands::migrate::retries;
 
 /// The number of consumer groups that are processed concurrently.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 
 /// A consumer group's progress in one cluster.
 #[derive(Default)]
@@ -54,12 +54,12 @@ struct Entry {
 pub async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,
-    topics: &BTreeMap<String, Topic>,
-) -> Result<(), CallError> {
+    topics: &BTreeMap<String, MirroredTopic>,
+) -> Result<(), RemotingError> {
     let brokers = [clusters[0].brokers().await?, clusters[1].brokers().await?];
     let copies = futures::stream::iter(groups)
         .map(|group| copy(clusters, &brokers, group, topics))
-        .buffer_unordered(AT_ONCE_MAX);
+        .buffer_unordered(CONCURRENCY_MAX);
     copies.collect::<Vec<_>>().await.into_iter().collect()
 }
 
@@ -69,33 +69,33 @@ async fn copy(
     clusters: &[Arc<Cluster>; 2],
     brokers: &[Vec<String>; 2],
     group: &str,
-    topics: &BTreeMap<String, Topic>,
-) -> Result<(), CallError> {
+    topics: &BTreeMap<String, MirroredTopic>,
+) -> Result<(), RemotingError> {
     let (one, other) = tokio::try_join!(
         progress(&clusters[0], &brokers[0], group),
         progress(&clusters[1], &brokers[1], group)
     )?;
     let mut outcome = Ok(());
-    for (way, here, there) in [(0, &one, &other), (1, &other, &one)] {
-        let lives_here = here.is_active && !there.is_active;
-        for ((topic, queue), (offset, _)) in &here.offsets {
+    for (side, source, target) in [(0, &one, &other), (1, &other, &one)] {
+        let is_active_at_source = source.is_active && !target.is_active;
+        for ((topic, queue), (offset, _)) in &source.offsets {
             let mut pairs = topics.get(topic).into_iter().flat_map(|topic| &topic.pairs);
-            let Some(pair) = pairs.find(|pair| pair.queues[way] == *queue) else { continue };
-            let place = (topic.clone(), pair.queues[1 - way].clone());
-            let now = there.offsets.get(&place).map(|(offset, _)| *offset);
+            let Some(pair) = pairs.find(|pair| pair.queues[side] == *queue) else { continue };
+            let key = (topic.clone(), pair.queues[1 - side].clone());
+            let current = target.offsets.get(&key).map(|(offset, _)| *offset);
             // The group has never consumed this queue in the other cluster.
-            let is_missing = now.is_none() && pair.is_copied(way, *offset);
-            if lives_here || is_missing {
-                outcome = outcome.and(pair.bring(way, group, *offset, now).await);
+            let is_missing = current.is_none() && pair.is_copied(side, *offset);
+            if is_active_at_source || is_missing {
+                outcome = outcome.and(pair.sync_group_offset(side, group, *offset, current).await);
             }
         }
         // The retry messages of remoting consumers move with the group.
         let retries = names::retry_topic(group);
-        let mut waiting = here.offsets.iter().filter(|((topic, _), _)| *topic == retries);
-        let waits = waiting.any(|(_, (offset, end))| offset < end);
-        if waits && there.is_active && !here.is_active {
-            let taken = retries::take_along(&clusters[way], &clusters[1 - way], group).await;
-            outcome = outcome.and(taken);
+        let mut waiting = source.offsets.iter().filter(|((topic, _), _)| *topic == retries);
+        let has_retries = waiting.any(|(_, (offset, end))| offset < end);
+        if has_retries && target.is_active && !source.is_active {
+            let moved = retries::move_retries(&clusters[side], &clusters[1 - side], group).await;
+            outcome = outcome.and(moved);
         }
     }
     outcome
@@ -105,22 +105,22 @@ async fn progress(
     cluster: &Cluster,
     brokers: &[String],
     group: &str,
-) -> Result<Progress, CallError> {
+) -> Result<Progress, RemotingError> {
     let mut progress = Progress::default();
     for broker in brokers {
-        let ask = Frame::request(codes::GET_CONSUME_STATS).with("consumerGroup", group);
-        let answer = match cluster.ask_broker(broker, ask).await {
-            Err(error) if error.is(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => continue,
-            answer => answer?,
+        let request = Frame::request(codes::GET_CONSUME_STATS).with("consumerGroup", group);
+        let response = match cluster.call_broker(broker, request).await {
+            Err(error) if error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => continue,
+            response => response?,
         };
-        let text = to_json(&String::from_utf8_lossy(&answer.body));
+        let text = to_json(&String::from_utf8_lossy(&response.body));
         let stats: Stats = cluster.json(text.as_bytes())?;
         progress.is_active |= stats.consume_tps > 0.0;
         for entry in stats.offset_table.chunks_exact(2) {
-            let (queue, known) = (&entry[0], &entry[1]);
-            let place = Queue { broker: queue.broker_name.clone(), id: queue.queue_id };
-            let offsets = (known.consumer_offset, known.broker_offset);
-            progress.offsets.insert((queue.topic.clone(), place), offsets);
+            let (queue, position) = (&entry[0], &entry[1]);
+            let queue_key = Queue { broker: queue.broker_name.clone(), id: queue.queue_id };
+            let offsets = (position.consumer_offset, position.broker_offset);
+            progress.offsets.insert((queue.topic.clone(), queue_key), offsets);
         }
     }
     Ok(progress)
@@ -137,27 +137,27 @@ fn to_json(text: &str) -> String {
 mod tests {
     use parking_lot::Mutex;
 
-    use super::super::pair::Pair;
+    use super::super::pair::QueuePair;
     use super::*;
     use crate::commands::migrate::fake::cluster;
 
     #[tokio::test]
-    async fn a_queue_that_cannot_be_asked_holds_up_no_others() {
+    async fn failing_queue_does_not_block_the_others() {
         let one = cluster(|request| {
             let consumed = r#"{"consumeTps":1,"offsetTable":{{"brokerName":"b","queueId":0,"topic":"t"}:{"consumerOffset":0},{"brokerName":"b","queueId":1,"topic":"t"}:{"consumerOffset":0}}}"#;
             request.response(codes::SUCCESS).with_body(consumed)
         });
-        let brought = Arc::new(Mutex::new(Vec::new()));
-        let bringing = brought.clone();
+        let updated = Arc::new(Mutex::new(Vec::new()));
+        let recorder = updated.clone();
         let other = cluster(move |request| {
             let done = request.response(codes::SUCCESS);
-            match (request.code, request.text("queueId")) {
+            match (request.code, request.field("queueId")) {
                 (codes::GET_CONSUME_STATS, _) => {
                     done.with_body(r#"{"consumeTps":0,"offsetTable":{}}"#)
                 }
-                (_, "0") => request.refusal(codes::SYSTEM_ERROR, String::new()),
+                (_, "0") => request.response_with_remark(codes::SYSTEM_ERROR, String::new()),
                 (codes::UPDATE_CONSUMER_OFFSET, queue_id) => {
-                    bringing.lock().push(queue_id.to_owned());
+                    recorder.lock().push(queue_id.to_owned());
                     done
                 }
                 _ => done.with("offset", 0),
@@ -166,22 +166,22 @@ mod tests {
         let clusters = [Arc::new(one.await), Arc::new(other.await)];
         let pair = |id| {
             let queue = Queue { broker: "b".to_owned(), id };
-            Arc::new(Pair::new(clusters.clone(), "t".to_owned(), [queue.clone(), queue]))
+            Arc::new(QueuePair::new(clusters.clone(), "t".to_owned(), [queue.clone(), queue]))
         };
-        let topic = Topic { pairs: vec![pair(0), pair(1)], ..Topic::default() };
+        let topic = MirroredTopic { pairs: vec![pair(0), pair(1)], ..MirroredTopic::default() };
         let topics = BTreeMap::from([("t".to_owned(), topic)]);
         let copied = copy_all(&clusters, &BTreeSet::from(["g".to_owned()]), &topics).await;
         assert!(copied.is_err(), "operators must see the error");
-        assert_eq!(*brought.lock(), ["1"]);
+        assert_eq!(*updated.lock(), ["1"]);
     }
 
     #[test]
-    fn tables_of_queues_are_read() {
+    fn offset_table_is_converted_to_json() {
         let text = r#"{"consumeTps":0.5,"offsetTable":{{"brokerName":"a.0","queueId":1,"topic":"t"}:{"brokerOffset":7,"consumerOffset":5,"pullOffset":5}}}"#;
         let stats: Stats = serde_json::from_str(&to_json(text)).unwrap();
-        let [queue, known] = &stats.offset_table[..] else { panic!("one queue") };
+        let [queue, position] = &stats.offset_table[..] else { panic!("one queue") };
         assert_eq!((queue.topic.as_str(), queue.queue_id), ("t", 1));
-        assert_eq!((known.consumer_offset, known.broker_offset), (5, 7));
+        assert_eq!((position.consumer_offset, position.broker_offset), (5, 7));
         let none = to_json(r#"{"consumeTps":0,"offsetTable":{}}"#);
         assert_eq!(none, r#"{"consumeTps":0,"offsetTable":[]}"#);
     }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmq_proto::names::quoted;
+use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::DescribeGroupResponse;
 use raftmq_proto::raftmq::ExpiredMessages;
 use raftmq_proto::raftmq::GroupClient;
 use raftmq_proto::raftmq::QueueProgress;
 
-use super::Cause;
+use super::Diagnosis;
 use crate::commands::cluster;
 use crate::commands::group::LagView;
 use crate::output;
@@ -18,116 +18,119 @@ use crate::output;
 /// In-flight messages younger than this are not a sign of a slow consumer.
 const RECENT_MS: u64 = 5_000;
 /// The time for which messages that expired before they were consumed are reported as the cause.
-const EXPIRED_LATELY_MS: u64 = 3_600_000;
+const EXPIRY_REPORT_WINDOW_MS: u64 = 3_600_000;
 
 /// Two samples of a consumer group's progress.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct Observations {
     /// A broker group without a leader. If this is set, the other fields have default values.
     pub leaderless: Option<ClusterStatusResponse>,
     /// The broker group in which the lag is largest, or empty if the cluster has only one.
     pub broker_group: String,
     pub before: DescribeGroupResponse,
     pub after: DescribeGroupResponse,
-    pub apart: Duration,
+    pub interval: Duration,
 }
 
 /// Message rates between the two samples, per second.
 struct Rates {
-    come: f64,
+    arrived: f64,
     consumed: f64,
 }
 
 impl Rates {
     /// Computes the rates over the queues that match `is_meant`.
-    fn of(figures: &Figures, is_meant: impl Fn(&QueueProgress) -> bool) -> Self {
-        let meant = |described: &DescribeGroupResponse| -> Vec<QueueProgress> {
-            described.progress.iter().filter(|queue| is_meant(queue)).cloned().collect()
+    fn new(observations: &Observations, predicate: impl Fn(&QueueProgress) -> bool) -> Self {
+        let matching = |described: &DescribeGroupResponse| -> Vec<QueueProgress> {
+            described.progress.iter().filter(|queue| predicate(queue)).cloned().collect()
         };
-        let (before, after) = (meant(&figures.before), meant(&figures.after));
+        let (before, after) = (matching(&observations.before), matching(&observations.after));
         let end = |queue: &QueueProgress| ((queue.topic.clone(), queue.queue_id), queue.max_offset);
         let ends: BTreeMap<_, _> = before.iter().map(end).collect();
-        let come = after.iter().map(end).map(|(place, end)| {
+        let arrived = after.iter().map(end).map(|(key, end)| {
             // A queue that is absent from the first sample contributes no arrivals.
-            end.saturating_sub(ends.get(&place).copied().unwrap_or(end))
+            end.saturating_sub(ends.get(&key).copied().unwrap_or(end))
         });
-        let come = come.sum::<u64>();
-        let lag_count = LagView::of(&after).lag_count;
-        let consumed = (LagView::of(&before).lag_count + come).saturating_sub(lag_count);
-        let seconds = figures.apart.as_secs_f64().max(0.001);
-        Self { come: come as f64 / seconds, consumed: consumed as f64 / seconds }
+        let arrived = arrived.sum::<u64>();
+        let lag_count = LagView::total(&after).lag_count;
+        let consumed = (LagView::total(&before).lag_count + arrived).saturating_sub(lag_count);
+        let seconds = observations.interval.as_secs_f64().max(0.001);
+        Self { arrived: arrived as f64 / seconds, consumed: consumed as f64 / seconds }
     }
 }
 
 /// Returns whether a live client consumes by offset. The broker then knows the committed offsets,
 /// but not which messages are in flight.
-pub fn is_classic(described: &DescribeGroupResponse) -> bool {
-    let is_one = |client: &GroupClient| matches!(&*client.client_type, "CLASSIC" | "PULL_CONSUMER");
-    described.clients.iter().any(|client| client.alive && is_one(client))
+pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
+    let uses_offsets =
+        |client: &GroupClient| matches!(&*client.client_type, "CLASSIC" | "PULL_CONSUMER");
+    described.clients.iter().any(|client| client.alive && uses_offsets(client))
 }
 
-pub fn judge(figures: &Figures) -> Cause {
-    if let Some(broker_group) = &figures.leaderless {
+pub fn diagnose(observations: &Observations) -> Diagnosis {
+    if let Some(broker_group) = &observations.leaderless {
         let (count, all) = (cluster::statuses(broker_group).count(), broker_group.members.len());
-        return Cause {
-            cause: format!(
-                "messages are not delivered: {}",
-                cluster::without_leader(broker_group)
-            ),
+        return Diagnosis {
+            cause: format!("messages are not delivered: {}", cluster::no_leader_text(broker_group)),
             next: "raftmq cluster status".to_owned(),
             figures: vec![format!("{count} of {all} nodes are reachable")],
         };
     }
-    let lag = LagView::of(&figures.after.progress);
-    let rates = Rates::of(figures, |_| true);
-    let clients = &figures.after.clients;
-    let living = clients.iter().filter(|client| client.alive).count();
-    let (cause, next) = find(figures, lag, &rates);
-    let mut told = vec![
+    let lag = LagView::total(&observations.after.progress);
+    let rates = Rates::new(observations, |_| true);
+    let clients = &observations.after.clients;
+    let alive_count = clients.iter().filter(|client| client.alive).count();
+    let (cause, next) = find_cause(observations, lag, &rates);
+    let mut evidence = vec![
         lag.text(),
-        format!("{:.0} messages arrive per second, {:.0} are consumed", rates.come, rates.consumed),
-        format!("{living} of {} known clients are running", clients.len()),
-    ];
-    told.extend(holder(clients).map(|(client, kept)| {
         format!(
-            "client {} has {} of {kept} messages in flight",
+            "{:.0} messages arrive per second, {:.0} are consumed",
+            rates.arrived, rates.consumed
+        ),
+        format!("{alive_count} of {} known clients are running", clients.len()),
+    ];
+    evidence.extend(busiest_client(clients).map(|(client, inflight)| {
+        format!(
+            "client {} has {} of {inflight} messages in flight",
             client.client_id, client.kept_count
         )
     }));
-    told.extend(filters(&figures.after));
-    told.extend(figures.after.expired.iter().map(|ExpiredMessages { topic, count, .. }| {
-        format!(
-            "{count} messages of {topic} were deleted before the group consumed them (counted \
+    evidence.extend(filters(&observations.after));
+    evidence.extend(observations.after.expired.iter().map(
+        |ExpiredMessages { topic, count, .. }| {
+            format!(
+                "{count} messages of {topic} were deleted before the group consumed them (counted \
              since the last leader election)"
-        )
-    }));
-    Cause { cause, next, figures: told }
+            )
+        },
+    ));
+    Diagnosis { cause, next, figures: evidence }
 }
 
-fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
-    let described = &figures.after;
+fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (String, String) {
+    let described = &observations.after;
     let group = described.group.clone().unwrap_or_default();
     let name = &group.name;
-    let describe = format!("raftmq group describe {}", quoted(name));
-    let living = described.clients.iter().filter(|client| client.alive).count();
-    let there = match &*figures.broker_group {
+    let describe = format!("raftmq group describe {}", shell_quote(name));
+    let alive_count = described.clients.iter().filter(|client| client.alive).count();
+    let broker_group_flag = match &*observations.broker_group {
         "" => String::new(),
-        name => format!(" --broker-group {}", quoted(name)),
+        name => format!(" --broker-group {}", shell_quote(name)),
     };
     // Builds the command that shows the oldest unconsumed message in the matching queues.
-    let peek = |is_meant: fn(&QueueProgress) -> bool| {
-        let queues = described.progress.iter().filter(|queue| is_meant(queue));
+    let peek = |predicate: fn(&QueueProgress) -> bool| {
+        let queues = described.progress.iter().filter(|queue| predicate(queue));
         let Some(queue) = queues.max_by_key(|queue| queue.lag_ms) else { return describe.clone() };
         let QueueProgress { topic, queue_id, commit_offset, lite_topic_count, .. } = queue;
-        let topic = quoted(topic);
+        let topic = shell_quote(topic);
         if *lite_topic_count > 0 {
-            return format!("raftmq lite list {topic}{there}");
+            return format!("raftmq lite list {topic}{broker_group_flag}");
         }
         format!(
-            "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{there}"
+            "raftmq message peek {topic} --queue {queue_id} --offset {commit_offset} --count 1{broker_group_flag}"
         )
     };
-    if living == 0 && (lag.lag_count > 0 || described.progress.is_empty()) {
+    if alive_count == 0 && (lag.lag_count > 0 || described.progress.is_empty()) {
         return (format!("no consumer of {name} is running: start one"), describe);
     }
     if described.progress.is_empty() {
@@ -141,13 +144,18 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     // unknown (0).
     let is_recent = lag.ready_count == 0 && (1..RECENT_MS).contains(&lag.lag_ms);
     if lag.lag_count == 0 || is_recent {
-        let expired = described.expired.iter().filter(|it| it.last_ms_ago < EXPIRED_LATELY_MS);
-        if let Some(ExpiredMessages { topic, count, .. }) = expired.max_by_key(|it| it.count) {
+        let expired = described
+            .expired
+            .iter()
+            .filter(|messages| messages.last_ms_ago < EXPIRY_REPORT_WINDOW_MS);
+        if let Some(ExpiredMessages { topic, count, .. }) =
+            expired.max_by_key(|messages| messages.count)
+        {
             let cause = format!(
                 "{name} is not behind, but {count} messages of {topic} were deleted before it \
                  consumed them: they exceeded the topic's retention time, or the disk was full"
             );
-            return (cause, format!("raftmq topic describe {}", quoted(topic)));
+            return (cause, format!("raftmq topic describe {}", shell_quote(topic)));
         }
         let skipped = match filters(described).next() {
             Some(_) => ": messages that its filters do not match count as consumed",
@@ -165,7 +173,7 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
             format!("{name} has reached its receive rate limit of {limit} messages/s"),
             format!(
                 "raftmq group update {} --receive-rate {}",
-                quoted(name),
+                shell_quote(name),
                 limit.saturating_mul(2)
             ),
         );
@@ -192,14 +200,14 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
         );
     }
     // With little ready backlog, the other consumers are keeping up.
-    let others_idle = living > 1 && lag.ready_count <= lag.inflight_count;
+    let others_idle = alive_count > 1 && lag.ready_count <= lag.inflight_count;
     if others_idle
-        && let Some((client, kept)) = holder(&described.clients)
-        && client.kept_count * 5 >= kept * 4
+        && let Some((client, inflight)) = busiest_client(&described.clients)
+        && client.kept_count * 5 >= inflight * 4
     {
         return (
             format!(
-                "one slow consumer, {}, has {} of {kept} messages and does not acknowledge them: \
+                "one slow consumer, {}, has {} of {inflight} messages and does not acknowledge them: \
                  restart it, so that they are redelivered to the other consumers",
                 client.client_id, client.kept_count
             ),
@@ -218,18 +226,18 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
     }
     // Check the topic with the oldest message separately, because consumers may be fast in other
     // topics. For offset-based consumers, check only that queue.
-    let is_classic = is_classic(described);
+    let uses_offsets = has_offset_consumer(described);
     let oldest = described.progress.iter().max_by_key(|queue| queue.lag_ms);
     let stuck = oldest.filter(|oldest| {
-        let is_meant = |queue: &QueueProgress| {
-            queue.topic == oldest.topic && (!is_classic || queue.queue_id == oldest.queue_id)
+        let is_affected = |queue: &QueueProgress| {
+            queue.topic == oldest.topic && (!uses_offsets || queue.queue_id == oldest.queue_id)
         };
-        let mut queues = described.progress.iter().filter(|queue| is_meant(queue));
+        let mut queues = described.progress.iter().filter(|queue| is_affected(queue));
         queues.all(|queue| queue.inflight_count == 0)
-            && Rates::of(figures, is_meant).consumed == 0.0
+            && Rates::new(observations, is_affected).consumed == 0.0
     });
     if let Some(QueueProgress { topic, queue_id, .. }) = stuck {
-        return match is_classic {
+        return match uses_offsets {
             true => (
                 format!(
                     "consumers are running, but none makes progress in queue {queue_id} of \
@@ -250,19 +258,19 @@ fn find(figures: &Figures, lag: LagView, rates: &Rates) -> (String, String) {
             describe,
         );
     }
-    if rates.consumed <= rates.come {
+    if rates.consumed <= rates.arrived {
         return (
             format!(
                 "its consumers are too slow: {:.0} messages arrive per second, and they \
                  acknowledge {:.0}; start more consumers",
-                rates.come, rates.consumed
+                rates.arrived, rates.consumed
             ),
             describe,
         );
     }
-    let left = lag.lag_count as f64 / (rates.consumed - rates.come);
-    let left = output::duration(Duration::from_secs_f64(left.min(1e9)));
-    (format!("{name} is catching up: about {left} remaining"), describe)
+    let remaining = lag.lag_count as f64 / (rates.consumed - rates.arrived);
+    let remaining = output::duration(Duration::from_secs_f64(remaining.min(1e9)));
+    (format!("{name} is catching up: about {remaining} remaining"), describe)
 }
 
 /// Describes the filters of each topic from which the group does not receive every message.
@@ -276,10 +284,10 @@ fn filters(described: &DescribeGroupResponse) -> impl Iterator<Item = String> {
 
 /// Returns the push consumer with the most in-flight messages, and the total across all push
 /// consumers.
-fn holder(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
-    let kept = clients.iter().map(|client| client.kept_count).sum::<u64>();
+fn busiest_client(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
+    let inflight = clients.iter().map(|client| client.kept_count).sum::<u64>();
     let client = clients.iter().max_by_key(|client| client.kept_count)?;
-    (kept > 0).then_some((client, kept))
+    (inflight > 0).then_some((client, inflight))
 }
 
 #[cfg(test)]
@@ -291,7 +299,7 @@ mod tests {
 
     /// Builds a queue with the given numbers of ready, in-flight, redelivered and deferred
     /// messages.
-    fn queue(max_offset: u64, [ready, inflight, retry, held]: [u64; 4]) -> QueueProgress {
+    fn queue(max_offset: u64, [ready, inflight, retry, deferred]: [u64; 4]) -> QueueProgress {
         QueueProgress {
             topic: "orders".to_owned(),
             max_offset,
@@ -299,7 +307,7 @@ mod tests {
             ready_count: ready,
             inflight_count: inflight,
             retry_count: retry,
-            held_count: held,
+            held_count: deferred,
             lag_ms: 90_000,
             ..QueueProgress::default()
         }
@@ -311,47 +319,49 @@ mod tests {
 
     /// Returns samples recorded 2 s apart from a group with two consumers: 100 messages arrived,
     /// and 40 were consumed.
-    fn recorded() -> Figures {
+    fn recorded() -> Observations {
         let described = |queue| DescribeGroupResponse {
             group: Some(ConsumerGroup { name: "readers".to_owned(), ..ConsumerGroup::default() }),
             progress: vec![queue],
             clients: vec![client("a", true, 20), client("b", true, 12)],
             ..DescribeGroupResponse::default()
         };
-        Figures {
+        Observations {
             before: described(queue(1000, [268, 32, 0, 0])),
             after: described(queue(1100, [328, 32, 1, 0])),
-            apart: Duration::from_secs(2),
+            interval: Duration::from_secs(2),
             leaderless: None,
             broker_group: String::new(),
         }
     }
 
-    fn after(change: impl Fn(&mut DescribeGroupResponse)) -> Cause {
-        let mut figures = recorded();
-        change(&mut figures.after);
-        judge(&figures)
+    fn diagnose_after(change: impl Fn(&mut DescribeGroupResponse)) -> Diagnosis {
+        let mut observations = recorded();
+        change(&mut observations.after);
+        diagnose(&observations)
     }
 
     #[test]
-    fn consumers_that_are_too_slow() {
-        let found = judge(&recorded());
+    fn slow_consumers_are_diagnosed() {
+        let found = diagnose(&recorded());
         assert!(found.cause.contains("50 messages arrive per second, and they acknowledge 20"));
         assert_eq!(found.next, "raftmq group describe readers");
         assert!(found.figures[0].starts_with("360 messages behind"), "{found:?}");
     }
 
     #[test]
-    fn nobody_consumes() {
-        let found = after(|group| group.clients.iter_mut().for_each(|it| it.alive = false));
+    fn absence_of_consumers_is_diagnosed() {
+        let found = diagnose_after(|group| {
+            group.clients.iter_mut().for_each(|client| client.alive = false)
+        });
         assert_eq!(found.cause, "no consumer of readers is running: start one");
-        let found = after(|group| *group = DescribeGroupResponse::default());
+        let found = diagnose_after(|group| *group = DescribeGroupResponse::default());
         assert!(found.cause.contains("start one"), "{found:?}");
     }
 
     #[test]
-    fn one_slow_consumer_among_quick_ones() {
-        let found = after(|group| {
+    fn single_slow_consumer_is_identified() {
+        let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0, 33, 0, 0])];
             group.clients = vec![client("a", true, 32), client("b", true, 1)];
         });
@@ -362,67 +372,68 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_fails_over_and_over() {
-        let found = after(|group| {
+    fn redelivered_and_deferred_messages_are_diagnosed() {
+        let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0, 2, 2, 0])];
             group.clients = vec![client("a", true, 0)];
         });
         assert!(found.cause.starts_with("2 of 2 messages in flight are redeliveries"));
         assert_eq!(found.next, "raftmq message peek orders --queue 0 --offset 700 --count 1");
         // A single in-flight message does not indicate a slow consumer.
-        let found = after(|group| {
+        let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0, 1, 1, 0])];
             group.clients = vec![client("a", true, 1), client("b", true, 0)];
         });
         assert!(found.cause.starts_with("1 of 1 messages in flight are redeliveries"), "{found:?}");
-        let held = |fifo| {
-            after(|group| {
+        let deferred = |fifo| {
+            diagnose_after(|group| {
                 group.group.as_mut().unwrap().fifo = fifo;
                 group.progress = vec![queue(1100, [10, 1, 0, 90])];
             })
         };
-        let found = held(true);
+        let found = deferred(true);
         assert!(found.cause.starts_with("90 messages wait behind an earlier one"), "{found:?}");
-        let found = held(false);
+        let found = deferred(false);
         assert!(found.cause.starts_with("90 messages wait for consumers with another filter"));
     }
 
     #[test]
     fn the_broker_group_with_the_message_is_named() {
         let next = |lite_topic_count| {
-            let mut figures = recorded();
+            let mut observations = recorded();
             let queue = QueueProgress { lite_topic_count, ..queue(1100, [0, 2, 2, 0]) };
-            (figures.broker_group, figures.after.progress) = ("b".to_owned(), vec![queue]);
-            judge(&figures).next
+            (observations.broker_group, observations.after.progress) =
+                ("b".to_owned(), vec![queue]);
+            diagnose(&observations).next
         };
         assert!(next(0).ends_with("--offset 700 --count 1 --broker-group b"), "{}", next(0));
         assert_eq!(next(1), "raftmq lite list orders --broker-group b");
     }
 
     #[test]
-    fn a_topic_from_which_nobody_receives_any_more() {
+    fn abandoned_topic_is_diagnosed() {
         let old = || QueueProgress {
             topic: "old".to_owned(),
             lag_ms: 900_000,
             ..queue(1000, [50, 0, 0, 0])
         };
-        let mut figures = recorded();
-        figures.before.progress.push(old());
-        figures.after.progress.push(old());
-        let found = judge(&figures);
+        let mut observations = recorded();
+        observations.before.progress.push(old());
+        observations.after.progress.push(old());
+        let found = diagnose(&observations);
         assert_eq!(found.cause, "consumers are running, but none receives from old");
 
-        figures.after.clients[0].client_type = "CLASSIC".to_owned();
-        let found = judge(&figures);
+        observations.after.clients[0].client_type = "CLASSIC".to_owned();
+        let found = diagnose(&observations);
         assert!(found.cause.contains("none makes progress in queue 0 of old"), "{found:?}");
         assert_eq!(found.next, "raftmq message peek old --queue 0 --offset 700 --count 1");
     }
 
     #[test]
-    fn nothing_to_consume_is_told_from_nothing_wanted() {
-        let found = after(|group| group.progress.clear());
+    fn no_progress_is_distinguished_from_filtered_messages() {
+        let found = diagnose_after(|group| group.progress.clear());
         assert_eq!(found.next, "raftmq topic list");
-        let found = after(|group| {
+        let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0; 4])];
             let (topic, expressions) = ("orders".to_owned(), vec!["nobodys".to_owned()]);
             group.filters = vec![TopicFilters { topic, expressions }];
@@ -432,36 +443,38 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_nothing_is_handed_out() {
+    fn missing_leader_is_diagnosed() {
         let broker_group =
             ClusterStatusResponse { voter_count: 3, ..ClusterStatusResponse::default() };
-        let found = judge(&Figures { leaderless: Some(broker_group), ..Figures::default() });
+        let found =
+            diagnose(&Observations { leaderless: Some(broker_group), ..Observations::default() });
         assert!(found.cause.contains("has no leader"), "{found:?}");
         assert_eq!(found.next, "raftmq cluster status");
     }
 
     #[test]
-    fn consumers_that_hang() {
-        let found = after(|group| group.progress = vec![queue(1100, [368, 32, 0, 0])]);
+    fn hung_consumers_are_diagnosed() {
+        let found = diagnose_after(|group| group.progress = vec![queue(1100, [368, 32, 0, 0])]);
         assert!(found.cause.starts_with("its consumers have 32 messages and acknowledge none"));
     }
 
     #[test]
-    fn limits_and_disks_hold_consumers_up() {
-        let found = after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
+    fn rate_limit_and_full_disk_are_diagnosed() {
+        let found = diagnose_after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
         assert_eq!(found.next, "raftmq group update readers --receive-rate 42");
-        let found = after(|group| group.refused = "the disk of node 1 is nearly full".to_owned());
+        let found =
+            diagnose_after(|group| group.refused = "the disk of node 1 is nearly full".to_owned());
         assert!(found.cause.ends_with("the disk of node 1 is nearly full"), "{found:?}");
     }
 
     #[test]
     fn a_group_that_catches_up_needs_nothing() {
-        let found = after(|group| group.progress = vec![queue(1100, [100, 32, 0, 0])]);
+        let found = diagnose_after(|group| group.progress = vec![queue(1100, [100, 32, 0, 0])]);
         assert_eq!(found.cause, "readers is catching up: about 1.6 s remaining");
-        let found = after(|group| group.progress = vec![queue(1100, [0; 4])]);
+        let found = diagnose_after(|group| group.progress = vec![queue(1100, [0; 4])]);
         assert_eq!(found.cause, "readers is not behind");
         let expired = |last_ms_ago| {
-            after(|group| {
+            diagnose_after(|group| {
                 let topic = "orders".to_owned();
                 group.progress = vec![queue(1100, [0; 4])];
                 group.expired = vec![ExpiredMessages { topic, count: 7, last_ms_ago }];
@@ -470,8 +483,8 @@ mod tests {
         let found = expired(60_000);
         assert!(found.cause.contains("7 messages of orders were deleted"), "{found:?}");
         assert_eq!(found.next, "raftmq topic describe orders");
-        assert_eq!(expired(EXPIRED_LATELY_MS).cause, "readers is not behind");
-        let found = after(|group| {
+        assert_eq!(expired(EXPIRY_REPORT_WINDOW_MS).cause, "readers is not behind");
+        let found = diagnose_after(|group| {
             group.progress = vec![queue(1000, [300, 0, 0, 0])];
             group.clients = vec![client("a", true, 0)];
         });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmq_client::AdminError;
-use raftmq_client::CallError;
+use raftmq_client::RpcError;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::DescribeTopicResponse;
@@ -12,29 +12,31 @@ use raftmq_proto::route::is_ordered;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
 
-use super::Cause;
+use super::Diagnosis;
 use crate::commands::DEFAULT_ENDPOINT;
 use crate::commands::cluster;
 
 /// Two samples of a topic, with the status of its broker group and routes.
 #[derive(Debug)]
-pub struct Figures {
+pub struct Observations {
     pub topic: String,
     pub broker_group: ClusterStatusResponse,
-    pub before: Described,
-    pub after: Described,
-    pub apart: Duration,
+    pub before: TopicSample,
+    pub after: TopicSample,
+    pub interval: Duration,
     /// The result of a route query for the topic at each endpoint.
-    pub routes: Vec<(String, Result<(), CallError>)>,
+    pub routes: Vec<(String, Result<(), RpcError>)>,
     /// The user from `--user`, or `None` if the flag is absent or authentication is disabled.
     pub sender: Option<Sender>,
 }
 
-impl Figures {
+impl Observations {
     /// Returns whether a leader exists and requires authentication.
     pub fn requires_auth(&self) -> bool {
         let leader = cluster::leader(&self.broker_group);
-        leader.and_then(|it| it.settings.get("require_auth")).is_some_and(|it| it == "true")
+        leader
+            .and_then(|status| status.settings.get("require_auth"))
+            .is_some_and(|status| status == "true")
     }
 }
 
@@ -48,24 +50,24 @@ pub struct Sender {
 
 /// The result of a `DescribeTopic` request to the leader.
 #[derive(Debug)]
-pub enum Described {
+pub enum TopicSample {
     Topic(DescribeTopicResponse),
     Missing,
     /// The request failed with this error.
     Unknown(String),
 }
 
-impl From<Result<DescribeTopicResponse, AdminError>> for Described {
-    fn from(answer: Result<DescribeTopicResponse, AdminError>) -> Self {
-        match answer {
+impl From<Result<DescribeTopicResponse, AdminError>> for TopicSample {
+    fn from(response: Result<DescribeTopicResponse, AdminError>) -> Self {
+        match response {
             Ok(topic) => Self::Topic(topic),
-            Err(AdminError::Refused { code: tonic::Code::NotFound, .. }) => Self::Missing,
+            Err(AdminError::Rejected { code: tonic::Code::NotFound, .. }) => Self::Missing,
             Err(error) => Self::Unknown(error.to_string()),
         }
     }
 }
 
-impl Described {
+impl TopicSample {
     /// Returns whether the topic is ordered, and therefore lives in a single broker group.
     pub fn is_in_one_broker_group(&self) -> bool {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
@@ -82,82 +84,89 @@ impl Described {
     }
 }
 
-pub fn judge(figures: &Figures) -> Cause {
-    let rate = figures.after.message_count().saturating_sub(figures.before.message_count());
-    let rate = rate as f64 / figures.apart.as_secs_f64().max(0.001);
-    let (cause, next) = find(figures, rate);
-    let routes = figures.routes.iter().map(|(endpoint, route)| match route {
+pub fn diagnose(observations: &Observations) -> Diagnosis {
+    let rate =
+        observations.after.message_count().saturating_sub(observations.before.message_count());
+    let rate = rate as f64 / observations.interval.as_secs_f64().max(0.001);
+    let (cause, next) = find_cause(observations, rate);
+    let routes = observations.routes.iter().map(|(endpoint, route)| match route {
         Ok(()) => format!("clients get a route to the topic at {endpoint}"),
         Err(error) => format!("clients get no route to the topic at {endpoint}: {error}"),
     });
-    let leader = match cluster::leader(&figures.broker_group) {
-        Some(leader) => format!("node {} of {} leads", leader.node_id, figures.broker_group.group),
+    let leader = match cluster::leader(&observations.broker_group) {
+        Some(leader) => {
+            format!("node {} of {} leads", leader.node_id, observations.broker_group.group)
+        }
         None => "no node leads".to_owned(),
     };
-    let told = [leader, format!("{rate:.0} messages are stored per second")];
-    let access = figures.requires_auth().then(|| match &figures.sender {
+    let evidence = [leader, format!("{rate:.0} messages are stored per second")];
+    let access = observations.requires_auth().then(|| match &observations.sender {
         Some(Sender { name, .. }) => {
             format!("not checked: the secret key of {name}, and the networks in its policies")
         }
         None => "not checked: whether producers may send; pass their user with --user".to_owned(),
     });
-    Cause { cause, next, figures: told.into_iter().chain(routes).chain(access).collect() }
+    Diagnosis { cause, next, figures: evidence.into_iter().chain(routes).chain(access).collect() }
 }
 
 /// Returns the reason why `sender` may not send to `topic` and the command to run next, or `None`
 /// if it may send.
-fn denied(sender: &Sender, topic: &str) -> Option<(String, String)> {
-    let (name, word) = (&sender.name, names::quoted(&sender.name));
+fn denial_reason(sender: &Sender, topic: &str) -> Option<(String, String)> {
+    let (name, quoted_name) = (&sender.name, names::shell_quote(&sender.name));
     match &sender.user {
         None => Some((format!("user {name} does not exist"), "raftmq user list".to_owned())),
         Some(user) if user.disabled => Some((
             format!("user {name} is disabled"),
-            format!("raftmq user update {word} --disabled false"),
+            format!("raftmq user update {quoted_name} --disabled false"),
         )),
         Some(user) if raftmq_broker::may_send(user, topic) => None,
         Some(_) => Some((
             format!("user {name} may not send to {topic}: no policy allows it, or one denies it"),
-            format!("raftmq policy list {word}"),
+            format!("raftmq policy list {quoted_name}"),
         )),
     }
 }
 
-fn find(figures: &Figures, rate: f64) -> (String, String) {
+fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
     let status = "raftmq cluster status".to_owned();
-    if cluster::leader(&figures.broker_group).is_none() {
-        return (cluster::without_leader(&figures.broker_group), status);
+    if cluster::leader(&observations.broker_group).is_none() {
+        return (cluster::no_leader_text(&observations.broker_group), status);
     }
-    let (name, word) = (&figures.topic, names::quoted(&figures.topic));
-    let doctor = |endpoint: &str| format!("raftmq doctor --endpoint {}", names::quoted(endpoint));
-    let described = match &figures.after {
-        Described::Topic(described) => described,
-        Described::Missing => {
+    let (name, quoted_name) = (&observations.topic, names::shell_quote(&observations.topic));
+    let doctor =
+        |endpoint: &str| format!("raftmq doctor --endpoint {}", names::shell_quote(endpoint));
+    let described = match &observations.after {
+        TopicSample::Topic(described) => described,
+        TopicSample::Missing => {
             // Name servers remember the ordered topics of a broker group that is down, but other
             // broker groups do not.
-            let leaderless = figures.routes.iter().find_map(|(endpoint, route)| match route {
-                Err(CallError::Refused { code: Code::HaNotAvailable, message, .. }) => {
+            let leaderless = observations.routes.iter().find_map(|(endpoint, route)| match route {
+                Err(RpcError::Rejected { code: Code::HaNotAvailable, message, .. }) => {
                     Some((message.clone(), doctor(endpoint)))
                 }
                 _ => None,
             });
-            let create = format!("raftmq topic create {word}");
+            let create = format!("raftmq topic create {quoted_name}");
             return leaderless.unwrap_or((format!("topic {name} does not exist"), create));
         }
-        Described::Unknown(text) => return (format!("the leader does not respond: {text}"), status),
+        TopicSample::Unknown(text) => {
+            return (format!("the leader does not respond: {text}"), status);
+        }
     };
     if !described.refused.is_empty() {
         return (format!("all sends are rejected: {}", described.refused), status);
     }
-    if let Some(found) = figures.sender.as_ref().and_then(|sender| denied(sender, name)) {
+    if let Some(found) = observations.sender.as_ref().and_then(|sender| denial_reason(sender, name))
+    {
         return found;
     }
-    let refused = figures.routes.iter().find_map(|(endpoint, route)| match route {
+    let rejected = observations.routes.iter().find_map(|(endpoint, route)| match route {
         // An authentication failure concerns this command's credentials, not other clients.
-        Err(CallError::Refused { code: Code::Unauthorized, .. }) => None,
-        Err(CallError::Refused { message, .. }) => Some((endpoint, message)),
+        Err(RpcError::Rejected { code: Code::Unauthorized, .. }) => None,
+        Err(RpcError::Rejected { message, .. }) => Some((endpoint, message)),
         _ => None,
     });
-    if let Some((endpoint, text)) = refused {
+    if let Some((endpoint, text)) = rejected {
         return (
             format!("clients that connect to {endpoint} cannot find the topic: {text}"),
             doctor(endpoint),
@@ -168,20 +177,20 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     if limit > 0 && rate >= 0.8 * f64::from(limit) {
         return (
             format!("{name} has reached its send rate limit of {limit} messages/s"),
-            format!("raftmq topic update {word} --send-rate {}", limit.saturating_mul(2)),
+            format!("raftmq topic update {quoted_name} --send-rate {}", limit.saturating_mul(2)),
         );
     }
-    let (count, most) = (topic.lite_topic_count, topic.lite_topics_max);
-    if most > 0 && count >= u64::from(most) {
+    let (count, max) = (topic.lite_topic_count, topic.lite_topics_max);
+    if max > 0 && count >= u64::from(max) {
         return (
             format!(
                 "{name} has reached its limit with {count} lite topics: messages for new lite \
                  topics are rejected"
             ),
-            format!("raftmq topic update {word} --lite-topics {}", most.saturating_mul(2)),
+            format!("raftmq topic update {quoted_name} --lite-topics {}", max.saturating_mul(2)),
         );
     }
-    if let Some(endpoints) = unanswered(figures) {
+    if let Some(endpoints) = unreachable_endpoints(observations) {
         return (
             format!("no name server or broker is reachable from this machine at {endpoints}"),
             doctor(&endpoints),
@@ -189,7 +198,7 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
     }
     let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
     let types = types.collect::<Vec<_>>().join(", ");
-    let only = match topic.message_types().eq([MessageType::Normal]) {
+    let restriction = match topic.message_types().eq([MessageType::Normal]) {
         _ if topic.compacted => "each message needs exactly one key",
         true => "messages with a message group, a delay, a priority or a transaction are rejected",
         false => "other types are rejected",
@@ -200,18 +209,20 @@ fn find(figures: &Figures, rate: f64) -> (String, String) {
         limit => format!(", at most {limit} messages/s"),
     };
     (
-        format!("{name} accepts messages of type {types}{rate}; {only}"),
-        format!("raftmq topic describe {word}"),
+        format!("{name} accepts messages of type {types}{rate}; {restriction}"),
+        format!("raftmq topic describe {quoted_name}"),
     )
 }
 
 /// Returns the configured endpoints if all of them are unreachable. The default endpoint is exempt.
-fn unanswered(figures: &Figures) -> Option<String> {
-    let mut routes = figures.routes.iter();
-    let any_answers = routes.any(|(_, it)| matches!(it, Ok(()) | Err(CallError::Refused { .. })));
-    let endpoints: Vec<&str> = figures.routes.iter().map(|(it, _)| it.as_str()).collect();
+fn unreachable_endpoints(observations: &Observations) -> Option<String> {
+    let mut routes = observations.routes.iter();
+    let any_reachable =
+        routes.any(|(_, route)| matches!(route, Ok(()) | Err(RpcError::Rejected { .. })));
+    let endpoints: Vec<&str> =
+        observations.routes.iter().map(|(endpoint, _)| endpoint.as_str()).collect();
     let endpoints = endpoints.join(",");
-    (!any_answers && !endpoints.is_empty() && endpoints != DEFAULT_ENDPOINT).then_some(endpoints)
+    (!any_reachable && !endpoints.is_empty() && endpoints != DEFAULT_ENDPOINT).then_some(endpoints)
 }
 
 #[cfg(test)]
@@ -234,65 +245,86 @@ mod tests {
     }
 
     /// Returns samples recorded from a topic that receives 30 messages/s and has a limit of 100.
-    fn recorded() -> Figures {
+    fn recorded() -> Observations {
         let status =
             NodeStatusResponse { role: "leader".to_owned(), ..NodeStatusResponse::default() };
         let member = MemberStatus { status: Some(status), ..MemberStatus::default() };
-        Figures {
+        Observations {
             topic: "orders".to_owned(),
             broker_group: ClusterStatusResponse {
                 members: vec![member],
                 ..ClusterStatusResponse::default()
             },
-            before: Described::Topic(described(500)),
-            after: Described::Topic(described(560)),
-            apart: Duration::from_secs(2),
+            before: TopicSample::Topic(described(500)),
+            after: TopicSample::Topic(described(560)),
+            interval: Duration::from_secs(2),
             routes: vec![("ns:8081".to_owned(), Ok(()))],
             sender: None,
         }
     }
 
     /// Returns the command suggested after applying `change` to the recorded samples.
-    fn after(change: impl Fn(&mut Figures)) -> String {
-        let mut figures = recorded();
-        change(&mut figures);
-        judge(&figures).next
+    fn next_command_after(change: impl Fn(&mut Observations)) -> String {
+        let mut observations = recorded();
+        change(&mut observations);
+        diagnose(&observations).next
     }
 
     #[test]
     fn each_cause_has_its_command() {
-        assert_eq!(after(|_| ()), "raftmq topic describe orders");
-        assert_eq!(after(|it| it.after = Described::Missing), "raftmq topic create orders");
-        let no_route = |code| CallError::Refused {
+        assert_eq!(next_command_after(|_| ()), "raftmq topic describe orders");
+        assert_eq!(
+            next_command_after(|observed| observed.after = TopicSample::Missing),
+            "raftmq topic create orders"
+        );
+        let no_route = |code| RpcError::Rejected {
             address: "ns:8081".to_owned(),
             rpc: "QueryRoute",
             code,
             message: "no such topic".to_owned(),
         };
-        let in_silent_broker_group = |it: &mut Figures| {
-            it.after = Described::Missing;
-            it.routes[0].1 = Err(no_route(Code::HaNotAvailable));
+        let in_unreachable_broker_group = |observed: &mut Observations| {
+            observed.after = TopicSample::Missing;
+            observed.routes[0].1 = Err(no_route(Code::HaNotAvailable));
         };
-        assert_eq!(after(in_silent_broker_group), "raftmq doctor --endpoint ns:8081");
-        assert_eq!(after(|it| it.topic = "x|date".to_owned()), "raftmq topic describe 'x|date'");
-        let unknown = || Described::Unknown("no answer".to_owned());
-        assert_eq!(after(|it| it.after = unknown()), "raftmq cluster status");
-        assert_eq!(after(|it| it.broker_group.members.clear()), "raftmq cluster status");
-        let fast = || Described::Topic(described(700));
-        assert_eq!(after(|it| it.after = fast()), "raftmq topic update orders --send-rate 200");
+        assert_eq!(
+            next_command_after(in_unreachable_broker_group),
+            "raftmq doctor --endpoint ns:8081"
+        );
+        assert_eq!(
+            next_command_after(|observed| observed.topic = "x|date".to_owned()),
+            "raftmq topic describe 'x|date'"
+        );
+        let unknown = || TopicSample::Unknown("no answer".to_owned());
+        assert_eq!(
+            next_command_after(|observed| observed.after = unknown()),
+            "raftmq cluster status"
+        );
+        assert_eq!(
+            next_command_after(|observed| observed.broker_group.members.clear()),
+            "raftmq cluster status"
+        );
+        let fast = || TopicSample::Topic(described(700));
+        assert_eq!(
+            next_command_after(|observed| observed.after = fast()),
+            "raftmq topic update orders --send-rate 200"
+        );
         let full = || {
             let mut full = described(560);
             full.topic =
                 Some(Topic { lite_topic_count: 9, lite_topics_max: 9, ..Topic::default() });
-            Described::Topic(full)
+            TopicSample::Topic(full)
         };
-        assert_eq!(after(|it| it.after = full()), "raftmq topic update orders --lite-topics 18");
         assert_eq!(
-            after(|it| it.routes[0].1 = Err(no_route(Code::TopicNotFound))),
+            next_command_after(|observed| observed.after = full()),
+            "raftmq topic update orders --lite-topics 18"
+        );
+        assert_eq!(
+            next_command_after(|observed| observed.routes[0].1 = Err(no_route(Code::TopicNotFound))),
             "raftmq doctor --endpoint ns:8081"
         );
         assert_eq!(
-            after(|it| it.routes[0].1 = Err(no_route(Code::Unauthorized))),
+            next_command_after(|observed| observed.routes[0].1 = Err(no_route(Code::Unauthorized))),
             "raftmq topic describe orders"
         );
     }
@@ -300,12 +332,14 @@ mod tests {
     #[test]
     fn a_user_that_may_not_send_is_the_cause() {
         let next = |user: Option<User>| {
-            after(|it| it.sender = Some(Sender { name: "shop".to_owned(), user: user.clone() }))
+            next_command_after(|observed| {
+                observed.sender = Some(Sender { name: "shop".to_owned(), user: user.clone() })
+            })
         };
         let policy = |deny: bool, networks: &[&str]| Policy {
             resource: "Topic:ord*".to_owned(),
             actions: vec!["Pub".to_owned()],
-            source_ips: networks.iter().map(|it| (*it).to_owned()).collect(),
+            source_ips: networks.iter().map(|network| (*network).to_owned()).collect(),
             deny,
         };
         let with = |policies: Vec<Policy>| next(Some(User { policies, ..User::default() }));
@@ -320,42 +354,48 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_were_given_must_answer() {
-        let silent = |endpoint: &str| -> (String, Result<(), CallError>) {
-            let error = CallError::Connect { address: endpoint.to_owned(), cause: String::new() };
+    fn explicit_endpoints_must_be_reachable() {
+        let failed_route = |endpoint: &str| -> (String, Result<(), RpcError>) {
+            let error = RpcError::Connect { address: endpoint.to_owned(), cause: String::new() };
             (endpoint.to_owned(), Err(error))
         };
         assert_eq!(
-            after(|it| it.routes = vec![silent("a:1"), silent("b:1")]),
+            next_command_after(
+                |observed| observed.routes = vec![failed_route("a:1"), failed_route("b:1")]
+            ),
             "raftmq doctor --endpoint 'a:1,b:1'"
         );
         // One unreachable endpoint is harmless, because clients try the next.
-        assert_eq!(after(|it| it.routes.push(silent("a:1"))), "raftmq topic describe orders");
         assert_eq!(
-            after(|it| it.routes = vec![silent(DEFAULT_ENDPOINT)]),
+            next_command_after(|observed| observed.routes.push(failed_route("a:1"))),
+            "raftmq topic describe orders"
+        );
+        assert_eq!(
+            next_command_after(|observed| observed.routes = vec![failed_route(DEFAULT_ENDPOINT)]),
             "raftmq topic describe orders"
         );
     }
 
     #[test]
-    fn a_group_without_a_leader_matters_unless_the_topic_is_in_another_one() {
+    fn only_ordered_topics_live_in_a_single_broker_group() {
         let is_in_one_broker_group = |message_type: MessageType| {
             let message_types = vec![message_type.into()];
             let topic = Some(Topic { message_types, ..Topic::default() });
-            Described::Topic(DescribeTopicResponse { topic, ..described(0) })
+            TopicSample::Topic(DescribeTopicResponse { topic, ..described(0) })
                 .is_in_one_broker_group()
         };
         assert!(is_in_one_broker_group(MessageType::Fifo));
         assert!(!is_in_one_broker_group(MessageType::Normal));
-        assert!(!Described::Missing.is_in_one_broker_group());
+        assert!(!TopicSample::Missing.is_in_one_broker_group());
     }
 
     #[test]
-    fn a_full_disk_is_told_in_the_words_of_the_broker() {
-        let mut figures = recorded();
+    fn full_disk_diagnosis_quotes_the_broker() {
+        let mut observations = recorded();
         let refused = "the disk of node 1 (/data) is nearly full".to_owned();
-        figures.after = Described::Topic(DescribeTopicResponse { refused, ..described(560) });
-        let found = judge(&figures);
+        observations.after =
+            TopicSample::Topic(DescribeTopicResponse { refused, ..described(560) });
+        let found = diagnose(&observations);
         assert!(found.cause.ends_with("the disk of node 1 (/data) is nearly full"), "{found:?}");
     }
 }

@@ -9,38 +9,38 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::NodeStatusResponse;
 
-use super::Cause;
+use super::Diagnosis;
 use crate::commands::cluster;
 use crate::commands::host;
 use crate::output;
 
 /// The disk wait at which a disk counts as slow. A good disk flushes in a few milliseconds.
-const DISK_WAIT_MS: u64 = 50;
+const SLOW_DISK_WAIT_MS: u64 = 50;
 /// The round trip time at which a network counts as slow. Within one site it is 1 to 2 ms.
-const ROUND_TRIP: Duration = Duration::from_millis(20);
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(20);
 /// The number of committed but unapplied entries at which the leader counts as overloaded. An entry
 /// is normally applied within milliseconds.
-const UNAPPLIED: u64 = 1_000;
+const APPLY_BACKLOG_THRESHOLD: u64 = 1_000;
 
 /// The status and measured latencies of a broker group.
 #[derive(Debug, Default)]
-pub struct Figures {
+pub struct Observations {
     pub broker_group: ClusterStatusResponse,
     /// The round trip time from this machine to the leader, or `None` if the leader is unreachable.
-    pub from_here: Option<Duration>,
+    pub leader_round_trip: Option<Duration>,
     /// The round trip time from the leader to a quorum.
-    pub majority: Duration,
+    pub quorum_round_trip: Duration,
 }
 
-pub fn judge(figures: &Figures) -> Cause {
-    let (cause, next) = find(figures);
-    let from_here = match figures.from_here {
+pub fn diagnose(observations: &Observations) -> Diagnosis {
+    let (cause, next) = find_cause(observations);
+    let leader_line = match observations.leader_round_trip {
         Some(time) => format!("the leader responds in {} from here", output::duration(time)),
         None => "the leader cannot be reached from here".to_owned(),
     };
-    let majority = output::duration(figures.majority);
-    let majority = format!("the leader reaches a quorum in {majority}");
-    let disks = cluster::statuses(&figures.broker_group).map(|status| {
+    let quorum_time = output::duration(observations.quorum_round_trip);
+    let quorum_line = format!("the leader reaches a quorum in {quorum_time}");
+    let disks = cluster::statuses(&observations.broker_group).map(|status| {
         let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
         format!(
@@ -48,26 +48,31 @@ pub fn judge(figures: &Figures) -> Cause {
              to apply"
         )
     });
-    Cause { cause, next, figures: [from_here, majority].into_iter().chain(disks).collect() }
+    Diagnosis {
+        cause,
+        next,
+        figures: [leader_line, quorum_line].into_iter().chain(disks).collect(),
+    }
 }
 
-fn find(figures: &Figures) -> (String, String) {
-    let Some(leader) = cluster::leader(&figures.broker_group) else {
-        let cause = format!("sends are blocked: {}", cluster::without_leader(&figures.broker_group));
+fn find_cause(observations: &Observations) -> (String, String) {
+    let Some(leader) = cluster::leader(&observations.broker_group) else {
+        let cause =
+            format!("sends are blocked: {}", cluster::no_leader_text(&observations.broker_group));
         return (cause, "raftmq cluster status".to_owned());
     };
     let leader_id = leader.node_id;
     let followers =
-        cluster::statuses(&figures.broker_group).filter(|status| status.node_id != leader_id);
+        cluster::statuses(&observations.broker_group).filter(|status| status.node_id != leader_id);
     let mut followers: Vec<_> = followers.filter(|status| status.membership == "voter").collect();
     followers.sort_by_key(|status| status.disk_wait_ms);
     let bench = |status: &NodeStatusResponse| {
-        format!("raftmq bench disk --dir {}", names::quoted(&status.data_dir))
+        format!("raftmq bench disk --dir {}", names::shell_quote(&status.data_dir))
     };
     // Without `--broker-group`, the transfer would happen in whichever group responds first.
-    let broker_group = names::quoted(&figures.broker_group.group);
+    let broker_group = names::shell_quote(&observations.broker_group.group);
     let transfer = format!("raftmq cluster transfer-leader --broker-group {broker_group}");
-    if leader.disk_wait_ms >= DISK_WAIT_MS {
+    if leader.disk_wait_ms >= SLOW_DISK_WAIT_MS {
         let ms = leader.disk_wait_ms;
         let better = followers.first().filter(|follower| follower.disk_wait_ms * 2 < ms);
         return (
@@ -82,9 +87,9 @@ fn find(figures: &Figures) -> (String, String) {
         );
     }
     // A quorum needs this many followers, so the slowest of them determines the latency.
-    let needed = (figures.broker_group.voter_count / 2) as usize;
+    let needed = (observations.broker_group.voter_count / 2) as usize;
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
-    if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= DISK_WAIT_MS) {
+    if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= SLOW_DISK_WAIT_MS) {
         let (node_id, ms) = (follower.node_id, follower.disk_wait_ms);
         return (
             format!(
@@ -94,16 +99,16 @@ fn find(figures: &Figures) -> (String, String) {
             bench(follower),
         );
     }
-    if leader.commit_index.saturating_sub(leader.applied_index) >= UNAPPLIED {
+    if leader.commit_index.saturating_sub(leader.applied_index) >= APPLY_BACKLOG_THRESHOLD {
         return (
-            format!(
-                "node {leader_id} (the leader) lacks the CPU time to apply committed entries"
-            ),
+            format!("node {leader_id} (the leader) lacks the CPU time to apply committed entries"),
             transfer,
         );
     }
-    if let Some(follower) = followers.first().filter(|_| figures.majority >= ROUND_TRIP) {
-        let time = output::duration(figures.majority);
+    if let Some(follower) =
+        followers.first().filter(|_| observations.quorum_round_trip >= SLOW_ROUND_TRIP)
+    {
+        let time = output::duration(observations.quorum_round_trip);
         return (
             format!(
                 "the network between the nodes is slow: reaching a quorum takes {time}. Measure it \
@@ -112,14 +117,14 @@ fn find(figures: &Figures) -> (String, String) {
             format!("ping {}", host(&follower.peer_address)),
         );
     }
-    if let Some(time) = figures.from_here.filter(|time| *time >= ROUND_TRIP) {
+    if let Some(time) = observations.leader_round_trip.filter(|time| *time >= SLOW_ROUND_TRIP) {
         let (time, host) = (output::duration(time), host(&leader.client_address));
         return (
             format!("the network from here to the leader is slow: a round trip takes {time}"),
             format!("ping {host}"),
         );
     }
-    if figures.from_here.is_none() {
+    if observations.leader_round_trip.is_none() {
         let address = &leader.client_address;
         return (
             format!("node {leader_id} (the leader) cannot be reached from here at {address}"),
@@ -140,7 +145,7 @@ mod tests {
 
     /// Returns observations of three nodes in one site, with node 1 as the leader and the given
     /// disk waits.
-    fn recorded(disk_wait_ms: [u64; 3]) -> Figures {
+    fn recorded(disk_wait_ms: [u64; 3]) -> Observations {
         let member = |(node_id, disk_wait_ms): (u64, u64)| {
             let status = NodeStatusResponse {
                 node_id,
@@ -156,54 +161,57 @@ mod tests {
             };
             MemberStatus { node_id, status: Some(status), ..MemberStatus::default() }
         };
-        Figures {
+        Observations {
             broker_group: ClusterStatusResponse {
                 group: "broker-b".to_owned(),
                 members: (1..).zip(disk_wait_ms).map(member).collect(),
                 voter_count: 3,
                 ..ClusterStatusResponse::default()
             },
-            from_here: Some(Duration::from_micros(300)),
-            majority: Duration::from_micros(700),
+            leader_round_trip: Some(Duration::from_micros(300)),
+            quorum_round_trip: Duration::from_micros(700),
         }
     }
 
     #[test]
     fn the_disk_that_sends_wait_for_is_named() {
-        let found = judge(&recorded([180, 4, 6]));
+        let found = diagnose(&recorded([180, 4, 6]));
         assert_eq!(found.next, "raftmq cluster transfer-leader --broker-group broker-b --to 2");
         assert!(found.cause.contains("node 1 (the leader)"), "{found:?}");
-        assert_eq!(judge(&recorded([180, 170, 160])).next, "raftmq bench disk --dir /data");
-        let found = judge(&recorded([3, 300, 200]));
+        assert_eq!(diagnose(&recorded([180, 170, 160])).next, "raftmq bench disk --dir /data");
+        let found = diagnose(&recorded([3, 300, 200]));
         assert!(found.cause.starts_with("the disk of node 3 delays"), "{found:?}");
         // One slow follower does not matter, because the other two nodes form a quorum.
-        assert!(judge(&recorded([3, 300, 4])).next.starts_with("raftmq bench send"));
+        assert!(diagnose(&recorded([3, 300, 4])).next.starts_with("raftmq bench send"));
     }
 
     #[test]
-    fn networks_and_processors_are_told_apart() {
-        let mut figures = recorded([3, 4, 5]);
-        figures.from_here = Some(Duration::from_millis(40));
-        assert_eq!(judge(&figures).next, "ping broker-1");
-        figures.majority = Duration::from_millis(30);
-        assert_eq!(judge(&figures).next, "ping broker-2");
-        figures.broker_group.members[0].status.as_mut().unwrap().applied_index = 1_000;
-        assert_eq!(judge(&figures).next, "raftmq cluster transfer-leader --broker-group broker-b");
+    fn network_and_cpu_bottlenecks_are_distinguished() {
+        let mut observations = recorded([3, 4, 5]);
+        observations.leader_round_trip = Some(Duration::from_millis(40));
+        assert_eq!(diagnose(&observations).next, "ping broker-1");
+        observations.quorum_round_trip = Duration::from_millis(30);
+        assert_eq!(diagnose(&observations).next, "ping broker-2");
+        observations.broker_group.members[0].status.as_mut().unwrap().applied_index = 1_000;
+        assert_eq!(
+            diagnose(&observations).next,
+            "raftmq cluster transfer-leader --broker-group broker-b"
+        );
     }
 
     #[test]
-    fn a_leader_that_cannot_be_reached_is_not_called_quick() {
-        let found = judge(&Figures { from_here: None, ..recorded([3, 4, 5]) });
+    fn unreachable_leader_is_not_reported_as_fast() {
+        let found = diagnose(&Observations { leader_round_trip: None, ..recorded([3, 4, 5]) });
         assert!(found.cause.ends_with("cannot be reached from here at broker-1:8081"), "{found:?}");
         assert_eq!(found.next, "raftmq doctor");
     }
 
     #[test]
     fn without_a_leader_sends_wait_for_one() {
-        let mut figures = recorded([3, 4, 5]);
-        let member = &mut figures.broker_group.members[0];
+        let mut observations = recorded([3, 4, 5]);
+        let member = &mut observations.broker_group.members[0];
         (member.status, member.unreachable) = (None, "timed out".to_owned());
-        let found = judge(&figures);
+        let found = diagnose(&observations);
         assert!(found.cause.contains("has no leader: node 1 is unreachable"), "{found:?}");
     }
 }

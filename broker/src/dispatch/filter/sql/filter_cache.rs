@@ -1,0 +1,67 @@
+//! A process-wide LRU cache of the syntax trees of long conditions.
+//!
+//! A tree takes up to 25 times the memory of its source text, and every pull or receive request
+//! contains the text again. Requests and subscriptions therefore keep only the text. An evicted
+//! tree is parsed again when a message has to be filtered.
+
+use std::sync::Arc;
+use std::sync::LazyLock;
+
+use lru::LruCache;
+use raftmq_env::sync::Mutex;
+
+use super::ast::Node;
+
+/// The cache capacity in bytes of source text, enough for 128 conditions of maximum length.
+const TEXT_BYTES_MAX: usize = 2 << 20;
+
+/// The trees by source text, and the total length of these texts in bytes.
+type TreeCache = (LruCache<Box<str>, Arc<Node>>, usize);
+
+static TREE_CACHE: LazyLock<Mutex<TreeCache>> =
+    LazyLock::new(|| Mutex::new((LruCache::unbounded(), 0)));
+
+/// Returns the cached tree of `source`, calling `parse` on a cache miss.
+pub(super) fn get_or_parse<E>(
+    source: &str,
+    parse: impl FnOnce() -> Result<Arc<Node>, E>,
+) -> Result<Arc<Node>, E> {
+    if let Some(tree) = TREE_CACHE.lock().0.get(source) {
+        return Ok(tree.clone());
+    }
+    // Declared before the lock guard, so that evicted trees are dropped after the lock is released.
+    let (tree, mut evicted) = (parse()?, Vec::new());
+    let (trees, bytes) = &mut *TREE_CACHE.lock();
+    if trees.put(source.into(), tree.clone()).is_none() {
+        *bytes += source.len();
+    }
+    while *bytes > TEXT_BYTES_MAX
+        && let Some((text, tree)) = trees.pop_lru()
+    {
+        *bytes -= text.len();
+        evicted.push(tree);
+    }
+    Ok(tree)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::super::Expression;
+    use super::super::MessageProperties;
+    use super::*;
+
+    #[test]
+    fn long_conditions_take_bounded_memory_and_still_match() {
+        let text = |number: usize| format!("a = {number} OR b = '{}'", "x".repeat(16_000));
+        let all = Vec::from_iter((0..200).map(|number| Expression::parse(&text(number)).unwrap()));
+        assert!(all.iter().all(|expression| expression.root.is_none()));
+        assert!(TREE_CACHE.lock().1 <= TEXT_BYTES_MAX);
+        assert!(!TREE_CACHE.lock().0.contains(all[0].source()));
+        let properties = [("a".to_owned(), "0".to_owned())].into();
+        let message = wire::Message { properties, ..Default::default() };
+        let message_properties = MessageProperties { message: &message, is_dead_letter: false };
+        assert!(all[0].matches(&message_properties) && !all[1].matches(&message_properties));
+    }
+}

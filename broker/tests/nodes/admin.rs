@@ -1,0 +1,290 @@
+//! Tests of the admin API: offset resets, dead letters, consumer lag, and topic and group settings.
+
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::reset_offset_request::To;
+use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::v2;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::MessageType;
+use tonic::Code as Grpc;
+
+use crate::cluster;
+use crate::cluster::Cluster;
+use crate::cluster::TEST_TIMEOUT;
+use crate::cluster::code;
+use crate::cluster::message;
+use crate::cluster::resource;
+
+const WAIT: Duration = Duration::from_millis(300);
+
+/// Starts one node with a single-queue topic `t` and a group `g`.
+async fn start_with_one_queue() -> Cluster {
+    let cluster = Cluster::start(1).await;
+    let mut admin = cluster.admin(0).await;
+    let topic = wire::CreateTopicRequest { name: "t".into(), queue_count: 1, ..Default::default() };
+    admin.create_topic(topic).await.unwrap();
+    let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
+    admin.create_group(group).await.unwrap();
+    cluster
+}
+
+async fn send(cluster: &Cluster, messages: Vec<v2::Message>) {
+    let response = cluster::send(&mut cluster.client(0).await, messages).await;
+    assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+}
+
+async fn receive(cluster: &Cluster, topic: &str) -> Vec<v2::Message> {
+    cluster::receive(&mut cluster.client(0).await, topic, "g", WAIT).await
+}
+
+fn ids(messages: &[v2::Message]) -> Vec<&str> {
+    messages
+        .iter()
+        .map(|message| message.system_properties.as_ref().unwrap().message_id.as_str())
+        .collect()
+}
+
+fn tagged(topic: &str, id: &str, tag: &str) -> v2::Message {
+    let mut message = message(topic, id, id);
+    message.system_properties.as_mut().unwrap().tag = Some(tag.into());
+    message
+}
+
+/// Receives `count` messages from `t` and forwards them to the dead-letter queue.
+async fn dead_letter(cluster: &Cluster, count: usize) {
+    let mut client = cluster.client(0).await;
+    let mut forwarded = 0;
+    while forwarded < count {
+        for message in receive(cluster, "t").await {
+            let system = message.system_properties.unwrap();
+            let request = v2::ForwardMessageToDeadLetterQueueRequest {
+                group: Some(resource("g")),
+                topic: Some(resource("t")),
+                receipt_handle: system.receipt_handle.unwrap(),
+                message_id: system.message_id,
+                delivery_attempt: 1,
+                max_delivery_attempts: 17,
+                ..Default::default()
+            };
+            let request = cluster::request(request, TEST_TIMEOUT);
+            let response =
+                client.forward_message_to_dead_letter_queue(request).await.unwrap().into_inner();
+            assert_eq!(code(&response.status), Code::Ok, "{response:?}");
+            forwarded += 1;
+        }
+    }
+}
+
+fn reset(to: To) -> wire::ResetOffsetRequest {
+    wire::ResetOffsetRequest {
+        group: "g".into(),
+        topic: "t".into(),
+        to: Some(to),
+        ..Default::default()
+    }
+}
+
+fn position(kind: Kind) -> To {
+    To::Position(wire::Start { kind: kind.into(), timestamp_ms: 0 })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_offset_reset_redelivers_or_skips_messages() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    send(&cluster, (0..4).map(|i| message("t", &format!("id-{i}"), "x")).collect()).await;
+    let first = receive(&cluster, "t").await;
+    assert_eq!(first.len(), 4);
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &first[..3]).await;
+
+    let dry = wire::ResetOffsetRequest { dry_run: true, ..reset(To::Offset(1)) };
+    let queues = admin.reset_offset(dry).await.unwrap().into_inner().queues;
+    let expected =
+        wire::ResetQueue { queue_id: 0, from_offset: 4, to_offset: 1, inflight_count: 1 };
+    assert_eq!(queues, [expected]);
+    assert!(receive(&cluster, "t").await.is_empty(), "a dry run changes nothing");
+
+    let done = admin.reset_offset(reset(To::Offset(1))).await.unwrap().into_inner();
+    assert_eq!(done.queues, queues);
+    let redelivered = receive(&cluster, "t").await;
+    assert_eq!(ids(&redelivered), ["id-1", "id-2", "id-3"]);
+
+    admin.reset_offset(reset(position(Kind::Last))).await.unwrap();
+    assert!(receive(&cluster, "t").await.is_empty());
+    admin.reset_offset(reset(position(Kind::First))).await.unwrap();
+    assert_eq!(receive(&cluster, "t").await.len(), 4);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_to_a_timestamp_resumes_at_the_message_stored_at_that_time() {
+    let cluster = start_with_one_queue().await;
+    send(&cluster, vec![message("t", "early", "x")]).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    send(&cluster, vec![message("t", "late", "x")]).await;
+    let received = receive(&cluster, "t").await;
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &received).await;
+    let late = received[1].system_properties.as_ref().unwrap().store_timestamp.unwrap();
+    let timestamp_ms = late.seconds as u64 * 1000 + late.nanos as u64 / 1_000_000;
+    let to = To::Position(wire::Start { kind: Kind::Timestamp.into(), timestamp_ms });
+    cluster.admin(0).await.reset_offset(reset(to)).await.unwrap();
+    assert_eq!(ids(&receive(&cluster, "t").await), ["late"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_offset_resets_are_rejected() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    let first = || position(Kind::First);
+    let unknown_topic = wire::ResetOffsetRequest { topic: "no".into(), ..reset(first()) };
+    let unknown_group = wire::ResetOffsetRequest { group: "no".into(), ..reset(first()) };
+    let unknown_queue = wire::ResetOffsetRequest { queue_id: Some(7), ..reset(first()) };
+    let no_target = wire::ResetOffsetRequest { to: None, ..reset(first()) };
+    for (request, expected) in [
+        (unknown_topic, Grpc::NotFound),
+        (unknown_group, Grpc::NotFound),
+        (unknown_queue, Grpc::NotFound),
+        (no_target, Grpc::InvalidArgument),
+        (reset(To::Offset(1)), Grpc::OutOfRange),
+    ] {
+        let status = admin.reset_offset(request).await.unwrap_err();
+        assert_eq!(status.code(), expected, "{status}");
+    }
+}
+
+fn all_dead_letters() -> wire::DeadLettersRequest {
+    wire::DeadLettersRequest { group: "g".into(), count: 100, ..Default::default() }
+}
+
+fn counts(response: &wire::DeadLettersResponse) -> (u64, u64, Option<u64>) {
+    (response.done_count, response.skipped_count, response.next_offset)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_redriven_page_by_page() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    let list = wire::ListDeadLettersRequest {};
+    assert!(admin.list_dead_letters(list).await.unwrap().into_inner().queues.is_empty());
+    let none = admin.redrive_dead_letters(all_dead_letters()).await.unwrap().into_inner();
+    assert_eq!(counts(&none), (0, 0, None));
+
+    send(&cluster, (0..3).map(|i| message("t", &format!("id-{i}"), "x")).collect()).await;
+    dead_letter(&cluster, 3).await;
+    let listed = admin.list_dead_letters(list).await.unwrap().into_inner().queues;
+    assert_eq!((listed.len(), listed[0].count), (1, 3));
+    assert!(listed[0].oldest_stored_ms <= listed[0].newest_stored_ms);
+
+    let dry = wire::DeadLettersRequest { dry_run: true, ..all_dead_letters() };
+    let preview = admin.redrive_dead_letters(dry).await.unwrap().into_inner();
+    assert_eq!(counts(&preview), (3, 0, None));
+    assert!(receive(&cluster, "t").await.is_empty(), "a dry run changes nothing");
+
+    let page = wire::DeadLettersRequest { count: 2, ..all_dead_letters() };
+    let one = admin.redrive_dead_letters(page.clone()).await.unwrap().into_inner();
+    assert_eq!(counts(&one), (2, 0, Some(2)));
+    assert_eq!(ids(&receive(&cluster, "t").await), ["id-0", "id-1"]);
+    // Repeating the request redrives the rest, because redriven messages have been removed.
+    let again = admin.redrive_dead_letters(page).await.unwrap().into_inner();
+    assert_eq!(counts(&again), (1, 0, None));
+    assert_eq!(ids(&receive(&cluster, "t").await), ["id-2"]);
+    assert!(admin.list_dead_letters(list).await.unwrap().into_inner().queues.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_selected_by_topic_and_filter() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    send(
+        &cluster,
+        vec![tagged("t", "a", "red"), tagged("t", "b", "blue"), tagged("t", "c", "red")],
+    )
+    .await;
+    dead_letter(&cluster, 3).await;
+    let filter = |tags: &str| {
+        Some(v2::FilterExpression {
+            r#type: v2::FilterType::Tag.into(),
+            expression: tags.to_owned(),
+        })
+    };
+    let other_topic = wire::DeadLettersRequest { topic: "other".into(), ..all_dead_letters() };
+    let response = admin.purge_dead_letters(other_topic).await.unwrap().into_inner();
+    assert_eq!(counts(&response), (0, 3, None));
+    let red = wire::DeadLettersRequest { filter: filter("red"), ..all_dead_letters() };
+    let response = admin.purge_dead_letters(red).await.unwrap().into_inner();
+    assert_eq!(counts(&response), (2, 1, None));
+    let already_purged =
+        wire::DeadLettersRequest { to_offset: Some(1), count: 1, ..all_dead_letters() };
+    let response = admin.purge_dead_letters(already_purged).await.unwrap().into_inner();
+    assert_eq!(counts(&response), (0, 0, None), "no message beyond `to_offset` is purged");
+    let peek = wire::PeekMessagesRequest { topic: "%DLQ%g".into(), count: 2, ..Default::default() };
+    let remaining = admin.peek_messages(peek).await.unwrap().into_inner().messages;
+    assert_eq!(ids(&remaining), ["b"]);
+    let bad = wire::DeadLettersRequest { filter: filter("||"), ..all_dead_letters() };
+    let status = admin.purge_dead_letters(bad).await.unwrap_err();
+    assert_eq!(status.code(), Grpc::InvalidArgument, "{status}");
+    let unknown_group = wire::DeadLettersRequest { group: "no".into(), ..all_dead_letters() };
+    let status = admin.redrive_dead_letters(unknown_group).await.unwrap_err();
+    assert_eq!(status.code(), Grpc::NotFound, "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_of_a_deleted_topic_can_be_purged_but_not_redriven() {
+    let cluster = start_with_one_queue().await;
+    let mut admin = cluster.admin(0).await;
+    send(&cluster, vec![message("t", "id", "x")]).await;
+    dead_letter(&cluster, 1).await;
+    admin.delete_topic(wire::DeleteTopicRequest { name: "t".into() }).await.unwrap();
+    let response = admin.redrive_dead_letters(all_dead_letters()).await.unwrap().into_inner();
+    assert_eq!(counts(&response), (0, 1, None));
+    let response = admin.purge_dead_letters(all_dead_letters()).await.unwrap().into_inner();
+    assert_eq!(counts(&response), (1, 0, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumer_lag_reports_counts_by_state_and_an_age() {
+    let cluster = start_with_one_queue().await;
+    send(&cluster, (0..40).map(|i| message("t", &format!("id-{i}"), "x")).collect()).await;
+    let received = receive(&cluster, "t").await;
+    assert_eq!(received.len(), 32);
+    cluster::ack(&mut cluster.client(0).await, "t", "g", &received[..30]).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let describe = wire::DescribeGroupRequest { name: "g".into(), this_node: false };
+    let described = cluster.admin(0).await.describe_group(describe).await.unwrap().into_inner();
+    let [queue] = &described.progress[..] else { panic!("{described:?}") };
+    assert_eq!((queue.ready_count, queue.inflight_count), (8, 2));
+    assert_eq!((queue.retry_count, queue.held_count), (0, 0));
+    assert!((100..30_000).contains(&queue.lag_ms), "{queue:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_and_groups_keep_their_creation_settings() {
+    let cluster = Cluster::start(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let mut admin = cluster.admin(follower).await;
+    let mixed = vec![MessageType::Delay.into(), MessageType::Fifo.into()];
+    let topic =
+        wire::CreateTopicRequest { name: "t".into(), message_types: mixed, ..Default::default() };
+    let created = admin.create_topic(topic).await.unwrap().into_inner();
+    let kinds = [i32::from(MessageType::Fifo), MessageType::Delay.into()];
+    assert_eq!(created.message_types, kinds);
+    let group = wire::CreateGroupRequest {
+        name: "g".into(),
+        fifo: true,
+        start: Some(wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 }),
+        backoff: Some(wire::Backoff { delays_ms: vec![1_000, 5_000], ..Default::default() }),
+        ..Default::default()
+    };
+    let created = admin.create_group(group.clone()).await.unwrap().into_inner();
+    assert_eq!(
+        (created.fifo, created.start, &created.backoff),
+        (true, group.start, &group.backoff)
+    );
+    let describe = wire::DescribeGroupRequest { name: "g".into(), this_node: false };
+    let described = admin.describe_group(describe).await.unwrap().into_inner();
+    assert_eq!(described.group, Some(created));
+    let none = wire::ListTransactionsRequest::default();
+    let listed = admin.list_transactions(none).await.unwrap().into_inner();
+    assert_eq!((listed.total_count, listed.transactions.len()), (0, 0));
+}

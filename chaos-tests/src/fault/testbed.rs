@@ -1,0 +1,166 @@
+//! The testbed: a cluster and the disks, clocks and network into which faults are injected.
+
+use std::sync::Arc;
+
+use anyhow::Context;
+use rand::SeedableRng;
+use rand_chacha::ChaCha8Rng;
+use serde_json::{Value, json};
+
+use super::Effect;
+use crate::cluster::Cluster;
+use crate::disk::shim::Shim;
+use crate::disk::volume::Volume;
+use crate::drill::{Drill, Options, Requirement, Step};
+use crate::history::{Action, FaultStage, Recorder};
+use crate::load::Surge;
+use crate::net::Proxy;
+use crate::site::ServerSite;
+
+/// Large enough for a drill, and small enough to fill.
+const VOLUME_BYTES: u64 = 512 << 20;
+
+/// A running cluster and the infrastructure that injects faults into it.
+pub struct Testbed {
+    // The field order is the drop order: processes stop before their disks and network go away.
+    /// The server processes.
+    pub cluster: Cluster,
+    /// The shim of each broker. Empty unless the drill requires shims.
+    pub shims: Vec<Shim>,
+    /// The volume of each broker. Empty unless the drill requires volumes.
+    pub volumes: Vec<Volume>,
+    /// The proxied network, if the drill requires it. Each host has the name of its server.
+    pub network: Option<Proxy>,
+    /// The switch that turns the [`crate::load::Flood`] workload on and off.
+    pub surge: Arc<Surge>,
+    /// The only source of randomness for faults.
+    pub random: ChaCha8Rng,
+    recorder: Recorder,
+    /// The fault in progress.
+    current_fault: FaultRecord,
+}
+
+/// The description of a fault that is recorded in the history.
+#[derive(Default)]
+struct FaultRecord {
+    name: String,
+    /// The affected nodes or links.
+    targets: Vec<String>,
+    parameters: Value,
+}
+
+impl Testbed {
+    /// Sets up the network, volumes and shims that the drill requires, and starts its cluster.
+    ///
+    /// # Errors
+    /// Fails if the machine lacks a required capability or a server does not become ready.
+    pub async fn start(
+        drill: &Drill,
+        options: &Options,
+        recorder: Recorder,
+    ) -> anyhow::Result<Self> {
+        let directory = &options.directory;
+        let size = drill.size;
+        let brokers: Vec<String> = (1..=size.brokers).map(|id| format!("broker-{id}")).collect();
+        let name_servers = (1..=size.name_servers).map(|number| format!("namesrv-{number}"));
+        let hosts: Vec<String> = name_servers.chain(brokers.iter().cloned()).collect();
+        let needs = |need| drill.needs.contains(&need);
+
+        let network = if needs(Requirement::Network) {
+            let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
+            Some(Proxy::start(&hosts, options.seed)?)
+        } else {
+            None
+        };
+        let mut volumes = Vec::new();
+        let mut shims = Vec::new();
+        for broker in &brokers {
+            if needs(Requirement::Volumes) {
+                volumes.push(Volume::create(directory, &format!("{broker}.disk"), VOLUME_BYTES)?);
+            }
+            if needs(Requirement::Shim) {
+                shims.push(Shim::create()?);
+            }
+        }
+
+        let site_for = |host: &str| {
+            let mut site = ServerSite::loopback(directory, host);
+            site.proxy = network.as_ref().map(|network| network.host_proxy(host));
+            if let Some(number) = brokers.iter().position(|broker| broker == host) {
+                site.environment.clone_from(&options.environment);
+                if let Some(volume) = volumes.get(number) {
+                    site.data_directory = volume.path().join("data");
+                }
+                if let Some(shim) = shims.get(number) {
+                    site.environment.extend(shim.environment());
+                }
+            }
+            site
+        };
+        let cluster = Cluster::start_at(directory, size, drill.broker_options, site_for).await?;
+        let random = ChaCha8Rng::seed_from_u64(options.seed.rotate_left(32));
+        let (surge, current_fault) = (Arc::default(), FaultRecord::default());
+        Ok(Self { cluster, shims, volumes, network, surge, random, recorder, current_fault })
+    }
+
+    /// Injects the fault of `step`, and records its start, end and effect in the history.
+    pub async fn inject(&mut self, step: &Step) -> anyhow::Result<()> {
+        let name = step.fault.name();
+        self.current_fault = FaultRecord { name: name.clone(), ..FaultRecord::default() };
+        // Boxed because some faults have large futures.
+        let result = Box::pin(step.fault.inject(self, step.duration)).await;
+        let effect = result.with_context(|| format!("fault {name} failed"))?;
+        if step.wait_for_catch_up {
+            self.cluster.wait_for_all_caught_up().await?;
+        }
+        self.record(FaultStage::End, Some(effect));
+        Ok(())
+    }
+
+    /// Records that the current fault starts on `brokers`.
+    pub(super) fn record_start(&mut self, brokers: impl IntoIterator<Item = usize>) {
+        let name = |broker| self.cluster.name(broker).to_owned();
+        let names = brokers.into_iter().map(name).collect();
+        self.record_start_with(names, json!({}));
+    }
+
+    /// Records that the current fault starts on the named nodes or links, with `parameters`.
+    pub(super) fn record_start_with(&mut self, targets: Vec<String>, parameters: Value) {
+        (self.current_fault.targets, self.current_fault.parameters) = (targets, parameters);
+        self.record(FaultStage::Begin, None);
+    }
+
+    fn record(&self, stage: FaultStage, effect: Option<Effect>) {
+        let (bit, evidence) = effect.map(|effect| (effect.observed, effect.evidence)).unzip();
+        let FaultRecord { name, targets, parameters } = &self.current_fault;
+        let (name, targets, parameters) = (name.clone(), targets.clone(), parameters.clone());
+        let fault = Action::Fault { name, targets, stage, bit, evidence, parameters };
+        self.recorder.observe(fault, None);
+    }
+
+    /// Clears all remaining faults and restarts every server that is down.
+    pub async fn heal(&mut self) -> anyhow::Result<()> {
+        self.surge.set(false);
+        if let Some(network) = &self.network {
+            network.links().heal();
+        }
+        for shim in &mut self.shims {
+            shim.reset()?;
+        }
+        for volume in &self.volumes {
+            volume.release()?;
+        }
+        for broker in 0..self.cluster.size() {
+            self.cluster.try_reap(broker)?;
+            if !self.cluster.is_up(broker) {
+                self.cluster.restart(broker)?;
+            }
+        }
+        for number in 0..self.cluster.name_server_count() {
+            if !self.cluster.is_name_server_up(number) {
+                self.cluster.restart_name_server(number)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,43 @@
+//! The address, data directory and environment of a server process.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use crate::net::HostProxy;
+
+/// The environment in which one server runs.
+#[derive(Clone, Debug)]
+pub struct ServerSite {
+    /// The address that the server listens on and advertises. It is unique, so all servers can use
+    /// the same port numbers.
+    pub host: Ipv4Addr,
+    /// Additional environment variables for the server process.
+    pub environment: Vec<(String, String)>,
+    /// The data directory of the server.
+    pub data_directory: PathBuf,
+    /// The proxies through which other hosts reach the server, or `None` for direct connections.
+    pub proxy: Option<HostProxy>,
+}
+
+impl ServerSite {
+    /// Returns a site with a unique address in 127.0.0.0/8 and the data directory `directory/name`.
+    pub fn loopback(directory: &Path, name: &str) -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        // The process ID separates concurrent test processes. The last octet is never 255, which
+        // avoids the broadcast address.
+        let number =
+            ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Ordering::Relaxed) % 255);
+        Self {
+            host: Ipv4Addr::from(127 << 24 | 3 << 22 | number),
+            environment: Vec::new(),
+            data_directory: directory.join(name),
+            proxy: None,
+        }
+    }
+
+    /// Returns the port that other hosts connect to in order to reach the listening port `port`.
+    pub(crate) fn public_port(&self, port: u16) -> anyhow::Result<u16> {
+        self.proxy.as_ref().map_or(Ok(port), |front| front.open(self.host, port))
+    }
+}

@@ -1,0 +1,880 @@
+//! The checks of `raftmq doctor`: pure functions that derive findings from observations of a
+//! cluster.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use raftmq_listener::is_loopback;
+use raftmq_proto::names;
+use raftmq_proto::raftmq::ClusterStatusResponse;
+use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::MemberStatus;
+use raftmq_proto::raftmq::NodeStatusResponse;
+use raftmq_proto::raftmq::RouteTopic;
+use raftmq_proto::route::broker_group_of;
+use raftmq_proto::route::is_ordered;
+use serde::Serialize;
+
+use crate::commands::cluster;
+use crate::commands::host;
+use crate::exit;
+use crate::output;
+
+/// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
+const CLOCK_TOLERANCE_MS: u64 = 2_000;
+/// Certificates that expire within this time are reported. Matches the `RaftmqCertificateExpires`
+/// alert.
+const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
+
+/// The state of a cluster as observed from this machine.
+#[derive(Debug, Default)]
+pub struct Observations {
+    pub endpoints: Vec<Endpoint>,
+    /// Broker groups that have stopped sending heartbeats to at least one name server.
+    pub expired_broker_groups: BTreeSet<String>,
+    pub advertised: Vec<AdvertisedAddress>,
+    /// The status of each broker group as its nodes report it. Empty if no admin port is reachable.
+    pub broker_groups: Vec<ClusterStatusResponse>,
+    /// Descriptions of the nodes that would fail to restart.
+    pub restart_problems: Vec<String>,
+    /// Data read from the client ports of servers for which no admin port reported a status.
+    pub servers: Vec<ServerInfo>,
+    /// The local time just before the servers' clocks were queried, as Unix time in milliseconds.
+    pub requested_ms: u64,
+    /// The local time just after the servers' clocks were queried, as Unix time in milliseconds.
+    pub responded_ms: u64,
+}
+
+/// A bootstrap address from `--endpoint`, with the result of probing it.
+#[derive(Debug)]
+pub struct Endpoint {
+    pub address: String,
+    /// The routes that a name server knows, `None` if the server is a broker, or the error if it is
+    /// unreachable.
+    pub response: Result<Option<Vec<GroupRoute>>, String>,
+}
+
+/// An address that a broker advertises to clients.
+#[derive(Debug)]
+pub struct AdvertisedAddress {
+    pub broker: String,
+    pub address: String,
+    /// Whether the address serves remoting (RocketMQ 4) clients.
+    pub is_remoting: bool,
+    /// The probe error, or `None` if the address is reachable.
+    pub error: Option<String>,
+}
+
+/// Information that a client port reveals without authentication.
+#[derive(Debug)]
+pub struct ServerInfo {
+    pub address: String,
+    /// The certificate's expiry as Unix time in milliseconds, or `None` if the port does not use
+    /// TLS.
+    pub certificate_expiry_ms: Option<u64>,
+    /// The server's clock as Unix time in milliseconds, accurate to half a second.
+    pub clock_ms: Option<u64>,
+}
+
+/// A problem (`wrong`) and its remedy (`fix`).
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Finding {
+    pub wrong: String,
+    pub fix: String,
+}
+
+fn finding(problem: impl Into<String>, fix: impl Into<String>) -> Finding {
+    Finding { wrong: problem.into(), fix: fix.into() }
+}
+
+/// Builds a finding for an unreachable address. For a certificate error, a certificate hint
+/// replaces `fix`.
+fn unreachable_finding(problem: &str, cause: &str, fix: &str) -> Finding {
+    finding(format!("{problem}: {cause}"), exit::certificate_hint_or(cause, fix))
+}
+
+pub fn diagnose(observations: &Observations) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for broker_group in &observations.broker_groups {
+        findings.extend(check_members(broker_group));
+        findings.extend(check_uniformity(broker_group));
+        findings.extend(check_disks(broker_group));
+        findings.extend(check_certificates(broker_group, observations.responded_ms));
+    }
+    findings.extend(check_client_port_certificates(observations));
+    findings.extend(check_group_versions(&observations.broker_groups));
+    let restarts = observations.restart_problems.iter();
+    findings.extend(restarts.map(|problem| finding(problem, "fix this before the node restarts")));
+    findings.extend(check_clocks(observations));
+    findings.extend(check_endpoints(observations));
+    findings.extend(check_ordered_topics(observations));
+    findings.extend(check_shared_name_servers(observations));
+    findings.extend(check_addresses(observations));
+    findings
+}
+
+fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if cluster::leader(broker_group).is_none() {
+        let fix = "start the unreachable nodes, or repair the network between the nodes";
+        findings.push(finding(cluster::no_leader_text(broker_group), fix));
+    }
+    for member in &broker_group.members {
+        let (node_id, name) = (member.node_id, &member.broker_name);
+        let problem = member.status.as_ref().map_or("", |status| &status.trouble);
+        if !member.unreachable.is_empty() {
+            let (peer, cause) = (&member.peer_address, &member.unreachable);
+            let fix = format!(
+                "start the node; if its machine is lost, start a new node and run \
+                 `raftmq cluster replace-node {node_id} HOST:PORT --broker-group {}`",
+                names::shell_quote(&broker_group.group)
+            );
+            let problem = format!("{name} is unreachable from its peers at {peer}");
+            findings.push(unreachable_finding(&problem, cause, &fix));
+        } else if !problem.is_empty() {
+            let fix =
+                "see the node's log for details; `raftmq cluster status` shows when it recovers";
+            findings.push(finding(format!("{name} reports: {problem}"), fix));
+        } else if let Some(reason) = not_ready_reason(member)
+            && cluster::leader(broker_group).is_some()
+        {
+            let fix = "if this persists, the node's disk or CPU is too slow (`raftmq why slow`), \
+                       or a firewall blocks the leader from its peer port";
+            findings.push(finding(format!("{name} is falling behind: {reason}"), fix));
+        }
+    }
+    findings
+}
+
+/// Returns the reason why a voter is not ready to become the leader, if there is one.
+fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
+    let status = member.status.as_ref().filter(|status| status.membership == "voter")?;
+    Some(&*status.not_ready).filter(|reason| !reason.is_empty())
+}
+
+/// Reports versions, feature levels and settings that differ between the nodes of a broker group.
+fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let versions = cluster::statuses(broker_group).map(|status| (status.node_id, &*status.version));
+    if let Some(versions) = by_value(versions) {
+        let problem =
+            format!("nodes of {} have different versions: {versions}", broker_group.group);
+        let fix = "finish the rolling upgrade, or roll it back";
+        findings.push(finding(problem, fix));
+    }
+    let levels: Vec<(u64, String)> = cluster::statuses(broker_group)
+        .map(|status| (status.node_id, status.feature_level.to_string()))
+        .collect();
+    let levels = by_value(levels.iter().map(|(node_id, level)| (*node_id, level.as_str())));
+    // A version mismatch already explains different feature levels.
+    if let Some(levels) = levels.filter(|_| findings.is_empty()) {
+        findings.push(finding(
+            format!("feature_level differs between the nodes of {}: {levels}", broker_group.group),
+            "once you no longer need to roll back, remove feature_level from the node's \
+             configuration and restart it (docs/upgrades.md)",
+        ));
+    }
+    let keys: BTreeSet<&String> =
+        cluster::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
+    for key in keys {
+        // During an upgrade, some nodes may not have this setting.
+        let values = cluster::statuses(broker_group)
+            .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
+        if let Some(values) = by_value(values) {
+            findings.push(finding(
+                format!("{key} differs between the nodes of {}: {values}", broker_group.group),
+                format!("set {key} to the same value on all nodes, and restart them one at a time"),
+            ));
+        }
+    }
+    findings
+}
+
+/// Reports broker groups that an upgrade skipped. Settings are not compared across broker groups,
+/// because they may differ on purpose, as their disks do.
+fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Finding> {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for broker_group in broker_groups {
+        let versions: BTreeSet<&str> =
+            cluster::statuses(broker_group).map(|status| status.version.as_str()).collect();
+        // Mixed versions within one broker group are reported by `check_uniformity`.
+        if let (1, Some(&version)) = (versions.len(), versions.first()) {
+            names.entry(version).or_default().push(broker_group.group.as_str());
+        }
+    }
+    let texts: Vec<String> =
+        names.iter().map(|(version, names)| format!("{version} in {}", names.join(", "))).collect();
+    (texts.len() > 1).then(|| {
+        finding(
+            format!("broker groups have different versions: {}", texts.join("; ")),
+            "finish the upgrade in every broker group, or roll it back",
+        )
+    })
+}
+
+/// Groups nodes by value, as in `a at node 1, 2; b at node 3`. Returns `None` if all values are
+/// equal.
+fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> {
+    let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for (node_id, value) in values {
+        nodes.entry(value).or_default().push(node_id.to_string());
+    }
+    let texts = nodes.iter().map(|(value, nodes)| {
+        let value = if value.is_empty() { "nothing" } else { *value };
+        format!("{value} at node {}", nodes.join(", "))
+    });
+    (nodes.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
+}
+
+/// Returns each server's name and clock reading. Readings from client ports are less precise, so
+/// they are used only if no admin port is reachable.
+fn clock_readings(observations: &Observations) -> Vec<(String, u64)> {
+    if observations.broker_groups.is_empty() {
+        let reading = |server: &ServerInfo| {
+            Some((format!("the server at {}", server.address), server.clock_ms?))
+        };
+        return observations.servers.iter().filter_map(reading).collect();
+    }
+    let mut readings = Vec::new();
+    for broker_group in &observations.broker_groups {
+        for status in cluster::statuses(broker_group) {
+            let name = format!("node {} of {}", status.node_id, broker_group.group);
+            readings.push((name, status.clock_ms));
+        }
+    }
+    readings
+}
+
+/// Reports clock skew. Each server read its clock between `requested_ms` and `responded_ms`.
+fn check_clocks(observations: &Observations) -> Vec<Finding> {
+    let (requested_ms, responded_ms) = (observations.requested_ms, observations.responded_ms);
+    let clocks = clock_readings(observations);
+    let ahead_ms = |clock_ms: u64| clock_ms.saturating_sub(responded_ms);
+    let behind_ms = |clock_ms: u64| requested_ms.saturating_sub(clock_ms);
+    let is_skewed = |ms: u64| ms > CLOCK_TOLERANCE_MS;
+    let first = clocks.first().map_or(0, |(_, ms)| *ms);
+    let tolerance_ms = CLOCK_TOLERANCE_MS + responded_ms.saturating_sub(requested_ms);
+    let agree = clocks.iter().all(|(_, ms)| ms.abs_diff(first) <= tolerance_ms);
+    if clocks.len() > 1 && agree {
+        let off_ms = clocks.iter().map(|(_, ms)| ahead_ms(*ms).max(behind_ms(*ms))).min();
+        let local_finding = |ms| {
+            finding(
+                format!(
+                    "the clock of this machine is {} off; all nodes agree with each other",
+                    output::duration_ms(ms)
+                ),
+                "synchronize it with NTP (`timedatectl`); delayed messages are delivered by the \
+                 brokers' clocks",
+            )
+        };
+        return off_ms.filter(|ms| is_skewed(*ms)).map(local_finding).into_iter().collect();
+    }
+    let check_node = |(name, clock_ms): &(String, u64)| {
+        let off = match (ahead_ms(*clock_ms), behind_ms(*clock_ms)) {
+            (ms, _) if is_skewed(ms) => format!("{} ahead of", output::duration_ms(ms)),
+            (_, ms) if is_skewed(ms) => format!("{} behind", output::duration_ms(ms)),
+            _ => return None,
+        };
+        Some(finding(
+            format!("the clock of {name} is {off} this machine's clock"),
+            "synchronize the incorrect clock with NTP (`timedatectl`), and restart the node if it \
+             was off by minutes",
+        ))
+    };
+    clocks.iter().filter_map(check_node).collect()
+}
+
+fn check_disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
+    let check_member = |member: &MemberStatus| {
+        let (status, reserve) = (member.status.as_ref()?, member.disk_reserve_bytes);
+        // The broker accepts sends again only once free space exceeds the reserve by 25%.
+        (status.disk_free_bytes < reserve + reserve / 4).then(|| {
+            finding(
+                format!(
+                    "the disk of {} ({}) is nearly full: {} free, and sends are rejected below {}",
+                    member.broker_name,
+                    status.data_dir,
+                    output::bytes(status.disk_free_bytes),
+                    output::bytes(reserve)
+                ),
+                "let consumers catch up, delete unused topics and groups, or enlarge the disk",
+            )
+        })
+    };
+    broker_group.members.iter().filter_map(check_member).collect()
+}
+
+fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<Finding> {
+    let check_node = |status: &NodeStatusResponse| {
+        let expiry_ms = status.certificate_ends_ms;
+        // 0 means that the node has no certificate file.
+        (expiry_ms > 0 && expiry_ms < now_ms + EXPIRY_WARNING_MS).then(|| {
+            finding(
+                format!(
+                    "the certificate in {} of node {} of {} expires at {}",
+                    status.certificate,
+                    status.node_id,
+                    broker_group.group,
+                    output::time_ms(expiry_ms)
+                ),
+                "replace the certificate and its key; the node reloads them within a minute \
+                 (docs/security.md)",
+            )
+        })
+    };
+    cluster::statuses(broker_group).filter_map(check_node).collect()
+}
+
+fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
+    let check_server = |server: &ServerInfo| {
+        let expiry_ms = server.certificate_expiry_ms?;
+        let verb = if expiry_ms < observations.responded_ms { "expired" } else { "expires" };
+        (expiry_ms < observations.responded_ms + EXPIRY_WARNING_MS).then(|| {
+            finding(
+                format!(
+                    "the certificate of the server at {} {verb} at {}",
+                    server.address,
+                    output::time_ms(expiry_ms)
+                ),
+                "replace the certificate and its key; the server reloads them within a minute \
+                 (docs/security.md)",
+            )
+        })
+    };
+    observations.servers.iter().filter_map(check_server).collect()
+}
+
+fn check_endpoints(observations: &Observations) -> Vec<Finding> {
+    // A leaderless broker group is expected to be absent from routes.
+    let with_leader =
+        observations.broker_groups.iter().filter(|group| cluster::leader(group).is_some());
+    let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.group).collect();
+    let responses =
+        observations.endpoints.iter().filter_map(|endpoint| endpoint.response.as_ref().ok());
+    known.extend(responses.flatten().flatten().map(|route| &*route.group));
+    let mut findings = Vec::new();
+    for broker_group in &observations.expired_broker_groups {
+        let has_status =
+            observations.broker_groups.iter().any(|status| status.group == *broker_group);
+        if !has_status && !known.contains(&**broker_group) {
+            findings.push(finding(
+                format!(
+                    "broker group {broker_group} has no leader: name servers no longer receive its \
+                     heartbeats"
+                ),
+                "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
+                 port of one of them",
+            ));
+        }
+    }
+    for Endpoint { address, response: answer } in &observations.endpoints {
+        match answer {
+            Err(cause) => findings.push(unreachable_finding(
+                &format!("no name server or broker is reachable at {address}"),
+                cause,
+                "start it, or give clients a different endpoint; if it requires TLS, set \
+                 RAFTMQ_TLS_CA",
+            )),
+            Ok(None) => {}
+            Ok(Some(routes)) => {
+                let lacks =
+                    |broker_group: &&str| !routes.iter().any(|route| route.group == **broker_group);
+                let missing: Vec<&str> = known.iter().copied().filter(lacks).collect();
+                let problem = match (routes.is_empty(), missing.is_empty()) {
+                    (true, _) => format!("name server {address} knows no broker group"),
+                    (false, true) => continue,
+                    (false, false) => {
+                        format!("name server {address} does not know {}", missing.join(", "))
+                    }
+                };
+                let fix =
+                    "add it to `name_servers` on every broker, and make sure they can reach it";
+                findings.push(finding(problem, fix));
+            }
+        }
+    }
+    findings
+}
+
+/// Reports ordered topics that exist in several broker groups. This happens if a topic is created
+/// again while its broker group is down and the name servers have restarted.
+fn check_ordered_topics(observations: &Observations) -> Vec<Finding> {
+    let responses =
+        observations.endpoints.iter().filter_map(|endpoint| endpoint.response.as_ref().ok());
+    let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
+    // Topics move off a draining broker group, so a temporary duplicate is expected.
+    for route in responses.flatten().flatten().filter(|route| !route.is_draining) {
+        let ordered = |topic: &&RouteTopic| {
+            is_ordered(&topic.message_types, topic.compacted)
+                && names::validate_new_topic(&topic.name).is_ok()
+        };
+        for topic in route.topics.iter().filter(ordered) {
+            broker_groups.entry((&route.cluster, &topic.name)).or_default().insert(&route.group);
+        }
+    }
+    broker_groups.retain(|_, broker_groups| broker_groups.len() > 1);
+    let duplicates = broker_groups.into_iter().map(|((_, topic), broker_groups)| {
+        let broker_groups = Vec::from_iter(broker_groups).join(" and ");
+        finding(
+            format!("topic {topic} exists in {broker_groups}, so its messages are not ordered"),
+            format!(
+                "let consumers catch up, then delete the topic from all but one broker group: \
+                 `raftmq topic delete {} --broker-group NAME`",
+                names::shell_quote(topic)
+            ),
+        )
+    });
+    duplicates.collect()
+}
+
+/// Reports clusters that share a name server and a topic name. Clients cannot distinguish such
+/// topics.
+fn check_shared_name_servers(observations: &Observations) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for Endpoint { address, response: answer } in &observations.endpoints {
+        let mut clusters: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for route in answer.iter().flatten().flatten() {
+            let topics =
+                route.topics.iter().filter(|topic| names::validate_new_topic(&topic.name).is_ok());
+            for topic in topics {
+                clusters.entry(&topic.name).or_default().insert(&route.cluster);
+            }
+        }
+        clusters.retain(|_, clusters| clusters.len() > 1);
+        // Report only the first topic, because there may be many.
+        if let Some((topic, clusters)) = clusters.first_key_value() {
+            let clusters = Vec::from_iter(clusters.iter().copied()).join(" and ");
+            findings.push(finding(
+                format!(
+                    "name server {address} serves the clusters {clusters}, and each has a topic \
+                     {topic}: clients send to all of them"
+                ),
+                "use separate name servers or distinct topic names for each cluster",
+            ));
+        }
+    }
+    findings
+}
+
+fn check_addresses(observations: &Observations) -> Vec<Finding> {
+    let down = unreachable_brokers(observations);
+    let loopback = loopback_brokers(observations);
+    let mut findings = Vec::new();
+    let mut brokers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for advertised in &observations.advertised {
+        let AdvertisedAddress { broker, address, is_remoting: is_classic, error: silent } =
+            advertised;
+        brokers.entry(address).or_default().push(broker);
+        if loopback.contains(&**broker) {
+            if !is_classic {
+                findings.push(finding(
+                    format!("{broker} advertises the loopback address {address} to clients"),
+                    "set client_advertise on that node to an address that clients can reach",
+                ));
+            }
+            continue;
+        }
+        if let Some(cause) = silent
+            && !down.contains(&**broker)
+        {
+            let (clients, key) = match is_classic {
+                true => ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port"),
+                false => ("clients", "client_advertise"),
+            };
+            let fix = format!(
+                "start that node; if it is running, set its {key} to an address that clients can \
+                 reach, or open the port"
+            );
+            let problem = format!("{broker} directs {clients} to {address}, which is unreachable");
+            findings.push(unreachable_finding(&problem, cause, &fix));
+        }
+    }
+    brokers.retain(|address, brokers| {
+        brokers.len() > 1 && !is_load_balancer(observations, address, brokers)
+    });
+    for (address, brokers) in brokers {
+        findings.push(finding(
+            format!("{} advertise the same address to clients, {address}", brokers.join(" and ")),
+            "set client_advertise to a distinct address on each node",
+        ));
+    }
+    findings
+}
+
+/// Returns whether `address` appears to be a load balancer: exactly the nodes of one broker group
+/// advertise it, and its host is not one of those nodes.
+fn is_load_balancer(observations: &Observations, address: &str, brokers: &[&str]) -> bool {
+    let broker_group = brokers.first().map(|broker| broker_group_of(broker));
+    let is_in_broker_group = |broker: &str| Some(broker_group_of(broker)) == broker_group;
+    let mut all = observations.advertised.iter().map(|advertised| &*advertised.broker);
+    let mut members = observations.broker_groups.iter().flat_map(|group| &group.members);
+    all.all(|broker| is_in_broker_group(broker) == brokers.contains(&broker))
+        && !members.any(|member| {
+            is_in_broker_group(&member.broker_name) && host(&member.peer_address) == host(address)
+        })
+}
+
+/// Returns the brokers that their peers cannot reach. A separate finding reports them.
+fn unreachable_brokers(observations: &Observations) -> BTreeSet<&str> {
+    let members = observations.broker_groups.iter().flat_map(|group| &group.members);
+    let members = members.filter(|member| !member.unreachable.is_empty());
+    members.map(|member| &*member.broker_name).collect()
+}
+
+/// Returns the brokers that advertise a loopback address to clients although their peer address is
+/// not a loopback address.
+fn loopback_brokers(observations: &Observations) -> BTreeSet<&str> {
+    let members = observations.broker_groups.iter().flat_map(|group| &group.members);
+    let misconfigured = members.filter(|member| {
+        let status = member.status.as_ref();
+        let client = status.map_or("", |status| &status.client_address);
+        is_loopback(client) && !is_loopback(&member.peer_address)
+    });
+    misconfigured.map(|member| &*member.broker_name).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::v2::MessageType;
+
+    use super::*;
+
+    const NOW_MS: u64 = 1_770_000_000_000;
+
+    /// Returns observations recorded from three healthy nodes.
+    fn healthy() -> Observations {
+        let member = |node_id: u64| MemberStatus {
+            node_id,
+            broker_name: format!("broker-a-{node_id}"),
+            peer_address: format!("10.0.0.{node_id}:8082"),
+            disk_reserve_bytes: 2 << 30,
+            status: Some(NodeStatusResponse {
+                node_id,
+                role: if node_id == 2 { "leader" } else { "follower" }.to_owned(),
+                version: "0.3.0".to_owned(),
+                client_address: format!("10.0.0.{node_id}:8081"),
+                clock_ms: NOW_MS + 10 * node_id,
+                disk_free_bytes: 80 << 30,
+                disk_total_bytes: 100 << 30,
+                settings: [("retention_ms".to_owned(), "1000".to_owned())].into(),
+                ..NodeStatusResponse::default()
+            }),
+            ..MemberStatus::default()
+        };
+        let advertised = |node_id: u64| AdvertisedAddress {
+            broker: format!("broker-a-{node_id}"),
+            address: format!("10.0.0.{node_id}:8081"),
+            is_remoting: false,
+            error: None,
+        };
+        let route = GroupRoute { group: "broker-a".to_owned(), ..GroupRoute::default() };
+        Observations {
+            endpoints: vec![Endpoint {
+                address: "ns:8081".to_owned(),
+                response: Ok(Some(vec![route])),
+            }],
+            expired_broker_groups: BTreeSet::new(),
+            advertised: (1..=3).map(advertised).collect(),
+            broker_groups: vec![ClusterStatusResponse {
+                group: "broker-a".to_owned(),
+                members: (1..=3).map(member).collect(),
+                voter_count: 3,
+                ..ClusterStatusResponse::default()
+            }],
+            restart_problems: Vec::new(),
+            servers: Vec::new(),
+            requested_ms: NOW_MS,
+            responded_ms: NOW_MS + 50,
+        }
+    }
+
+    fn status(observations: &mut Observations, node_id: usize) -> &mut NodeStatusResponse {
+        observations.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
+    }
+
+    /// Returns the problems found after applying `change` to the healthy observations.
+    fn problems_after(change: impl Fn(&mut Observations)) -> Vec<String> {
+        let mut observations = healthy();
+        change(&mut observations);
+        diagnose(&observations).into_iter().map(|finding| finding.wrong).collect()
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_findings() {
+        assert_eq!(diagnose(&healthy()), []);
+    }
+
+    #[test]
+    fn unreachable_node_is_reported_once() {
+        let problems = problems_after(|observations| {
+            let member = &mut observations.broker_groups[0].members[2];
+            (member.status, member.unreachable) = (None, "connection refused".to_owned());
+            observations.advertised[2].error = Some("connection refused".to_owned());
+        });
+        let expected =
+            "broker-a-3 is unreachable from its peers at 10.0.0.3:8082: connection refused";
+        assert_eq!(problems, [expected]);
+        let mut observations = healthy();
+        observations.broker_groups[0].members[2].unreachable = "connection refused".to_owned();
+        // The command must name the broker group, because another group may also have a node 3.
+        let fix = &diagnose(&observations)[0].fix;
+        assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
+    }
+
+    #[test]
+    fn lagging_voter_is_reported() {
+        let lags = |membership: &str| {
+            problems_after(|observations| {
+                let status = status(observations, 3);
+                status.membership = membership.to_owned();
+                status.not_ready = "this node has yet to apply 90000 log entries".to_owned();
+            })
+        };
+        let expected = "broker-a-3 is falling behind: this node has yet to apply 90000 log entries";
+        assert_eq!(lags("voter"), [expected]);
+        assert!(lags("learner").is_empty(), "a learner is expected to lag");
+    }
+
+    #[test]
+    fn certificate_error_suggests_the_certificate_remedy() {
+        let mut observations = healthy();
+        let expired = "invalid peer certificate: certificate expired".to_owned();
+        observations.endpoints[0].response = Err(expired.clone());
+        observations.advertised[0].error = Some(expired);
+        let fixes: Vec<_> =
+            diagnose(&observations).into_iter().map(|finding| finding.fix).collect();
+        assert_eq!(fixes, [exit::CERTIFICATE_HINT; 2]);
+    }
+
+    #[test]
+    fn leaderless_group_lists_its_unreachable_nodes() {
+        let problems = problems_after(|observations| {
+            for index in [1, 2] {
+                let member = &mut observations.broker_groups[0].members[index];
+                (member.status, member.unreachable) = (None, "timed out".to_owned());
+            }
+        });
+        assert!(problems[0].contains("has no leader: nodes 2, 3 are unreachable"), "{problems:?}");
+        assert_eq!(problems.len(), 3, "{problems:?}");
+    }
+
+    #[test]
+    fn fully_unreachable_group_is_reported() {
+        let problems = problems_after(|observations| {
+            // broker-a is not reported, because only one name server has lost contact with it.
+            observations.expired_broker_groups = ["broker-a", "broker-b"].map(str::to_owned).into();
+        });
+        let expected =
+            "broker group broker-b has no leader: name servers no longer receive its heartbeats";
+        assert_eq!(problems, [expected]);
+    }
+
+    #[test]
+    fn duplicate_ordered_topic_is_reported() {
+        let topic = |name: &str, message_type: MessageType| RouteTopic {
+            name: name.to_owned(),
+            message_types: vec![message_type.into()],
+            ..RouteTopic::default()
+        };
+        let problems = |is_draining| {
+            problems_after(|observations| {
+                let route = |broker_group: &str| GroupRoute {
+                    group: broker_group.to_owned(),
+                    topics: vec![
+                        topic("orders", MessageType::Fifo),
+                        topic("logs", MessageType::Normal),
+                    ],
+                    is_draining,
+                    ..GroupRoute::default()
+                };
+                let routes = vec![route("broker-a"), route("broker-b")];
+                observations.endpoints[0].response = Ok(Some(routes));
+            })
+        };
+        let expected =
+            "topic orders exists in broker-a and broker-b, so its messages are not ordered";
+        assert_eq!(problems(false), [expected]);
+        assert!(problems(true).is_empty(), "a topic that is moving may exist twice");
+    }
+
+    #[test]
+    fn clusters_that_share_a_name_server_and_a_topic_are_found() {
+        let problems = |topics: [&str; 2]| {
+            problems_after(|observations| {
+                let route = |broker_group: &str, cluster: &str, topic: &str| GroupRoute {
+                    group: broker_group.to_owned(),
+                    cluster: cluster.to_owned(),
+                    topics: vec![RouteTopic { name: topic.to_owned(), ..RouteTopic::default() }],
+                    ..GroupRoute::default()
+                };
+                let routes = vec![
+                    route("broker-a", "live", topics[0]),
+                    route("broker-b", "test", topics[1]),
+                ];
+                observations.endpoints[0].response = Ok(Some(routes));
+            })
+        };
+        let found = problems(["orders", "orders"]);
+        assert!(found[0].contains("the clusters live and test, and each has a topic orders"));
+        assert!(problems(["orders", "logs"]).is_empty());
+    }
+
+    #[test]
+    fn addresses_that_clients_cannot_use_are_found() {
+        let problems = problems_after(|observations| {
+            observations.advertised[0].error = Some("timed out".to_owned())
+        });
+        assert_eq!(
+            problems,
+            ["broker-a-1 directs clients to 10.0.0.1:8081, which is unreachable: timed out"]
+        );
+        let problems = problems_after(|observations| {
+            observations.advertised[0].address = "127.0.0.1:8081".to_owned();
+            status(observations, 1).client_address = "127.0.0.1:8081".to_owned();
+        });
+        assert_eq!(
+            problems,
+            ["broker-a-1 advertises the loopback address 127.0.0.1:8081 to clients"]
+        );
+        let problems = problems_after(|observations| {
+            observations.advertised[0].address = "10.0.0.3:8081".to_owned()
+        });
+        assert_eq!(
+            problems,
+            ["broker-a-1 and broker-a-3 advertise the same address to clients, 10.0.0.3:8081"]
+        );
+    }
+
+    #[test]
+    fn load_balancer_in_front_of_all_nodes_is_accepted() {
+        let all_at = |address: &str| {
+            problems_after(|observations| {
+                for advertised in &mut observations.advertised {
+                    advertised.address = address.to_owned();
+                }
+            })
+        };
+        assert!(all_at("mq.example.com:8081").is_empty());
+        // All nodes advertise the address of node 1, as if its configuration had been copied.
+        assert_eq!(all_at("10.0.0.1:8081").len(), 1);
+    }
+
+    #[test]
+    fn different_versions_and_settings_are_found() {
+        let problems =
+            problems_after(|observations| status(observations, 3).version = "0.4.0".to_owned());
+        assert_eq!(
+            problems,
+            ["nodes of broker-a have different versions: 0.3.0 at node 1, 2; 0.4.0 at node 3"]
+        );
+        let problems = problems_after(|observations| {
+            status(observations, 1).settings = [("retention_ms".to_owned(), "0".to_owned())].into();
+            status(observations, 2).settings.clear();
+        });
+        assert_eq!(
+            problems,
+            ["retention_ms differs between the nodes of broker-a: 0 at node 1; 1000 at node 3"]
+        );
+    }
+
+    #[test]
+    fn feature_level_mismatch_is_reported() {
+        let problems = problems_after(|observations| status(observations, 3).feature_level = 1);
+        let expected =
+            "feature_level differs between the nodes of broker-a: 0 at node 1, 2; 1 at node 3";
+        assert_eq!(problems, [expected]);
+    }
+
+    #[test]
+    fn certificates_and_clocks_are_checked_via_client_ports() {
+        let problems = problems_after(|observations| {
+            let server = |address: &str, days: u64, ahead_ms: u64| ServerInfo {
+                address: address.to_owned(),
+                certificate_expiry_ms: Some(NOW_MS + days * 86_400_000),
+                clock_ms: Some(NOW_MS + ahead_ms),
+            };
+            observations.broker_groups.clear();
+            observations.servers = vec![server("ns:8081", 13, 0), server("b:8081", 15, 60_050)];
+        });
+        assert_eq!(problems.len(), 2, "{problems:?}");
+        assert!(problems[0].contains("server at ns:8081 expires at 2026-02-15"), "{problems:?}");
+        assert!(problems[1].contains("server at b:8081 is 60.0 s ahead"), "{problems:?}");
+    }
+
+    #[test]
+    fn broker_group_skipped_by_an_upgrade_is_reported() {
+        let mut broker_groups = vec![healthy().broker_groups.remove(0); 2];
+        broker_groups[1].group = "broker-b".to_owned();
+        assert_eq!(check_group_versions(&broker_groups), None);
+        for member in &mut broker_groups[1].members {
+            member.status.as_mut().unwrap().version = "0.4.0".to_owned();
+        }
+        let found = diagnose(&Observations { broker_groups, ..healthy() });
+        let expected =
+            "broker groups have different versions: 0.3.0 in broker-a; 0.4.0 in broker-b";
+        assert!(found.iter().any(|finding| finding.wrong == expected), "{found:?}");
+    }
+
+    #[test]
+    fn expiring_certificate_is_reported() {
+        let problems = problems_after(|observations| {
+            for (node_id, days) in [(1, 13), (2, 15)] {
+                let status = status(observations, node_id);
+                status.certificate = "tls.crt".to_owned();
+                status.certificate_ends_ms = NOW_MS + days * 86_400_000;
+            }
+        });
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(
+            problems[0].contains("tls.crt of node 1 of broker-a expires at 2026-02-15"),
+            "{problems:?}"
+        );
+    }
+
+    #[test]
+    fn node_clock_skew_is_distinguished_from_local_skew() {
+        let problems = problems_after(|observations| status(observations, 1).clock_ms += 60_000);
+        assert_eq!(
+            problems,
+            ["the clock of node 1 of broker-a is 60.0 s ahead of this machine's clock"]
+        );
+        let problems = problems_after(|observations| {
+            observations.requested_ms += 60_000;
+            observations.responded_ms += 60_000;
+        });
+        assert_eq!(problems.len(), 1, "{problems:?}");
+        assert!(problems[0].starts_with("the clock of this machine is 60.0 s off"), "{problems:?}");
+        // Local clock skew is also detected with two single-node broker groups.
+        let problems = problems_after(|observations| {
+            observations.requested_ms += 60_000;
+            observations.responded_ms += 60_000;
+            observations.broker_groups[0].members.truncate(1);
+            observations.broker_groups.push(observations.broker_groups[0].clone());
+        });
+        let local =
+            problems.iter().filter(|problem| problem.starts_with("the clock of this machine"));
+        assert_eq!(local.count(), 1, "{problems:?}");
+    }
+
+    #[test]
+    fn disks_and_name_servers_are_checked() {
+        let problems =
+            problems_after(|observations| status(observations, 2).disk_free_bytes = 1 << 30);
+        assert!(problems[0].contains("broker-a-2 () is nearly full: 1.0 GiB free"), "{problems:?}");
+        let problems = problems_after(|observations| {
+            observations
+                .endpoints
+                .push(Endpoint { address: "n2:1".to_owned(), response: Ok(Some(vec![])) });
+            observations
+                .endpoints
+                .push(Endpoint { address: "n3:1".to_owned(), response: Err("no".to_owned()) });
+        });
+        assert_eq!(
+            problems,
+            [
+                "name server n2:1 knows no broker group",
+                "no name server or broker is reachable at n3:1: no"
+            ]
+        );
+    }
+}

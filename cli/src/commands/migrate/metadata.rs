@@ -1,0 +1,469 @@
+//! Lists the topics and consumer groups of a cluster, and creates them in another cluster.
+
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
+use raftmq_proto::names;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::codes;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::json;
+
+/// RocketMQ's system topics, which are not copied.
+const SYSTEM_TOPICS: [&str; 8] = [
+    "TBW102",
+    "BenchmarkTest",
+    "SELF_TEST_TOPIC",
+    "OFFSET_MOVED_EVENT",
+    "DefaultHeartBeatSyncerTopic",
+    "SCHEDULE_TOPIC_XXXX",
+    "TRANS_CHECK_MAX_TIME_TOPIC",
+    "wheel_timer",
+];
+const SYSTEM_TOPIC_PREFIXES: [&str; 3] = ["RMQ_SYS_", "rmq_sys_", names::RETRY_PREFIX];
+/// The name prefix of the consumer groups in which `raftmq mirror` stores its progress.
+pub const MIRROR_PREFIX: &str = "RAFTMQ_MIRROR_";
+/// The topic attribute for RaftMQ topic types that RocketMQ's tools do not know.
+const TYPE_ATTRIBUTE: &str = "raftmq.type";
+/// The topic attribute with a RaftMQ topic's queue count before queues were added. Message groups
+/// are mapped to queues by this count.
+const MESSAGE_GROUP_QUEUE_COUNT: &str = "raftmq.messageGroupQueueCount";
+const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
+    MIRROR_PREFIX,
+    "TOOLS_CONSUMER",
+    "FILTERSRV_CONSUMER",
+    "__MONITOR_CONSUMER",
+    "CLIENT_INNER_PRODUCER",
+    "SELF_TEST_",
+    "CID_ONS",
+    "CID_RMQ_SYS_",
+    "CID_SYS_",
+];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Topics {
+    topic_list: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Groups {
+    subscription_group_table: serde_json::Map<String, Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AllTopicSettings {
+    topic_config_table: HashMap<String, TopicSettings>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct TopicSettings {
+    attributes: HashMap<String, String>,
+    read_queue_nums: u32,
+}
+
+/// Returns whether `topic` is a dead-letter topic. RocketMQ has one queue of it per broker, and all
+/// of them are copied into a single queue.
+pub fn is_dead_letter_topic(topic: &str) -> bool {
+    topic.starts_with(names::DEAD_LETTER_PREFIX)
+}
+
+/// Returns the application topics and the dead-letter topics of application groups.
+pub async fn topics(cluster: &Cluster) -> Result<Vec<String>, RemotingError> {
+    let response =
+        cluster.call_name_server(Frame::request(codes::GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).await?;
+    let Topics { topic_list: mut topics } = cluster.json(&response.body)?;
+    // Every broker and cluster has a system topic with its name, and every cluster has a reply
+    // topic.
+    let mut system_topics = cluster.brokers().await?;
+    for name in cluster.cluster_names().await? {
+        system_topics.extend([format!("{name}{}", names::REPLY_TOPIC_SUFFIX), name]);
+    }
+    let groups = application_groups(cluster).await?;
+    topics.retain(|topic| {
+        let group = topic.strip_prefix(names::DEAD_LETTER_PREFIX);
+        !SYSTEM_TOPICS.contains(&topic.as_str())
+            && !SYSTEM_TOPIC_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
+            && !system_topics.contains(topic)
+            // A dead-letter topic outlives its group, so skip it if the group was deleted.
+            && group.is_none_or(|group| groups.contains_key(group))
+    });
+    topics.sort_unstable();
+    Ok(topics)
+}
+
+/// Creates the topic in the target if it is missing, and returns the (source, target) queue pairs.
+pub async fn copy_topic(
+    from: &Cluster,
+    to: &Cluster,
+    topic: &str,
+) -> Result<Vec<(Queue, Queue)>, RemotingError> {
+    let sources = from.queues(topic).await?;
+    let sources = sources.filter(|queues| !queues.is_empty()).ok_or_else(|| {
+        RemotingError::NotFound(format!("topic {topic} does not exist in the source cluster"))
+    })?;
+    let targets = match existing_queues(to, topic).await? {
+        Some(queues) => queues,
+        None => {
+            create_topic(from, to, topic, &sources).await?;
+            wait_for_topic(to, topic).await?
+        }
+    };
+    if targets.len() < sources.len() && !is_dead_letter_topic(topic) {
+        return Err(RemotingError::Permanent(format!(
+            "topic {topic} has {} queues in the target cluster but needs {}, one per source queue",
+            targets.len(),
+            sources.len()
+        )));
+    }
+    Ok(sources.into_iter().zip(targets.into_iter().cycle()).collect())
+}
+
+/// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
+/// not used, because name servers also return routes for topics that would be auto-created.
+pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
+    let mut queues = Vec::new();
+    for broker in cluster.brokers().await? {
+        let settings = settings_at(cluster, topic, &broker).await?.unwrap_or_default();
+        if settings.attributes.contains_key("cleanup.policy") {
+            let text = format!("topic {topic} is compacted and cannot be mirrored");
+            return Err(RemotingError::Permanent(text));
+        }
+        if settings.attributes.get(TYPE_ATTRIBUTE).is_some_and(|name| name == "LITE") {
+            let text = format!("topic {topic} is of type lite and cannot be mirrored");
+            return Err(RemotingError::Permanent(text));
+        }
+        queues.extend((0..settings.read_queue_nums).map(|id| Queue { broker: broker.clone(), id }));
+    }
+    Ok(queues)
+}
+
+/// Returns, for each broker group, the number of queues that message groups are mapped to. Empty if
+/// the topic type has no message groups.
+pub async fn message_group_queue_counts(
+    cluster: &Cluster,
+    topic: &str,
+    queues: &[Queue],
+) -> Result<Vec<u32>, RemotingError> {
+    // The key is the topic id, which differs between broker groups.
+    let mut counts = HashMap::<Option<String>, u32>::new();
+    for broker in BTreeSet::from_iter(queues.iter().map(|queue| queue.broker.as_str())) {
+        let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
+        let attribute = |name: &str| settings.attributes.get(name).cloned();
+        if matches!(attribute("message.type").as_deref(), Some("FIFO" | "MIXED")) {
+            let first =
+                attribute(MESSAGE_GROUP_QUEUE_COUNT).and_then(|text| text.parse::<u32>().ok());
+            let count = counts.entry(attribute("raftmq.id")).or_default();
+            *count = first.unwrap_or(*count + settings.read_queue_nums);
+        }
+    }
+    let mut counts = Vec::from_iter(counts.into_values());
+    counts.sort_unstable();
+    Ok(counts)
+}
+
+/// Like [`queues`], but for all topics, with one request per broker.
+pub async fn queues_of_all(
+    cluster: &Cluster,
+) -> Result<HashMap<String, Vec<Queue>>, RemotingError> {
+    let mut all = HashMap::<String, Vec<Queue>>::new();
+    for broker in cluster.brokers().await? {
+        let request = Frame::request(codes::GET_ALL_TOPIC_CONFIG);
+        let response = cluster.call_broker(&broker, request).await?;
+        let topics = cluster.json::<AllTopicSettings>(&response.body)?.topic_config_table;
+        for (topic, settings) in topics {
+            let queues =
+                (0..settings.read_queue_nums).map(|id| Queue { broker: broker.clone(), id });
+            all.entry(topic).or_default().extend(queues);
+        }
+    }
+    Ok(all)
+}
+
+/// Creates `topic` in `to` with the type and the queue count that it has in `from`, and returns the
+/// new queues.
+pub async fn create_mirror_topic(
+    from: &Cluster,
+    to: &Cluster,
+    topic: &str,
+    sources: &[Queue],
+) -> Result<Vec<Queue>, RemotingError> {
+    let settings = settings_at(from, topic, &sources[0].broker).await?.unwrap_or_default();
+    if settings.attributes.contains_key(TYPE_ATTRIBUTE) {
+        let text = format!(
+            "topic {topic} is missing in one cluster: create it there with --type priority \
+             --queues {}",
+            sources.len()
+        );
+        return Err(RemotingError::Permanent(text));
+    }
+    create_topic(from, to, topic, sources).await?;
+    for _ in 0..50 {
+        // Followers apply the creation slightly later than the leader.
+        let queues = queues(to, topic).await?;
+        if queues.len() >= sources.len() {
+            return Ok(queues);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    Err(RemotingError::Permanent(format!(
+        "topic {topic} was created, but not all brokers have it yet"
+    )))
+}
+
+/// The identity of a topic in one RaftMQ broker group.
+pub struct TopicIds {
+    /// The topic's id. It changes when the topic is recreated or the broker group is recovered or
+    /// restored, because offsets may then be reused.
+    pub topic: String,
+    /// A stable id derived from the cluster and the broker group's name.
+    pub site: String,
+}
+
+pub async fn topic_ids(
+    cluster: &Cluster,
+    topic: &str,
+    broker: &str,
+) -> Result<TopicIds, RemotingError> {
+    let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
+        RemotingError::NotFound(format!("topic {topic} no longer exists on broker {broker}"))
+    })?;
+    let attribute = |name: &str| settings.attributes.get(name).cloned();
+    let text = match (attribute("raftmq.id"), attribute("raftmq.site")) {
+        (Some(topic), Some(site)) => return Ok(TopicIds { topic, site }),
+        (Some(_), None) => {
+            format!("broker {broker} has not joined its cluster yet: check its `name_servers`")
+        }
+        (None, _) => {
+            format!("broker {broker} is not a RaftMQ broker: use `raftmq migrate` instead")
+        }
+    };
+    Err(RemotingError::Permanent(text))
+}
+
+/// Returns a topic's settings on one broker, or `None` if the broker does not have the topic.
+async fn settings_at(
+    cluster: &Cluster,
+    topic: &str,
+    broker: &str,
+) -> Result<Option<TopicSettings>, RemotingError> {
+    let request = Frame::request(codes::GET_TOPIC_CONFIG).with("topic", topic);
+    match cluster.call_broker(broker, request).await {
+        Err(error) if error.has_code(codes::TOPIC_NOT_EXIST) => Ok(None),
+        response => cluster.json(&response?.body).map(Some),
+    }
+}
+
+async fn create_topic(
+    from: &Cluster,
+    to: &Cluster,
+    topic: &str,
+    sources: &[Queue],
+) -> Result<(), RemotingError> {
+    let settings = match settings_at(from, topic, &sources[0].broker).await {
+        Ok(settings) => settings.unwrap_or_default(),
+        // RocketMQ before 5.0 rejects the request, and its topics have no attributes.
+        Err(RemotingError::Rejected { .. }) => TopicSettings::default(),
+        Err(error) => return Err(error),
+    };
+    let kind = settings.attributes.get("message.type");
+    let attributes = kind.map_or(String::new(), |kind| format!("+message.type={kind}"));
+    let brokers = to.brokers().await?;
+    let per_broker = sources.len().div_ceil(brokers.len().max(1));
+    let is_fifo = kind.is_some_and(|kind| kind == "FIFO");
+    let per_broker_group = queues_per_broker_group(sources.len(), brokers.len(), is_fifo);
+    let first_count = settings.attributes.get(MESSAGE_GROUP_QUEUE_COUNT);
+    let first_count = first_count.and_then(|count| count.parse().ok()).unwrap_or(per_broker_group);
+    for broker in brokers {
+        let create = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
+            .with("topic", topic)
+            .with("defaultTopic", "TBW102")
+            .with("readQueueNums", per_broker)
+            .with("writeQueueNums", per_broker)
+            .with("queueCount", per_broker_group)
+            .with("messageGroupQueueCount", first_count)
+            .with("perm", 6)
+            .with("topicFilterType", "SINGLE_TAG")
+            .with("topicSysFlag", 0)
+            .with("order", false)
+            .with("attributes", &attributes);
+        to.call_broker(&broker, create).await?;
+    }
+    Ok(())
+}
+
+/// Returns how many queues each RaftMQ broker group creates for a topic that needs `count` in
+/// total. A broker group can divide any number of queues among its broker names. A FIFO topic lives
+/// in a single broker group.
+fn queues_per_broker_group(count: usize, brokers: usize, is_fifo: bool) -> usize {
+    let names = BROKER_NAME_COUNT as usize;
+    (count * names).div_ceil(if is_fifo { names } else { brokers.max(1) })
+}
+
+/// Returns a topic's queues, or `None` if any broker in its route lacks the topic. The route alone
+/// is not proof, because name servers also return routes for topics that would be auto-created.
+async fn existing_queues(
+    cluster: &Cluster,
+    topic: &str,
+) -> Result<Option<Vec<Queue>>, RemotingError> {
+    let Some(queues) = cluster.queues(topic).await? else { return Ok(None) };
+    let brokers: BTreeSet<&str> = queues.iter().map(|queue| queue.broker.as_str()).collect();
+    for broker in brokers {
+        match settings_at(cluster, topic, broker).await {
+            Ok(None) => return Ok(None),
+            // RocketMQ before 5.0 rejects the request.
+            Ok(Some(_)) | Err(RemotingError::Rejected { .. }) => (),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Some(queues))
+}
+
+/// Waits until a new topic is visible. Name servers and followers learn about it slightly later
+/// than the leader.
+async fn wait_for_topic(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
+    for _ in 0..100 {
+        if let Some(queues) = existing_queues(cluster, topic).await? {
+            return Ok(queues);
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    Err(RemotingError::Permanent(format!(
+        "topic {topic} was created, but not all brokers have it yet"
+    )))
+}
+
+/// Creates the consumer group that the migration uses to read and write messages.
+pub async fn create_tools_group(cluster: &Cluster) -> Result<(), RemotingError> {
+    for broker in cluster.brokers().await? {
+        if !groups_at(cluster, &broker).await?.contains_key(names::TOOLS_GROUP) {
+            create_at(cluster, &broker, &json!({ "groupName": names::TOOLS_GROUP })).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates each consumer group on the target brokers that lack it. An earlier attempt may have
+/// reached only some brokers, and the group would never receive messages from the rest. A rejected
+/// group does not stop the others from being copied.
+pub async fn copy_groups(from: &Cluster, to: &Cluster) -> Result<(), RemotingError> {
+    let groups = application_groups(from).await?;
+    let mut known = Vec::new();
+    for broker in to.brokers().await? {
+        known.push((groups_at(to, &broker).await?, broker));
+    }
+    for (existing, broker) in &known {
+        for (name, settings) in groups.iter().filter(|(name, _)| !existing.contains_key(*name)) {
+            // Prefer the settings on another target broker, because an operator may have changed
+            // them.
+            let changed = known.iter().find_map(|(groups, _)| groups.get(name));
+            match create_at(to, broker, changed.unwrap_or(settings)).await {
+                Err(error @ RemotingError::Rejected { .. }) => {
+                    let next = "create it in the target with other settings: `raftmq group create`";
+                    tracing::warn!(consumer_group = name, %error, next, "failed to copy a consumer group");
+                }
+                created => created?,
+            }
+        }
+    }
+    Ok(())
+}
+
+pub async fn create_group(cluster: &Cluster, settings: &Value) -> Result<(), RemotingError> {
+    for broker in cluster.brokers().await? {
+        create_at(cluster, &broker, settings).await?;
+    }
+    Ok(())
+}
+
+async fn create_at(cluster: &Cluster, broker: &str, settings: &Value) -> Result<(), RemotingError> {
+    let create = Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP);
+    cluster.call_broker(broker, create.with_body(settings.to_string())).await.map(drop)
+}
+
+/// Returns the settings of all application consumer groups, by group name.
+pub async fn application_groups(
+    cluster: &Cluster,
+) -> Result<serde_json::Map<String, Value>, RemotingError> {
+    let mut groups = serde_json::Map::new();
+    for broker in cluster.brokers().await? {
+        groups.extend(groups_at(cluster, &broker).await?);
+    }
+    groups.retain(|name, _| !is_system_group(name));
+    for settings in groups.values_mut().filter_map(Value::as_object_mut) {
+        // RaftMQ rejects a request that disables a group.
+        settings.remove("consumeEnable");
+    }
+    Ok(groups)
+}
+
+/// Returns whether a consumer group belongs to a server or a tool rather than an application.
+pub fn is_system_group(name: &str) -> bool {
+    SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+async fn groups_at(
+    cluster: &Cluster,
+    broker: &str,
+) -> Result<serde_json::Map<String, Value>, RemotingError> {
+    let request = Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG);
+    let response = cluster.call_broker(broker, request).await?;
+    Ok(cluster.json::<Groups>(&response.body)?.subscription_group_table)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::commands::migrate::fake::cluster;
+
+    #[tokio::test]
+    async fn missing_groups_are_created_even_if_one_is_rejected() {
+        let with_groups = |request: &Frame, groups: Value| {
+            let groups = json!({ "subscriptionGroupTable": groups });
+            request.response(codes::SUCCESS).with_body(groups.to_string())
+        };
+        let from = cluster(move |request| {
+            let [one, other] = ["endless", "usual"].map(|name| json!({ "groupName": name }));
+            with_groups(request, json!({ "endless": one, "usual": other }))
+        });
+        // An earlier attempt reached only broker `a`, where an operator then changed the group.
+        let changed = json!({ "groupName": "usual", "retryMaxTimes": 3 });
+        let created = Arc::new(Mutex::new(Vec::new()));
+        let (known, recorder) = (changed.clone(), created.clone());
+        let to = cluster(move |request| {
+            let broker = request.field("bname");
+            if request.code == codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG {
+                let groups = if broker == "a" { json!({ "usual": known }) } else { json!({}) };
+                return with_groups(request, groups);
+            }
+            let settings: Value = serde_json::from_slice(&request.body).unwrap();
+            if settings["groupName"] == "endless" {
+                return request
+                    .response_with_remark(codes::SYSTEM_ERROR, "too many attempts".to_owned());
+            }
+            recorder.lock().push((broker.to_owned(), settings));
+            request.response(codes::SUCCESS)
+        });
+        copy_groups(&from.await, &to.await).await.unwrap();
+        assert_eq!(*created.lock(), [("b".to_owned(), changed)]);
+    }
+
+    #[test]
+    fn target_topic_has_a_queue_per_source_queue() {
+        // Two broker groups have six broker names.
+        assert_eq!([3, 6].map(|brokers| queues_per_broker_group(8, brokers, false)), [8, 4]);
+        assert_eq!([3, 6].map(|brokers| queues_per_broker_group(8, brokers, true)), [8, 8]);
+    }
+}

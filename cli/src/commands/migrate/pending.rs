@@ -1,0 +1,98 @@
+//! Counts the delayed and half messages that a RocketMQ source has not yet put into their topics.
+//!
+//! RaftMQ does not expose these counts through the remoting protocol.
+
+use std::collections::HashMap;
+
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::codes;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::offsets;
+use super::queue::queue_bound;
+
+/// RocketMQ's topic for half messages, and the consumer group with which its broker checks them.
+const HALF_MESSAGE_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
+const TRANSACTION_CHECK_GROUP: &str = "CID_RMQ_SYS_TRANS";
+
+/// The messages that will become visible in their topics later.
+#[derive(Default, Serialize)]
+pub struct PendingMessages {
+    /// The number of delayed messages, including consumer retries.
+    delayed: i64,
+    /// The number of half messages. A finished transaction counts until the broker's next check,
+    /// which runs every 30 s.
+    transactions: i64,
+}
+
+#[derive(Deserialize)]
+struct RuntimeInfo {
+    table: HashMap<String, String>,
+}
+
+/// Counts the pending messages on all brokers. Returns `None` if the cluster is a RaftMQ cluster.
+pub async fn count(cluster: &Cluster) -> Result<Option<PendingMessages>, RemotingError> {
+    let mut waiting = PendingMessages::default();
+    for broker in cluster.brokers().await? {
+        let request = Frame::request(codes::GET_BROKER_RUNTIME_INFO);
+        let response = cluster.call_broker(&broker, request).await?;
+        let RuntimeInfo { table } = cluster.json(&response.body)?;
+        if table.get("brokerVersionDesc").is_some_and(|version| version.starts_with("RaftMQ")) {
+            return Ok(None);
+        }
+        waiting.delayed += delayed(&table);
+        waiting.transactions += transactions(cluster, broker).await?;
+    }
+    Ok(Some(waiting))
+}
+
+pub fn text(waiting: &PendingMessages) -> String {
+    let PendingMessages { delayed, transactions } = waiting;
+    format!("pending at the source: {delayed} delayed messages, {transactions} half messages")
+}
+
+fn delayed(table: &HashMap<String, String>) -> i64 {
+    let number = |text: &str| text.parse::<i64>().unwrap_or(0);
+    let counts = table.iter().map(|(name, text)| match (name.as_str(), text.split_once(',')) {
+        // For each delay level, the value is the next offset and the end offset.
+        (name, Some((next, end))) if name.starts_with("scheduleMessageOffset_") => {
+            number(end) - number(next)
+        }
+        // Timer messages: the ones in the timer wheel, and the ones waiting to enter it.
+        ("timerCongestNum" | "timerOffsetBehind", None) => number(text),
+        _ => 0,
+    });
+    counts.sum()
+}
+
+async fn transactions(cluster: &Cluster, broker: String) -> Result<i64, RemotingError> {
+    let queue = Queue { broker, id: 0 };
+    let end = queue_bound(cluster, HALF_MESSAGE_TOPIC, &queue, codes::GET_MAX_OFFSET).await?;
+    let checked = offsets::get(cluster, HALF_MESSAGE_TOPIC, TRANSACTION_CHECK_GROUP, &queue)
+        .await?
+        .unwrap_or(0);
+    Ok((end - checked).max(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delayed_messages_are_counted_in_both_forms() {
+        let stats = [
+            ("scheduleMessageOffset_3", "5,7"),
+            ("scheduleMessageOffset_18", "0,1"),
+            ("timerCongestNum", "10"),
+            ("timerOffsetBehind", "20"),
+            ("timerReadBehind", "40"),
+            ("putTps", "1.0 2.0 3.0"),
+        ];
+        let table = stats.map(|(name, text)| (name.to_owned(), text.to_owned()));
+        assert_eq!(delayed(&HashMap::from(table)), 33);
+    }
+}

@@ -1,0 +1,361 @@
+//! A connection to one server, and the RPCs that a client makes on it.
+//!
+//! Every request has a deadline. A server that does not respond is marked as suspect, so that
+//! callers temporarily prefer other servers.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use raftmq_proto::v2::AckMessageEntry;
+use raftmq_proto::v2::AckMessageRequest;
+use raftmq_proto::v2::AckMessageResultEntry;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::Message;
+use raftmq_proto::v2::NotifyClientTerminationRequest;
+use raftmq_proto::v2::PullMessageRequest;
+use raftmq_proto::v2::QueryRouteRequest;
+use raftmq_proto::v2::RecallMessageRequest;
+use raftmq_proto::v2::ReceiveMessageRequest;
+use raftmq_proto::v2::ReceiveMessageResponse;
+use raftmq_proto::v2::Resource;
+use raftmq_proto::v2::SendMessageRequest;
+use raftmq_proto::v2::SendResultEntry;
+use raftmq_proto::v2::Settings;
+use raftmq_proto::v2::SyncLiteSubscriptionRequest;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_proto::v2::pull_message_response::Content as PullContent;
+use raftmq_proto::v2::receive_message_response::Content;
+use tonic::Response;
+use tonic::Status;
+use tonic::Streaming;
+use tonic::transport::Channel;
+use tonic::transport::Endpoint;
+
+use super::Route;
+use super::RpcError;
+use super::identity::Identity;
+use super::message::resource;
+use super::session::Session;
+use super::session::SessionTarget;
+
+/// The connect timeout. A dead host never responds, while an intercontinental connection takes half
+/// a second. The kernel retransmits a lost SYN only after one second, so a new attempt is no
+/// slower.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval of HTTP/2 pings. A dead server is detected within this interval plus
+/// `KEEPALIVE_TIMEOUT`.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The HTTP/2 flow-control window of a stream, which is large enough for a full batch.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// The maximum size of a response, which must fit a message with a 4 MiB body or a large route.
+pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The time for which a server is avoided after it failed to respond.
+const SUSPECT_DURATION: Duration = Duration::from_secs(2);
+
+/// A connection to one server. Clones are cheap and share the connection.
+#[derive(Clone)]
+pub(crate) struct Connection(Arc<Inner>);
+
+struct Inner {
+    address: String,
+    identity: Identity,
+    timeout: Duration,
+    client: MessagingServiceClient<Channel>,
+    session: Mutex<Option<Session>>,
+    /// Held while a session is being opened, so that concurrent requests do not each open one.
+    open_session_lock: tokio::sync::Mutex<()>,
+    unreachable_since: Mutex<Option<Instant>>,
+}
+
+/// Creates a channel to `address` that connects on the first request.
+pub(crate) fn channel(address: &str) -> Result<Channel, RpcError> {
+    let invalid = || RpcError::InvalidAddress { address: address.to_owned() };
+    // Reject URLs, whose scheme would otherwise be resolved as the host name.
+    let is_address =
+        |(host, port): (&str, &str)| !host.contains('/') && port.parse::<u16>().is_ok();
+    if !address.rsplit_once(':').is_some_and(is_address) {
+        return Err(invalid());
+    }
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|_| invalid())?
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_nodelay(true)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    Ok(raftmq_listener::channel(&endpoint))
+}
+
+impl Connection {
+    pub(crate) fn new(
+        address: &str,
+        identity: Identity,
+        timeout: Duration,
+    ) -> Result<Self, RpcError> {
+        let client = MessagingServiceClient::new(channel(address)?)
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
+            .max_encoding_message_size(RESPONSE_BYTES_MAX);
+        Ok(Self(Arc::new(Inner {
+            address: address.to_owned(),
+            identity,
+            timeout,
+            client,
+            session: Mutex::new(None),
+            open_session_lock: tokio::sync::Mutex::new(()),
+            unreachable_since: Mutex::new(None),
+        })))
+    }
+
+    pub(crate) fn address(&self) -> &str {
+        &self.0.address
+    }
+
+    /// Returns whether a recent request failed because the server did not respond.
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.0.unreachable_since.lock().is_some_and(|since| since.elapsed() < SUSPECT_DURATION)
+    }
+
+    pub(crate) async fn query_route(&self, topic: &str) -> Result<Route, RpcError> {
+        const RPC: &str = "QueryRoute";
+        let request = QueryRouteRequest {
+            topic: Some(resource(topic)),
+            endpoints: raftmq_proto::route::endpoints(&self.0.address),
+        };
+        let request = self.request(request);
+        let mut client = self.0.client.clone();
+        // Bypass `call`, because a broker that serves routes may still hang on sends and must
+        // remain suspect.
+        let pending = client.query_route(request);
+        let response = await_response(&self.0.address, RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        let route = Route::from_wire(response.message_queues);
+        match route.queues.is_empty() {
+            true => Err(self.malformed(RPC, "the route has no usable queue".to_owned())),
+            false => Ok(route),
+        }
+    }
+
+    /// Opens a telemetry session and exchanges settings, unless a session is already alive.
+    pub(crate) async fn ensure_session(&self, settings: &Settings) -> Result<(), RpcError> {
+        if self.has_session() {
+            return Ok(());
+        }
+        let _guard = self.0.open_session_lock.lock().await;
+        if self.has_session() {
+            return Ok(());
+        }
+        let peer = SessionTarget {
+            address: &self.0.address,
+            identity: &self.0.identity,
+            client: self.0.client.clone(),
+            timeout: self.0.timeout,
+        };
+        let session = Session::open(peer, settings.clone()).await;
+        self.record_reachability(&session);
+        *self.0.session.lock() = Some(session?);
+        Ok(())
+    }
+
+    /// Returns the settings that the server sent, or `None` if there is no session.
+    pub(crate) fn server_settings(&self) -> Option<Settings> {
+        self.0.session.lock().as_ref().map(|session| session.server_settings().clone())
+    }
+
+    /// Sends messages of one topic, and returns one result per message, in the same order.
+    pub(crate) async fn send(
+        &self,
+        messages: Vec<Message>,
+    ) -> Result<Vec<SendResultEntry>, RpcError> {
+        const RPC: &str = "SendMessage";
+        let count = messages.len();
+        let request = self.request(SendMessageRequest { messages });
+        let mut client = self.0.client.clone();
+        let response = self.call(RPC, self.0.timeout, client.send_message(request)).await?;
+        for entry in &response.entries {
+            RpcError::check(&self.0.address, RPC, entry.status.clone())?;
+        }
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        if response.entries.len() != count {
+            let problem = format!("{} results for {count} messages", response.entries.len());
+            return Err(self.malformed(RPC, problem));
+        }
+        Ok(response.entries)
+    }
+
+    /// Long-polls for messages for up to `wait`. An empty result is not an error.
+    pub(crate) async fn receive(
+        &self,
+        request: ReceiveMessageRequest,
+        wait: Duration,
+    ) -> Result<Vec<Message>, RpcError> {
+        const RPC: &str = "ReceiveMessage";
+        let timeout = wait + self.0.timeout;
+        let request = self.0.identity.request(request, Some(timeout));
+        let mut client = self.0.client.clone();
+        let collected = async {
+            let frames = client.receive_message(request).await?.into_inner();
+            collect(frames).await.map(Response::new)
+        };
+        let (status, messages) = self.call(RPC, timeout, collected).await?;
+        if status.as_ref().is_some_and(|status| status.code() == Code::MessageNotFound) {
+            return Ok(Vec::new());
+        }
+        RpcError::check(&self.0.address, RPC, status)?;
+        Ok(messages)
+    }
+
+    /// Long-polls a queue for up to `wait`, and returns the messages and the offset to resume from.
+    pub(crate) async fn pull(
+        &self,
+        request: PullMessageRequest,
+        wait: Duration,
+    ) -> Result<(Vec<Message>, Option<i64>), RpcError> {
+        const RPC: &str = "PullMessage";
+        let timeout = wait + self.0.timeout;
+        let request = self.0.identity.request(request, Some(timeout));
+        let mut client = self.0.client.clone();
+        let collected = async {
+            let mut frames = client.pull_message(request).await?.into_inner();
+            let (mut status, mut messages, mut next_offset) = (None, Vec::new(), None);
+            while let Some(frame) = frames.message().await? {
+                match frame.content {
+                    Some(PullContent::Status(received)) => status = Some(received),
+                    Some(PullContent::Message(message)) => messages.push(message),
+                    Some(PullContent::NextOffset(offset)) => next_offset = Some(offset),
+                    None => {}
+                }
+            }
+            Ok(Response::new((status, messages, next_offset)))
+        };
+        let (status, messages, next_offset) = self.call(RPC, timeout, collected).await?;
+        if status.as_ref().is_some_and(|status| status.code() == Code::MessageNotFound) {
+            return Ok((Vec::new(), next_offset));
+        }
+        RpcError::check(&self.0.address, RPC, status)?;
+        Ok((messages, next_offset))
+    }
+
+    /// Acknowledges deliveries of one topic. The results are in the order that the server chose.
+    pub(crate) async fn ack(
+        &self,
+        group: Resource,
+        topic: Resource,
+        entries: Vec<AckMessageEntry>,
+    ) -> Result<Vec<AckMessageResultEntry>, RpcError> {
+        const RPC: &str = "AckMessage";
+        let request =
+            self.request(AckMessageRequest { group: Some(group), topic: Some(topic), entries });
+        let mut client = self.0.client.clone();
+        let response = self.call(RPC, self.0.timeout, client.ack_message(request)).await?;
+        // Each entry has a separate status. Without entries, the overall status applies.
+        if response.entries.is_empty() {
+            RpcError::check(&self.0.address, RPC, response.status)?;
+        }
+        Ok(response.entries)
+    }
+
+    /// Sends this client's lite topic subscriptions to the server.
+    pub(crate) async fn subscribe_lite(
+        &self,
+        request: SyncLiteSubscriptionRequest,
+    ) -> Result<(), RpcError> {
+        const RPC: &str = "SyncLiteSubscription";
+        let request = self.request(request);
+        let mut client = self.0.client.clone();
+        let synced = client.sync_lite_subscription(request);
+        let response = self.call(RPC, self.0.timeout, synced).await?;
+        RpcError::check(&self.0.address, RPC, response.status)
+    }
+
+    /// Recalls a delayed message and returns its message ID.
+    pub(crate) async fn recall(
+        &self,
+        topic: Resource,
+        recall_handle: String,
+    ) -> Result<String, RpcError> {
+        const RPC: &str = "RecallMessage";
+        let request = self.request(RecallMessageRequest { topic: Some(topic), recall_handle });
+        let mut client = self.0.client.clone();
+        let response = self.call(RPC, self.0.timeout, client.recall_message(request)).await?;
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        Ok(response.message_id)
+    }
+
+    /// Notifies the server that the client is terminating, if a session is alive. Errors are
+    /// ignored.
+    pub(crate) async fn notify_termination(&self, group: Option<Resource>) {
+        if !self.has_session() {
+            return;
+        }
+        let request = self.request(NotifyClientTerminationRequest { group });
+        let mut client = self.0.client.clone();
+        let pending = client.notify_client_termination(request);
+        let _result = self.call("NotifyClientTermination", self.0.timeout, pending).await;
+        *self.0.session.lock() = None;
+    }
+
+    fn has_session(&self) -> bool {
+        self.0.session.lock().as_ref().is_some_and(Session::is_alive)
+    }
+
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
+        self.0.identity.request(message, Some(self.0.timeout))
+    }
+
+    fn malformed(&self, rpc: &'static str, problem: String) -> RpcError {
+        RpcError::Malformed { address: self.0.address.clone(), rpc, problem }
+    }
+
+    async fn call<T>(
+        &self,
+        rpc: &'static str,
+        timeout: Duration,
+        pending: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, RpcError> {
+        let result = await_response(&self.0.address, rpc, timeout, pending).await;
+        self.record_reachability(&result);
+        result
+    }
+
+    /// Marks the server as suspect if it did not respond, and clears the mark otherwise.
+    fn record_reachability<T>(&self, result: &Result<T, RpcError>) {
+        let is_unreachable = matches!(result, Err(error) if error.is_unreachable());
+        *self.0.unreachable_since.lock() = is_unreachable.then(Instant::now);
+    }
+}
+
+/// Awaits a response for up to `timeout`, and converts any error.
+pub(crate) async fn await_response<T>(
+    address: &str,
+    rpc: &'static str,
+    timeout: Duration,
+    pending: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, RpcError> {
+    match tokio::time::timeout(timeout, pending).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(RpcError::from_grpc(address, rpc, timeout, &status)),
+        Err(_) => Err(RpcError::Timeout { address: address.to_owned(), rpc, timeout }),
+    }
+}
+
+/// Reads the response stream to its end, as the official clients do.
+async fn collect(
+    mut frames: Streaming<ReceiveMessageResponse>,
+) -> Result<(Option<raftmq_proto::v2::Status>, Vec<Message>), Status> {
+    let (mut status, mut messages) = (None, Vec::new());
+    while let Some(frame) = frames.message().await? {
+        match frame.content {
+            Some(Content::Status(received)) => status = Some(received),
+            Some(Content::Message(message)) => messages.push(*message),
+            Some(Content::DeliveryTimestamp(_)) | None => {}
+        }
+    }
+    Ok((status, messages))
+}

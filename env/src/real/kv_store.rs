@@ -1,0 +1,328 @@
+//! The RocksDB key-value store that backs the state store.
+
+use std::io;
+use std::ops::Range;
+use std::panic::panic_any;
+use std::path::Path;
+use std::path::PathBuf;
+
+use rocksdb::DB;
+use rocksdb::DBCompressionType;
+use rocksdb::FlushOptions;
+use rocksdb::IteratorMode;
+use rocksdb::LogLevel;
+use rocksdb::Options;
+use rocksdb::ReadOptions;
+use rocksdb::WriteBatch;
+use rocksdb::WriteOptions;
+use rocksdb::checkpoint::Checkpoint;
+use rustix::process::Resource;
+use rustix::process::getrlimit;
+
+use crate::CorruptStateStore;
+
+/// The size at which RocksDB flushes a memtable. It bounds how much of the log is replayed after a
+/// crash.
+const WRITE_BUFFER_BYTES: usize = 8 << 20;
+/// The maximum number of memtables, which accumulate while the disk is slow. Writes stall when all
+/// are full.
+const WRITE_BUFFERS_MAX: i32 = 6;
+const BLOCK_CACHE_BYTES: usize = 8 << 20;
+/// The target size of the base level, whose files are `FILE_BYTES` large. Level-0 files span the
+/// whole key space, so every compaction rewrites the entire base level, which must therefore not be
+/// much larger than the new data. RocksDB's default is 256 MiB.
+const BASE_LEVEL_BYTES: u64 = 32 << 20;
+const FILE_BYTES: u64 = 8 << 20;
+/// The number of level-0 files that triggers a compaction, unless they reach the size of the base
+/// level first. Under typical load each file has at most 1 MiB, and RocksDB's default of four would
+/// rewrite the base level too often.
+const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
+/// The maximum size of the manifest, which grows with every new file, is read on every start and is
+/// copied into every snapshot. RocksDB's default is 1 GiB.
+const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The maximum number of open files. A low descriptor limit reduces it.
+const OPEN_FILES_MAX: u64 = 256;
+/// The part of RocksDB's error message that indicates a full disk, for which there is no error
+/// kind.
+const NO_SPACE: &str = "No space left on device";
+/// The name of the marker file that is written after corruption is detected. A marked store is
+/// never reopened, because its contents can be rebuilt from the log.
+const CORRUPTION_MARKER: &str = "DAMAGED";
+
+/// A batch of changes that are applied atomically, with the same result as applying them in order.
+#[derive(Default)]
+pub struct KvBatch {
+    bytes: Vec<u8>,
+    /// Each change with the ranges in `bytes` of its key, and of its value or range end.
+    changes: Vec<(Change, Range<usize>, Range<usize>)>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Change {
+    Put,
+    Delete,
+    DeleteRange,
+}
+
+impl KvBatch {
+    /// Sets `key` to `value`.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) {
+        self.add(Change::Put, key, value);
+    }
+
+    /// Removes `key`.
+    pub fn delete(&mut self, key: &[u8]) {
+        self.add(Change::Delete, key, &[]);
+    }
+
+    /// Removes every key from `from` (included) to `to` (excluded).
+    pub fn delete_range(&mut self, from: &[u8], to: &[u8]) {
+        self.add(Change::DeleteRange, from, to);
+    }
+
+    fn add(&mut self, change: Change, key: &[u8], value: &[u8]) {
+        let [key, value] = [key, value].map(|part| {
+            self.bytes.extend_from_slice(part);
+            self.bytes.len() - part.len()..self.bytes.len()
+        });
+        self.changes.push((change, key, value));
+    }
+
+    /// Returns the changes sorted by key, because RocksDB inserts a key that follows the previous
+    /// one without a search. Changes to the same key keep their order, and no change moves across a
+    /// range deletion.
+    fn sorted(&self) -> WriteBatch {
+        let slice = |range: &Range<usize>| &self.bytes[range.clone()];
+        let mut batch = WriteBatch::default();
+        for run in self.changes.split_inclusive(|(change, ..)| *change == Change::DeleteRange) {
+            let mut run =
+                Vec::from_iter(run.iter().map(|entry| (entry.0, slice(&entry.1), slice(&entry.2))));
+            run.sort_by_key(|(change, key, _)| (*change == Change::DeleteRange, *key));
+            for (change, key, value) in run {
+                match change {
+                    Change::Put => batch.put(key, value),
+                    Change::Delete => batch.delete(key),
+                    Change::DeleteRange => batch.delete_range(key, value),
+                }
+            }
+        }
+        batch
+    }
+}
+
+/// An ordered key-value store without a write-ahead log.
+pub struct KvStore {
+    directory: PathBuf,
+    db: DB,
+    write_options: WriteOptions,
+}
+
+impl KvStore {
+    /// Opens the store in `directory`, creating it if necessary.
+    pub fn open(directory: &Path) -> io::Result<Self> {
+        if directory.join(CORRUPTION_MARKER).exists() {
+            return Err(io::Error::other("an earlier run marked the state store as corrupt"));
+        }
+        let mut options = options(open_files_max());
+        options.create_if_missing(true);
+        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+        options.set_max_background_jobs(2);
+        // Entries are small and contain no message bodies, so compression is not worth the CPU
+        // time.
+        options.set_compression_type(DBCompressionType::None);
+        options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+        options.set_target_file_size_base(FILE_BYTES);
+        options.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
+        // Files in deeper levels are larger, so that fewer files have to be open.
+        options.set_target_file_size_multiplier(2);
+        // Every send looks up its message ID and almost always misses. A Bloom filter detects the
+        // miss without a search.
+        options.set_memtable_prefix_bloom_ratio(0.02);
+        options.set_memtable_whole_key_filtering(true);
+        // There is only one writer.
+        options.set_allow_concurrent_memtable_write(false);
+        options.set_keep_log_file_num(2);
+        options.set_max_log_file_size(1 << 20);
+        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+        let mut table = rocksdb::BlockBasedOptions::default();
+        let cache = rocksdb::Cache::new_lru_cache(BLOCK_CACHE_BYTES);
+        table.set_block_cache(&cache);
+        table.set_bloom_filter(10.0, false);
+        options.set_block_based_table_factory(&table);
+        std::fs::create_dir_all(directory)?;
+        let db = DB::open(&options, directory).map_err(io_error)?;
+        let mut write_options = WriteOptions::default();
+        write_options.disable_wal(true);
+        Ok(Self { directory: directory.to_owned(), db, write_options })
+    }
+
+    /// Verifies the store in `directory` by reading every entry, without modifying it.
+    pub fn check(directory: &Path) -> io::Result<()> {
+        let options = options(open_files_max());
+        let db = DB::open_for_read_only(&options, directory, false).map_err(io_error)?;
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let first_error = db.iterator_opt(IteratorMode::Start, options).find_map(Result::err);
+        first_error.map_or(Ok(()), |error| Err(io::Error::other(error)))
+    }
+
+    /// Returns the value of `key`.
+    pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        self.unwrap_read(self.db.get(key))
+    }
+
+    /// Calls `visit` for each key and value in `from..to`, in order, until it returns `false`.
+    pub fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> bool) {
+        // The raw iterator avoids copying keys and values.
+        let mut items = self.db.raw_iterator_opt(bounded_read_options(from, to));
+        items.seek_to_first();
+        while items.item().is_some_and(|(key, value)| visit(key, value)) {
+            items.next();
+        }
+        self.unwrap_read(items.status());
+    }
+
+    /// Returns the last key and value in `from..to`.
+    pub fn last(&self, from: &[u8], to: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+        let item =
+            self.db.iterator_opt(IteratorMode::End, bounded_read_options(from, to)).next()?;
+        let (key, value) = self.unwrap_read(item);
+        Some((key.into(), value.into()))
+    }
+
+    /// Unwraps a read result. A read error is fatal, because the node must not continue with
+    /// unknown state.
+    fn unwrap_read<T>(&self, result: Result<T, rocksdb::Error>) -> T {
+        result.unwrap_or_else(|error| self.panic_corrupt(error.as_ref()))
+    }
+
+    /// Marks the store as corrupt and terminates the process, so that the next start rebuilds the
+    /// store.
+    ///
+    /// # Panics
+    /// Always panics, with [`CorruptStateStore`] as the payload if the marker file exists.
+    fn panic_corrupt(&self, cause: &str) -> ! {
+        let marker = self.directory.join(CORRUPTION_MARKER);
+        // Without the marker, every restart would hit the same corruption again.
+        if std::fs::write(&marker, cause).is_err() && !marker.exists() {
+            panic!("failed to read the state store, and failed to mark it as corrupt: {cause}");
+        }
+        panic_any(CorruptStateStore(cause.to_owned()))
+    }
+
+    /// Returns whether one of RocksDB's live files has been deleted externally.
+    fn has_missing_file(&self) -> bool {
+        let is_missing = |name: &str| {
+            let path = self.directory.join(name.trim_start_matches('/'));
+            matches!(path.try_exists(), Ok(false))
+        };
+        // If the whole directory is missing, the store cannot be rebuilt in it.
+        self.directory.exists()
+            && self
+                .db
+                .live_files()
+                .is_ok_and(|files| files.iter().any(|file| is_missing(&file.name)))
+    }
+
+    /// Converts a write result, and treats corruption as fatal. RocksDB rereads files during
+    /// compaction, and rejects all writes once a file is corrupt or missing.
+    fn check_write(&self, result: Result<(), rocksdb::Error>) -> io::Result<()> {
+        result.map_err(|error| {
+            if error.kind() == rocksdb::ErrorKind::Corruption || self.has_missing_file() {
+                self.panic_corrupt(error.as_ref());
+            }
+            io_error(error)
+        })
+    }
+
+    /// Applies all changes atomically. They become durable with the next flush.
+    ///
+    /// # Errors
+    /// Returns RocksDB's error, with the kind `StorageFull` if the disk is full. After a flush has
+    /// failed on a full disk, RocksDB rejects every write, even an empty one. It checks for free
+    /// space every five seconds and then resumes automatically.
+    pub fn write(&self, writes: &KvBatch) -> io::Result<()> {
+        self.check_write(self.db.write_opt(writes.sorted(), &self.write_options))
+    }
+
+    /// Creates a checkpoint in the new directory `to`, using hard links where possible. Returns the
+    /// values of `keys` in the checkpoint, which may differ from the live values because of
+    /// concurrent writes.
+    pub fn checkpoint(&self, to: &Path, keys: &[&[u8]]) -> io::Result<Vec<Option<Vec<u8>>>> {
+        let checkpoint = Checkpoint::new(&self.db).map_err(io::Error::other)?;
+        self.check_write(checkpoint.create_checkpoint(to))?;
+        // Opening the checkpoint read-only does not modify it.
+        let copy = DB::open_for_read_only(&options(20), to, false).map_err(io_error)?;
+        keys.iter().map(|key| copy.get(key).map_err(io::Error::other)).collect()
+    }
+
+    /// Returns the approximate memory usage of the store in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        let parts = [
+            "rocksdb.cur-size-all-mem-tables",
+            "rocksdb.estimate-table-readers-mem",
+            "rocksdb.block-cache-usage",
+        ];
+        parts.iter().filter_map(|part| self.db.property_int_value(*part).ok()?).sum()
+    }
+
+    /// Starts a flush without waiting for it.
+    pub fn start_flush(&self) -> io::Result<()> {
+        let mut options = FlushOptions::default();
+        options.set_wait(false);
+        match self.db.flush_opt(&options) {
+            // RocksDB is behind and is already flushing as fast as it can.
+            Err(error) if error.kind() == rocksdb::ErrorKind::TryAgain => Ok(()),
+            // RocksDB flushes automatically once disk space is available.
+            Err(error) if error.as_ref().contains(NO_SPACE) => Ok(()),
+            result => self.check_write(result),
+        }
+    }
+
+    /// Flushes all writes to disk and waits for completion. This is the last operation on the store
+    /// before the process exits.
+    pub fn flush(&self) -> io::Result<()> {
+        self.db.flush().map_err(io_error)
+    }
+}
+
+fn options(open_files_max: i32) -> Options {
+    let mut options = Options::default();
+    // Without a limit, RocksDB keeps all files open.
+    options.set_max_open_files(open_files_max);
+    // Disable RocksDB's info log after startup. Debian's build aborts the process when two writes
+    // to that log fail, as they do on a full disk.
+    options.set_log_level(LogLevel::Header);
+    options
+}
+
+fn io_error(error: rocksdb::Error) -> io::Error {
+    match error.as_ref().contains(NO_SPACE) {
+        true => io::Error::new(io::ErrorKind::StorageFull, error),
+        false => io::Error::other(error),
+    }
+}
+
+fn open_files_max() -> i32 {
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    (descriptors / 8).min(OPEN_FILES_MAX) as i32
+}
+
+/// Returns read options bounded to `from..to`. Without bounds, a seek in an emptied range would
+/// continue through adjacent tombstones.
+fn bounded_read_options(from: &[u8], to: &[u8]) -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_iterate_lower_bound(from);
+    options.set_iterate_upper_bound(to);
+    options
+}
+
+/// Defines a symbol that the `rocksdb` crate references and Debian 12's RocksDB 7.8 lacks. The
+/// crate calls it only to drop a `WriteBufferManager`, which this module never creates.
+#[cfg(shared_rocksdb)]
+#[expect(unsafe_code, reason = "`no_mangle` is the only way to define a C symbol")]
+#[unsafe(no_mangle)]
+extern "C" fn rocksdb_write_buffer_manager_destroy(_manager: *mut std::ffi::c_void) {
+    unreachable!("no WriteBufferManager is ever created");
+}

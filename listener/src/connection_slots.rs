@@ -1,0 +1,403 @@
+//! Connection slots: the connection limit of one or more ports, and the eviction policy at that
+//! limit.
+//!
+//! A server cannot recognize a legitimate client before its first request. If a full port rejected
+//! new connections, idle connections could lock out every client. The server therefore marks the
+//! connections of legitimate clients as protected, and a new connection evicts the oldest
+//! unprotected connection.
+//!
+//! If all connections are protected, the oldest one without an in-flight request is evicted. Some
+//! applications leak connections, whereas an active gRPC client always keeps a stream open.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Instant;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
+
+use crate::requests::TRANSFER_TIMEOUT;
+use crate::tls::Role;
+
+/// The maximum number of cancelled requests on a connection, less one for each request that
+/// completes afterwards. A client that exceeds it wastes server time and is disconnected.
+const CANCELLED_REQUESTS_MAX: usize = 4096;
+
+/// The pool of connection slots of one port, or of several ports that share a limit.
+pub(crate) struct ConnectionSlots {
+    free: Arc<Semaphore>,
+    next_id: AtomicU64,
+    open: Mutex<OpenConnections>,
+}
+
+/// All open connections, keyed by ID and thus oldest first. Dropping a sender closes its
+/// connection.
+#[derive(Default)]
+struct OpenConnections {
+    /// Connections that are not marked as protected, and are evicted first.
+    unprotected: BTreeMap<u64, oneshot::Sender<()>>,
+    protected: BTreeMap<u64, (Arc<ConnectionState>, oneshot::Sender<()>)>,
+}
+
+impl OpenConnections {
+    /// Removes the next connection to evict, if any, and returns the sender that closes it.
+    fn pop_evictable(&mut self) -> Option<oneshot::Sender<()>> {
+        if let Some((_, oldest)) = self.unprotected.pop_first() {
+            return Some(oldest);
+        }
+        let oldest = self.protected.iter().find(|(_, (state, _))| state.is_idle());
+        let oldest = oldest.map(|(id, _)| *id)?;
+        self.protected.remove(&oldest).map(|(_, sender)| sender)
+    }
+}
+
+/// An occupied connection slot, which is released on drop.
+pub(crate) struct ConnectionSlot {
+    connection_info: ConnectionInfo,
+    /// Resolves when the connection is evicted. `None` after the eviction has been observed.
+    evicted: Option<oneshot::Receiver<()>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// The remote address and identity of a connection, attached to each of its requests as an
+/// extension.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    /// The remote address of the connection, or the original client's address if a name server
+    /// forwarded the request.
+    pub address: SocketAddr,
+    /// The role that the remote side was granted, based on its certificate.
+    pub role: Role,
+    /// Whether the connection uses TLS.
+    pub is_encrypted: bool,
+    /// Whether the remote side presented a node certificate. `role` is not sufficient, because it
+    /// is `Node` for every connection when certificates are optional.
+    has_node_certificate: bool,
+    id: u64,
+    state: Arc<ConnectionState>,
+    slots: Arc<ConnectionSlots>,
+}
+
+/// The state that all requests of a connection share.
+#[derive(Default)]
+struct ConnectionState {
+    is_protected: AtomicBool,
+    /// The number of requests started. The difference from `ended` is the number in flight.
+    started: AtomicUsize,
+    ended: AtomicUsize,
+    /// The number of cancelled requests, which is limited by [`CANCELLED_REQUESTS_MAX`].
+    cancelled: AtomicUsize,
+    /// The time at which each response chunk that the client has not yet read became ready, oldest
+    /// first.
+    unread: Mutex<BTreeMap<u64, Instant>>,
+}
+
+impl ConnectionState {
+    /// Returns whether no request is in flight. Always returns `false` on ports that do not track
+    /// requests.
+    fn is_idle(&self) -> bool {
+        let ended = self.ended.load(Ordering::Relaxed);
+        ended > 0 && ended == self.started.load(Ordering::Relaxed)
+    }
+}
+
+/// A response chunk that is tracked in `unread` until it has been sent or discarded.
+struct UnreadChunk {
+    data: Bytes,
+    state: Arc<ConnectionState>,
+    sequence: u64,
+}
+
+/// A guard for an in-flight request. Dropping it before the response is complete counts as a
+/// cancellation by the client.
+pub struct RequestGuard {
+    state: Arc<ConnectionState>,
+    is_completed: bool,
+}
+
+impl ConnectionSlots {
+    pub(crate) fn new(count: usize) -> Arc<Self> {
+        Arc::new(Self {
+            free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
+            next_id: AtomicU64::new(0),
+            open: Mutex::default(),
+        })
+    }
+
+    /// Acquires a free slot, or returns `None` if all slots are occupied.
+    pub(crate) fn try_acquire(self: &Arc<Self>, address: SocketAddr) -> Option<ConnectionSlot> {
+        Some(self.register(address, self.free.clone().try_acquire_owned().ok()?))
+    }
+
+    /// Evicts a connection and acquires its slot, or returns `None` if no connection can be
+    /// evicted.
+    pub(crate) async fn acquire_by_eviction(
+        self: &Arc<Self>,
+        address: SocketAddr,
+    ) -> Option<ConnectionSlot> {
+        let oldest = self.open.lock().pop_evictable()?;
+        // The evicted connection's task wakes up and releases its permit immediately. Join the
+        // semaphore's queue before triggering the eviction, or another port that shares these slots
+        // could take the permit.
+        let permit = self.free.clone().acquire_owned();
+        let (permit, ()) = tokio::join!(permit, async { drop(oldest) });
+        Some(self.register(address, permit.ok()?))
+    }
+
+    fn register(
+        self: &Arc<Self>,
+        address: SocketAddr,
+        permit: OwnedSemaphorePermit,
+    ) -> ConnectionSlot {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, evicted) = oneshot::channel();
+        self.open.lock().unprotected.insert(id, sender);
+        let connection_info = ConnectionInfo {
+            address,
+            role: Role::Anonymous,
+            is_encrypted: false,
+            has_node_certificate: false,
+            id,
+            state: Arc::default(),
+            slots: self.clone(),
+        };
+        ConnectionSlot { connection_info, evicted: Some(evicted), _permit: permit }
+    }
+}
+
+impl ConnectionSlot {
+    pub(crate) fn connection_info(&self) -> &ConnectionInfo {
+        &self.connection_info
+    }
+
+    /// Records the result of the handshake. `certified_role` is the role that the certificate proves, or
+    /// `None` if the connection does not use TLS.
+    pub(crate) fn record_handshake(&mut self, role: Role, certified_role: Option<Role>) {
+        self.connection_info.role = role;
+        self.connection_info.is_encrypted = certified_role.is_some();
+        self.connection_info.has_node_certificate = certified_role == Some(Role::Node);
+    }
+
+    /// Returns an error if the connection must be closed: it was evicted, cancelled too many
+    /// requests, or does not read its responses. Registers the task to be woken on eviction.
+    pub(crate) fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        let ConnectionState { cancelled, unread, .. } = &*self.connection_info.state;
+        if cancelled.load(Ordering::Relaxed) > CANCELLED_REQUESTS_MAX {
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the client cancelled too many requests",
+            ));
+        }
+        let oldest = unread.lock().first_key_value().map(|(_, ready_at)| *ready_at);
+        if oldest.is_some_and(|ready_at| ready_at.elapsed() > TRANSFER_TIMEOUT) {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "the client stopped reading"));
+        }
+        let evicted = self.evicted.as_mut();
+        if evicted.is_some_and(|evicted| Pin::new(evicted).poll(context).is_pending()) {
+            return Ok(());
+        }
+        self.evicted = None;
+        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "evicted by a newer connection"))
+    }
+
+    /// Resolves when the connection is evicted or must be closed for another reason.
+    pub(crate) async fn wait_for_eviction(&mut self) {
+        poll_fn(|context| match self.check(context) {
+            Ok(()) => Poll::Pending,
+            Err(_) => Poll::Ready(()),
+        })
+        .await;
+    }
+}
+
+impl Drop for ConnectionSlot {
+    fn drop(&mut self) {
+        let ConnectionInfo { id, slots, .. } = &self.connection_info;
+        let OpenConnections { unprotected, protected } = &mut *slots.open.lock();
+        unprotected.remove(id);
+        protected.remove(id);
+    }
+}
+
+impl ConnectionInfo {
+    /// The header in which a name server forwards its client's address as `host:port`. It must not
+    /// start with `x-mq-`, because name servers forward such headers from clients unchanged.
+    pub const ADDRESS_HEADER: &'static str = "x-raftmq-client-address";
+
+    /// Replaces the remote address of a forwarded `request` with the original client's address.
+    /// Ignores the header unless the connection presented a node certificate.
+    pub(crate) fn apply_forwarded_address<T>(request: &mut hyper::Request<T>) {
+        let claimed = request.headers().get(Self::ADDRESS_HEADER);
+        if let Some(address) =
+            claimed.and_then(|value| value.to_str().ok()?.parse::<SocketAddr>().ok())
+            && let Some(connection_info) = request.extensions_mut().get_mut::<Self>()
+            && connection_info.has_node_certificate
+        {
+            connection_info.address = address;
+        }
+    }
+
+    /// Marks the connection on which `request` arrived as protected, so that it is not evicted
+    /// while a request is in flight.
+    pub fn protect<T>(request: &tonic::Request<T>) {
+        if let Some(connection_info) = request.extensions().get::<Self>() {
+            connection_info.protect_connection();
+        }
+    }
+
+    /// Marks this connection as protected, so that it is not evicted while a request is in flight.
+    pub fn protect_connection(&self) {
+        if self.state.is_protected.load(Ordering::Relaxed) {
+            return;
+        }
+        self.state.is_protected.store(true, Ordering::Relaxed);
+        let OpenConnections { unprotected, protected } = &mut *self.slots.open.lock();
+        // A connection without a sender is already being closed.
+        if let Some(sender) = unprotected.remove(&self.id) {
+            protected.insert(self.id, (self.state.clone(), sender));
+        }
+    }
+
+    /// Records the start of a request. Hold the returned guard until the response is complete.
+    pub fn begin_request(&self) -> RequestGuard {
+        self.state.started.fetch_add(1, Ordering::Relaxed);
+        RequestGuard { state: self.state.clone(), is_completed: false }
+    }
+}
+
+impl RequestGuard {
+    /// Marks the response as complete, so that dropping the guard does not count as a cancellation.
+    pub fn complete(&mut self) {
+        self.is_completed = true;
+    }
+
+    /// Tracks a response chunk. The client is disconnected unless it reads the chunk within
+    /// [`TRANSFER_TIMEOUT`].
+    pub(crate) fn track_chunk(&self, data: Bytes) -> Bytes {
+        let mut unread = self.state.unread.lock();
+        let sequence = unread.last_key_value().map_or(0, |(last, _)| last + 1);
+        unread.insert(sequence, Instant::now());
+        Bytes::from_owner(UnreadChunk { data, state: self.state.clone(), sequence })
+    }
+}
+
+impl AsRef<[u8]> for UnreadChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl Drop for UnreadChunk {
+    fn drop(&mut self) {
+        self.state.unread.lock().remove(&self.sequence);
+    }
+}
+
+impl Drop for RequestGuard {
+    fn drop(&mut self) {
+        self.state.ended.fetch_add(1, Ordering::Relaxed);
+        let cancelled = &self.state.cancelled;
+        if !self.is_completed {
+            cancelled.fetch_add(1, Ordering::Relaxed);
+            return;
+        }
+        // The decrement is not atomic, so a concurrent update may be lost.
+        let count = cancelled.load(Ordering::Relaxed);
+        if count > 0 {
+            cancelled.store(count - 1, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn oldest_unprotected_connection_is_evicted() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let slots = ConnectionSlots::new(3);
+        let [protected, mut older, mut newer] =
+            [(); 3].map(|()| slots.try_acquire(address).unwrap());
+        protected.connection_info.protect_connection();
+        assert!(slots.try_acquire(address).is_none());
+
+        let (newest, ()) = tokio::join!(slots.acquire_by_eviction(address), async {
+            older.wait_for_eviction().await;
+            drop(older);
+        });
+        let newest = newest.unwrap();
+        assert!(poll_fn(|context| Poll::Ready(newer.check(context))).await.is_ok());
+
+        newer.connection_info.protect_connection();
+        newest.connection_info.protect_connection();
+        assert!(slots.acquire_by_eviction(address).await.is_none());
+        drop(protected);
+        assert!(slots.try_acquire(address).is_some());
+    }
+
+    #[tokio::test]
+    async fn idle_connection_is_evicted_when_all_are_protected() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let slots = ConnectionSlots::new(2);
+        let [busy, mut idle] = [(); 2].map(|()| slots.try_acquire(address).unwrap());
+        let requests = [&busy, &idle].map(|slot| {
+            slot.connection_info.protect_connection();
+            slot.connection_info.begin_request()
+        });
+        assert!(slots.acquire_by_eviction(address).await.is_none());
+        let [_in_flight, mut ended] = requests;
+        ended.complete();
+        drop(ended);
+        let (newcomer, ()) = tokio::join!(slots.acquire_by_eviction(address), async {
+            idle.wait_for_eviction().await;
+            drop(idle);
+        });
+        newcomer.unwrap().connection_info.protect_connection();
+        assert!(slots.acquire_by_eviction(address).await.is_none());
+    }
+
+    #[tokio::test]
+    async fn client_that_cancels_too_many_requests_is_disconnected() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let mut slot = ConnectionSlots::new(1).try_acquire(address).unwrap();
+        let connection_info = slot.connection_info().clone();
+        connection_info.protect_connection();
+        connection_info.begin_request().complete();
+        (0..=CANCELLED_REQUESTS_MAX).for_each(|_| drop(connection_info.begin_request()));
+        assert!(poll_fn(|context| Poll::Ready(slot.check(context))).await.is_err());
+        connection_info.begin_request().complete();
+        assert!(poll_fn(|context| Poll::Ready(slot.check(context))).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn client_that_does_not_read_responses_is_disconnected() {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let mut slot = ConnectionSlots::new(1).try_acquire(address).unwrap();
+        let request = slot.connection_info().begin_request();
+        let read = request.track_chunk(Bytes::from_static(b"read"));
+        let unread = request.track_chunk(Bytes::from_static(b"unread"));
+        drop(read);
+        assert!(poll_fn(|context| Poll::Ready(slot.check(context))).await.is_ok());
+        for ready_at in slot.connection_info().state.unread.lock().values_mut() {
+            *ready_at = ready_at.checked_sub(2 * TRANSFER_TIMEOUT).unwrap();
+        }
+        assert!(poll_fn(|context| Poll::Ready(slot.check(context))).await.is_err());
+        drop(unread);
+        assert!(poll_fn(|context| Poll::Ready(slot.check(context))).await.is_ok());
+    }
+}

@@ -1,0 +1,63 @@
+//! Response body adapters that hold a guard until the data has been sent.
+//!
+//! The HTTP server buffers large parts of a response long before the client reads them. A guard
+//! that accounts for those bytes must therefore be attached to the buffers themselves.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use tonic::body::Body;
+use tonic::codegen::http;
+
+use crate::connection_slots::RequestGuard;
+
+struct GuardedBytes<T> {
+    data: Bytes,
+    _guard: Arc<T>,
+}
+
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Moves the `Arc<T>` extension of `response`, if present, into its body, and holds it until the
+/// last byte has been sent or dropped.
+pub fn hold_until_sent<T: Send + Sync + 'static>(
+    mut response: http::Response<Body>,
+) -> http::Response<Body> {
+    let Some(guard) = response.extensions_mut().remove::<Arc<T>>() else { return response };
+    response.map(|body| {
+        Body::new(body.map_frame(move |frame| {
+            let guard = guard.clone();
+            frame.map_data(|data| hold_data_until_sent(data, guard))
+        }))
+    })
+}
+
+/// Attaches `guard` to `data` until the data has been sent or dropped. Use it for an in-memory body,
+/// whose length then remains known.
+pub fn hold_data_until_sent<T: Send + Sync + 'static>(data: Bytes, guard: Arc<T>) -> Bytes {
+    Bytes::from_owner(GuardedBytes { data, _guard: guard })
+}
+
+/// Marks the request as complete when the end of the response body is reached. A client that does
+/// not read a chunk within the transfer timeout is disconnected.
+pub fn track_response(
+    response: http::Response<Body>,
+    mut request_guard: RequestGuard,
+) -> http::Response<Body> {
+    response.map(|body| {
+        if hyper::body::Body::is_end_stream(&body) {
+            request_guard.complete();
+        }
+        Body::new(body.map_frame(move |frame| {
+            if frame.is_trailers() {
+                request_guard.complete();
+            }
+            frame.map_data(|data| request_guard.track_chunk(data))
+        }))
+    })
+}

@@ -1,0 +1,121 @@
+//! Memory budget for responses that clients have not read yet. Responses are accounted like
+//! requests, so a client that never reads cannot starve other clients.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use prost::Message;
+use raftmq_listener::ConnectionInfo;
+use raftmq_listener::RequestBudget;
+use raftmq_listener::RequestPermit;
+use raftmq_proto::limits::RejectedRequest;
+use raftmq_proto::v2::Code;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+
+/// The total budget for small responses, in bytes. One IP address may use half of it.
+const SMALL_RESPONSES_BYTES_MAX: usize = 32 << 20;
+/// The budget for small responses per connection, in bytes.
+const CONNECTION_BYTES_MAX: usize = 8 << 20;
+/// The total budget for large responses, in bytes. It is separate so that large responses cannot
+/// block small ones.
+const LARGE_RESPONSES_BYTES_MAX: usize = 64 << 20;
+/// The maximum size of a small response, enough for a route with a few hundred queues.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
+/// The error message for an exhausted response budget.
+pub(crate) const BUDGET_EXHAUSTED: &str =
+    "name server memory limit for unread responses reached; retry with backoff";
+
+/// Limits the bytes of unread responses.
+#[derive(Clone)]
+pub(crate) struct ResponseBudget {
+    small: Arc<RequestBudget>,
+    large: Arc<RequestBudget>,
+}
+
+/// A reservation in the response budget, released on drop.
+pub(crate) type ResponsePermit = RequestPermit;
+
+impl Default for ResponseBudget {
+    fn default() -> Self {
+        Self {
+            small: RequestBudget::new(SMALL_RESPONSES_BYTES_MAX, CONNECTION_BYTES_MAX, 0),
+            large: RequestBudget::new(LARGE_RESPONSES_BYTES_MAX, LARGE_RESPONSES_BYTES_MAX, 0),
+        }
+    }
+}
+
+impl ResponseBudget {
+    /// Reserves `bytes` for a response. Returns `None` if that exceeds the total limit or the limit
+    /// of the connection or its IP address.
+    pub(crate) fn try_reserve(
+        &self,
+        connection: Option<SocketAddr>,
+        bytes: usize,
+    ) -> Option<ResponsePermit> {
+        let budget = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.large };
+        let permit = budget.begin(connection);
+        add(&permit, bytes).then_some(permit)
+    }
+
+    /// Creates an empty permit for a stream that is forwarded from a broker. See [`reserve_next`].
+    pub(crate) fn stream_permit(&self, connection: Option<SocketAddr>) -> ResponsePermit {
+        self.large.begin(connection)
+    }
+
+    /// Builds a response that counts against the budget until it has been sent. See
+    /// [`raftmq_listener::hold_until_sent`].
+    pub(crate) fn respond<Q, A: Message>(
+        &self,
+        request: &Request<Q>,
+        message: A,
+    ) -> Result<Response<A>, Status> {
+        let connection = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
+        let rejected = || RejectedRequest {
+            code: Code::TooManyRequests,
+            message: BUDGET_EXHAUSTED.to_owned(),
+        };
+        let permit = self.try_reserve(connection, message.encoded_len()).ok_or_else(rejected)?;
+        let mut response = Response::new(message);
+        response.extensions_mut().insert(Arc::new(permit));
+        Ok(response)
+    }
+}
+
+/// Releases the previous stream item, which the client has read, and reserves memory for `item`.
+/// Small items are not counted, because only a few exist at a time.
+///
+/// Returns `false` if the budget is exhausted.
+pub(crate) fn reserve_next(permit: &ResponsePermit, item: &impl Message) -> bool {
+    permit.clear();
+    let bytes = item.encoded_len();
+    bytes <= SMALL_BYTES_MAX || add(permit, bytes)
+}
+
+fn add(permit: &ResponsePermit, bytes: usize) -> bool {
+    let has_capacity = permit.add(bytes);
+    if !has_capacity {
+        permit.clear();
+        metrics::counter!("raftmq_requests_refused_total", "cause" => "answers").increment(1);
+    }
+    has_capacity
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_that_never_reads_does_not_starve_others() {
+        let budget = ResponseBudget::default();
+        let connection = |host, port| Some(SocketAddr::from(([10, 0, 0, host], port)));
+        for bytes in [SMALL_BYTES_MAX, 1 << 20] {
+            let unread = std::iter::from_fn(|| budget.try_reserve(connection(1, 1), bytes));
+            let unread = Vec::from_iter(unread);
+            assert!(unread.len() > 30, "{}", unread.len());
+            assert!(budget.try_reserve(connection(2, 1), bytes).is_some());
+        }
+    }
+}

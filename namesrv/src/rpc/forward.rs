@@ -1,0 +1,331 @@
+//! Forwards client requests to brokers.
+//!
+//! The number of in-flight requests is bounded, and no single IP address can use all of them. No
+//! connection or state is kept between requests. `super::messaging` selects the brokers.
+
+use std::error::Error as _;
+use std::future::Future;
+use std::io;
+use std::net::IpAddr;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use prost::Message;
+use raftmq_listener::BytesByOwner;
+use raftmq_listener::ConnectionInfo;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::Status;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use tokio_stream::Stream;
+use tokio_stream::StreamExt;
+use tonic::Request;
+use tonic::Response;
+use tonic::Streaming;
+use tonic::metadata::KeyRef;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+use tonic::transport::Endpoint;
+
+use crate::response_budget::BUDGET_EXHAUSTED;
+use crate::response_budget::ResponseBudget;
+use crate::response_budget::ResponsePermit;
+use crate::response_budget::reserve_next;
+use crate::route_table::NoRoute;
+
+/// The maximum number of in-flight unary requests. Each opens a separate connection.
+const REQUESTS_MAX: usize = 256;
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The timeout of a forwarded unary request, equal to the clients' request timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of brokers that may accept a request without responding before forwarding stops. The
+/// request itself may be what crashes them.
+const LOST_RESPONSES_MAX: usize = 2;
+
+/// The maximum size of one response or stream item: a 4 MiB message body plus its properties.
+const ITEM_BYTES_MAX: usize = 5 << 20;
+/// The maximum number of in-flight streams (receive, pull and telemetry), which are long-lived.
+const STREAMS_MAX: usize = 1024;
+/// The HTTP/2 flow control window towards a broker. The broker buffers anything beyond it until the
+/// client reads.
+const WINDOW_BYTES: u32 = 64 << 10;
+
+/// An IP address gets no more permits once it holds this multiple of the free permits. A single
+/// address can therefore use at most four fifths of the limit.
+const HELD_TO_FREE_RATIO_MAX: usize = 4;
+
+/// The gRPC header that contains the client's timeout.
+const TIMEOUT_HEADER: &str = "grpc-timeout";
+
+pub(crate) struct Forwarder {
+    requests: Arc<FairLimiter>,
+    streams: Arc<FairLimiter>,
+}
+
+/// A concurrency limit that is shared fairly among IP addresses.
+struct FairLimiter {
+    max: usize,
+    in_use: Mutex<BytesByOwner<Option<IpAddr>>>,
+}
+
+/// A permit for one in-flight request, released on drop.
+struct Permit {
+    limiter: Arc<FairLimiter>,
+    address: Option<IpAddr>,
+}
+
+impl FairLimiter {
+    fn new(max: usize) -> Arc<Self> {
+        Arc::new(Self { max, in_use: Mutex::default() })
+    }
+
+    /// Acquires a permit. Returns `None` if no permit is free or `address` has used up its share.
+    fn try_acquire(self: &Arc<Self>, address: Option<IpAddr>) -> Option<Permit> {
+        let mut in_use = self.in_use.lock();
+        if in_use.get(&address) >= HELD_TO_FREE_RATIO_MAX * (self.max - in_use.bytes) {
+            return None;
+        }
+        in_use.update(&address, 0, 1);
+        Some(Permit { limiter: self.clone(), address })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.limiter.in_use.lock().update(&self.address, 1, 0);
+    }
+}
+
+/// The body of a server-streaming response.
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
+
+impl Default for Forwarder {
+    fn default() -> Self {
+        Self { requests: FairLimiter::new(REQUESTS_MAX), streams: FairLimiter::new(STREAMS_MAX) }
+    }
+}
+
+impl Forwarder {
+    /// Forwards a unary request to each broker in order until one succeeds. Otherwise returns the
+    /// last broker's response.
+    ///
+    /// # Errors
+    /// Returns `TooManyRequests` if too many requests are in flight, and `HaNotAvailable` if the
+    /// last broker tried does not respond.
+    pub(crate) async fn unary<Req, Res, F, Fut>(
+        &self,
+        brokers: Vec<String>,
+        mut request: Request<Req>,
+        call: F,
+        status: fn(&Res) -> &Option<Status>,
+    ) -> Result<Res, (Code, String)>
+    where
+        Req: Clone,
+        F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
+        Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
+    {
+        let address =
+            request.extensions().get::<ConnectionInfo>().map(|caller| caller.address.ip());
+        let Some(_permit) = self.requests.try_acquire(address) else {
+            let text = format!(
+                "too many forwarded requests (limit {REQUESTS_MAX} in total, lower per IP address)"
+            );
+            return Err((Code::TooManyRequests, text));
+        };
+        request.set_timeout(REQUEST_TIMEOUT);
+        try_brokers(brokers, request, call, Some(status)).await
+    }
+
+    /// Forwards a streaming request to the first broker that accepts it. The stream items count
+    /// against the response budget.
+    ///
+    /// # Errors
+    /// Fails under the same conditions as [`Self::unary`].
+    pub(crate) async fn stream<Req, Res, F, Fut>(
+        &self,
+        budget: &ResponseBudget,
+        brokers: Vec<String>,
+        request: Request<Req>,
+        call: F,
+    ) -> Result<Response<ResponseStream<Res>>, (Code, String)>
+    where
+        Req: Clone,
+        Res: Message + 'static,
+        F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
+        Fut: Future<Output = Result<Response<Streaming<Res>>, tonic::Status>>,
+    {
+        let connection = request.extensions().get::<ConnectionInfo>().map(|caller| caller.address);
+        let Some(permit) = self.streams.try_acquire(connection.map(|address| address.ip())) else {
+            let text = format!(
+                "too many forwarded receive, pull and telemetry streams (limit {STREAMS_MAX} in \
+                 total, lower per IP address)"
+            );
+            return Err((Code::TooManyRequests, text));
+        };
+        let stream = try_brokers(brokers, request, call, None).await?;
+        let items = stream.map(move |item| {
+            let _permit = &permit;
+            item
+        });
+        let response_permit = Arc::new(budget.stream_permit(connection));
+        let mut response = Response::new(with_budget(items, response_permit.clone()));
+        response.extensions_mut().insert(response_permit);
+        Ok(response)
+    }
+}
+
+/// Tries each broker in order until one succeeds according to `status` or, without `status`, until
+/// one responds. Returns the result of the last attempt.
+async fn try_brokers<Req, Res, F, Fut>(
+    brokers: Vec<String>,
+    request: Request<Req>,
+    call: F,
+    status: Option<fn(&Res) -> &Option<Status>>,
+) -> Result<Res, (Code, String)>
+where
+    Req: Clone,
+    F: Fn(MessagingServiceClient<Channel>, Request<Req>) -> Fut,
+    Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
+{
+    let (metadata, extensions, message) = request.into_parts();
+    let metadata = forwarded_metadata(
+        &metadata,
+        extensions.get::<ConnectionInfo>().map(|caller| caller.address),
+    );
+    let mut last = Err((Code::HaNotAvailable, NoRoute::NoGroup.text("")));
+    let mut lost = 0;
+    for address in brokers {
+        let Some(broker) = client(&address) else { continue };
+        let mut request = Request::new(message.clone());
+        *request.metadata_mut() = metadata.clone();
+        last = match call(broker, request).await {
+            Ok(response) => Ok(response.into_inner()),
+            Err(error) => {
+                lost += usize::from(is_response_lost(&error));
+                let text = format!("{address} did not respond: {}", error.message());
+                Err((Code::HaNotAvailable, text))
+            }
+        };
+        let done = |response: &Res| {
+            status.is_none_or(|status| status(response).as_ref().is_some_and(is_done))
+        };
+        if lost >= LOST_RESPONSES_MAX || last.as_ref().is_ok_and(done) {
+            break;
+        }
+    }
+    last
+}
+
+/// Wraps a stream so that each item counts against the budget until the client reads the next.
+fn with_budget<Res: Message + 'static>(
+    items: impl Stream<Item = Result<Res, tonic::Status>> + Send + 'static,
+    permit: Arc<ResponsePermit>,
+) -> ResponseStream<Res> {
+    Box::pin(items.map(move |item| {
+        let item = item?;
+        match reserve_next(&permit, &item) {
+            true => Ok(item),
+            false => Err(tonic::Status::resource_exhausted(BUDGET_EXHAUSTED)),
+        }
+    }))
+}
+
+fn client(address: &str) -> Option<MessagingServiceClient<Channel>> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).ok()?;
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES);
+    let channel = raftmq_listener::channel(&endpoint);
+    Some(MessagingServiceClient::new(channel).max_decoding_message_size(ITEM_BYTES_MAX))
+}
+
+/// Returns whether a broker accepted the request but did not respond. An error sent by the broker
+/// has no source, and an unreachable broker never saw the request.
+fn is_response_lost(error: &tonic::Status) -> bool {
+    let mut sources = std::iter::successors(error.source(), |&error| error.source());
+    let is_unreachable = error.code() == tonic::Code::Unavailable
+        || sources.any(|error| {
+            let error = error.downcast_ref::<io::Error>();
+            error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+        });
+    error.source().is_some() && !is_unreachable
+}
+
+/// Returns whether a broker executed the request, fully or in part. After a partial success, no
+/// other broker could execute the rest.
+fn is_done(status: &Status) -> bool {
+    match status.code() {
+        // `Ok` with another message only stops the client from retrying: this broker does not have
+        // the message to dead-letter.
+        Code::Ok => status.message == "OK",
+        code => code == Code::MultipleResults,
+    }
+}
+
+/// Returns the headers to forward: the client's identity, its address and its timeout.
+fn forwarded_metadata(metadata: &MetadataMap, client: Option<SocketAddr>) -> MetadataMap {
+    let mut kept = MetadataMap::new();
+    for key in metadata.keys() {
+        if let KeyRef::Ascii(key) = key
+            && (key.as_str().starts_with("x-mq-")
+                || ["authorization", TIMEOUT_HEADER].contains(&key.as_str()))
+            && let Some(value) = metadata.get(key)
+        {
+            kept.insert(key, value.clone());
+        }
+    }
+    if let Some(Ok(address)) = client.map(|address| address.to_string().parse()) {
+        kept.insert(ConnectionInfo::ADDRESS_HEADER, address);
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::v2;
+    use raftmq_proto::v2::pull_message_response::Content;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn unread_forwarded_responses_are_limited_in_bytes() {
+        let budget = ResponseBudget::default();
+        let pull = |host| {
+            let message = v2::Message { body: vec![7; 1 << 20].into(), ..Default::default() };
+            let item = v2::PullMessageResponse { content: Some(Content::Message(message)) };
+            let permit =
+                Arc::new(budget.stream_permit(Some(SocketAddr::from(([10, 0, 0, host], 1)))));
+            with_budget(tokio_stream::iter([Ok(item)]), permit)
+        };
+        let mut unread = Vec::from_iter((0..100).map(|_| pull(1)));
+        let mut admitted = 0;
+        for stream in &mut unread {
+            admitted += usize::from(stream.next().await.unwrap().is_ok());
+        }
+        assert!((16..64).contains(&admitted), "{admitted} of 100 MiB were admitted");
+        assert!(pull(2).next().await.unwrap().is_ok());
+        drop(unread);
+        assert!(pull(1).next().await.unwrap().is_ok());
+    }
+
+    #[test]
+    fn one_address_cannot_take_all_permits() {
+        let limiter = FairLimiter::new(100);
+        let acquire = |host: u8| limiter.try_acquire(Some(IpAddr::from([10, 0, 0, host])));
+        let greedy = Vec::from_iter(std::iter::from_fn(|| acquire(1)));
+        let others = Vec::from_iter((2..50).filter_map(acquire));
+        assert_eq!((greedy.len(), others.len()), (80, 20));
+        drop(greedy);
+        assert!(acquire(1).is_some());
+    }
+
+    #[test]
+    fn no_op_success_does_not_stop_forwarding() {
+        let ok = |message: &str| Status { code: Code::Ok.into(), message: message.to_owned() };
+        assert!(is_done(&ok("OK")));
+        assert!(!is_done(&ok("the receipt handle does not belong to this group and topic")));
+    }
+}

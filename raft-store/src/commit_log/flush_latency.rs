@@ -1,0 +1,59 @@
+//! Flush latency tracking, which lets a leader detect that its disk is slow.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftmq_env::time::Instant;
+
+use super::CommitLog;
+
+/// The lifetime of the typical latency estimate.
+const TYPICAL_LATENCY_TTL: Duration = Duration::from_secs(5);
+/// Outlives the typical estimate, so a leader's own slow samples expire before its peers' do.
+const MAX_LATENCY_TTL: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct FlushLatency {
+    /// The start times of the appends that are not durable yet, oldest first.
+    pub(super) pending: VecDeque<Instant>,
+    /// The typical recent latency and the time of its last update.
+    typical: Option<(Duration, Instant)>,
+    /// The maximum recent latency and the time at which it was measured.
+    max: Option<(Duration, Instant)>,
+}
+
+impl CommitLog {
+    /// Returns the age of the oldest unflushed append, or zero if there is none.
+    pub fn oldest_unflushed(&self) -> Duration {
+        self.flush_latency.lock().pending.front().map_or(Duration::ZERO, Instant::elapsed)
+    }
+
+    /// Estimates the typical flush latency, damping outliers. Returns zero after 5 s without
+    /// appends.
+    pub fn typical_flush_latency(&self) -> Duration {
+        recent(self.flush_latency.lock().typical, TYPICAL_LATENCY_TTL)
+    }
+
+    /// Returns the maximum flush latency of about the last 10 s, including pending appends.
+    pub fn max_flush_latency(&self) -> Duration {
+        let longest = self.flush_latency.lock().max;
+        recent(longest, MAX_LATENCY_TTL).max(self.oldest_unflushed())
+    }
+}
+
+impl FlushLatency {
+    pub(super) fn complete_oldest(&mut self) {
+        let Some(started) = self.pending.pop_front() else { return };
+        let (wait, now) = (started.elapsed(), Instant::now());
+        let typical = recent(self.typical, TYPICAL_LATENCY_TTL).max(Duration::from_millis(1));
+        self.typical = Some((wait.clamp(typical / 2, typical * 2), now));
+        if wait >= recent(self.max, MAX_LATENCY_TTL) {
+            self.max = Some((wait, now));
+        }
+    }
+}
+
+/// Returns the sampled latency, or zero if the sample is older than `ttl`.
+fn recent(sample: Option<(Duration, Instant)>, ttl: Duration) -> Duration {
+    sample.filter(|(_, ended)| ended.elapsed() < ttl).map_or(Duration::ZERO, |(wait, _)| wait)
+}

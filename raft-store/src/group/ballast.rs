@@ -1,0 +1,126 @@
+//! The ballast file, which reserves disk space for recovery from a full disk.
+//!
+//! Even deleting old messages requires free space. A node whose disk is full deletes the ballast
+//! file, and then waits until more space is available.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::Member;
+use crate::files;
+use raftmq_env::fs;
+use raftmq_env::task;
+
+const FILE_NAME: &str = "spare";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The key of this module's problem in the node status.
+const PROBLEM_SOURCE: &str = "disk";
+/// The ballast size. It covers startup and one retention round, mostly state store flushes.
+const BALLAST_BYTES: u64 = 32 << 20;
+/// Caps the ballast at this fraction of a small disk, whose state store is also small.
+const DISK_SIZE_DIVISOR: u64 = 16;
+/// The ballast is created only if this multiple of its size is free.
+const FREE_SPACE_FACTOR: u64 = 4;
+
+/// Releases the ballast when a write blocks on a full disk, and reports that in the node status.
+pub(super) async fn watch(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let full = member.disk_full_message();
+        if full.is_some() {
+            let directory = member.config.directory.clone();
+            let release = move || release(&directory, fs::space(&directory)?);
+            let released = task::spawn_blocking(release).await;
+            if let Err(error) = released.map_err(io::Error::other).and_then(|result| result) {
+                tracing::warn!(%error, "failed to delete the ballast file");
+            }
+        }
+        member.set_problem(PROBLEM_SOURCE, full.unwrap_or_default());
+    }
+}
+
+impl Member {
+    /// Returns a message for operators if a write is blocked on a full disk.
+    pub(super) fn disk_full_message(&self) -> Option<String> {
+        let store_is_waiting = self.shared.store.is_waiting_for_space.load(Ordering::Relaxed);
+        (store_is_waiting || self.log.is_disk_full()).then(|| {
+            let directory = self.config.directory.display();
+            format!(
+                "the disk of {directory} is full: this node stores nothing until space is freed, \
+                 then resumes automatically; delete other programs' files or enlarge the disk"
+            )
+        })
+    }
+}
+
+fn ballast_size(disk_bytes: u64) -> u64 {
+    BALLAST_BYTES.min(disk_bytes / DISK_SIZE_DIVISOR)
+}
+
+/// Returns whether the disk can take `bytes` from a peer and still keep enough free space for
+/// votes, new entries and a restart.
+pub(crate) fn has_space_for(bytes: u64, (free_bytes, disk_bytes): (u64, u64)) -> bool {
+    free_bytes >= ballast_size(disk_bytes) + bytes
+}
+
+/// Deletes the ballast file if the disk is full.
+pub(super) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) -> io::Result<()> {
+    let path = directory.join(FILE_NAME);
+    if free_bytes >= ballast_size(disk_bytes) || !fs::exists(&path)? {
+        return Ok(());
+    }
+    tracing::warn!(path = %path.display(), free_bytes, "disk full; deleting the ballast file");
+    files::remove_file_if_exists(&path)?;
+    fs::File::open(directory)?.sync_all()
+}
+
+/// Creates the ballast file if it is missing or incomplete and enough space is free.
+pub(super) fn ensure(directory: &Path) {
+    if let Err(error) = create(directory) {
+        // Some file systems do not support preallocation.
+        tracing::debug!(%error, "failed to create the ballast file");
+    }
+}
+
+fn create(directory: &Path) -> io::Result<()> {
+    let path = directory.join(FILE_NAME);
+    let (free_bytes, disk_bytes) = fs::space(directory)?;
+    let bytes = ballast_size(disk_bytes);
+    let exists = fs::metadata(&path).is_ok_and(|file| file.len() >= bytes);
+    if exists || free_bytes < FREE_SPACE_FACTOR * bytes {
+        return Ok(());
+    }
+    fs::allocate(&path, bytes).inspect_err(|_| drop(fs::remove_file(&path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_transfers_do_not_fill_the_disk() {
+        const MIB: u64 = 1 << 20;
+        let small = 80 * MIB;
+        assert!(has_space_for(MIB, (6 * MIB, small)));
+        assert!(!has_space_for(2 * MIB, (6 * MIB, small)));
+        assert!(!has_space_for(MIB, (32 * MIB, 1000 * small)));
+    }
+
+    #[test]
+    fn ballast_is_released_only_on_a_full_disk() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(FILE_NAME);
+        // Simulate a process that was killed while creating the file.
+        fs::write(&file, []).unwrap();
+        ensure(directory.path());
+        assert_eq!(fs::metadata(&file).unwrap().len(), BALLAST_BYTES);
+        let small = 80 << 20;
+        release(directory.path(), (5 << 20, small)).unwrap();
+        assert!(fs::exists(&file).unwrap());
+        release(directory.path(), (0, small)).unwrap();
+        assert!(!fs::exists(&file).unwrap());
+    }
+}

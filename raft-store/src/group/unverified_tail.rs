@@ -1,0 +1,91 @@
+//! Restricts a member whose log tail is unverified: the log appears intact, but the flush
+//! checkpoint is missing (see `commit_log::recovery`), so acknowledged entries may be lost.
+//!
+//! A quorum may have relied on those entries, which would defeat the election restriction (Raft
+//! thesis §3.6.1). The node therefore starts no election, and votes only for candidates whose logs
+//! are as up to date as every other voter's. This lasts until it has applied a leader's commit
+//! index, or until no other voter's log is ahead of its log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::Member;
+use super::Metrics;
+use super::bootstrap::fetch_statuses;
+use crate::commit_log::LogPosition;
+use crate::types;
+use crate::types::Node;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The key of this module's problem in the node status.
+const PROBLEM_SOURCE: &str = "log";
+
+/// Waits until the log tail is verified, then enables elections.
+pub(super) async fn verify_tail(member: Arc<Member>) {
+    if !member.log.has_unverified_tail() {
+        return;
+    }
+    let text = "the log tail may be lost; this node starts no election until a leader or all \
+                other voters have reported their log positions";
+    member.set_problem(PROBLEM_SOURCE, text.to_owned());
+    while !is_log_complete(&member).await {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    match member.log.mark_tail_verified().await {
+        Ok(()) => member.set_problem(PROBLEM_SOURCE, String::new()),
+        Err(error) => tracing::warn!(%error, "failed to mark the log complete; elections stay off"),
+    }
+    member.raft.runtime_config().elect(member.may_lead());
+}
+
+async fn is_log_complete(member: &Member) -> bool {
+    let metrics = member.metrics();
+    // A leader reported this commit index since startup. It covers all earlier terms only if it is
+    // in the current term (Raft thesis §3.6.2).
+    let committed = metrics.cluster_committed.as_ref().map(types::position);
+    let is_known = committed.is_some_and(|committed| committed.term == metrics.current_term);
+    if is_known && member.shared.applied().position >= committed {
+        return true;
+    }
+    let furthest = max_peer_position(member, &metrics).await;
+    *member.max_peer_position.lock() = furthest;
+    furthest.is_some_and(|end| member.log.last() >= Some(end))
+}
+
+/// Returns the highest last log position of the other voters, or `None` unless all report one.
+async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosition> {
+    let membership = metrics.membership_config.membership();
+    let others = membership.voter_ids().filter(|node_id| *node_id != member.config.node_id);
+    let others = others.map(|node_id| {
+        let recorded = || membership.get_node(&node_id).cloned().unwrap_or_default();
+        member.address_book.get(node_id).unwrap_or_else(recorded)
+    });
+    let others: Vec<Node> = others.collect();
+    let statuses =
+        fetch_statuses(&others.iter().map(|node| node.peer_address.clone()).collect()).await;
+    let mut ends = others.iter().map(|node| last_entry(node, statuses.get(&node.peer_address)?));
+    ends.try_fold(LogPosition { term: 0, index: 0 }, |end, other| Some(end.max(other?)))
+}
+
+/// Returns the last log position of `node`, unless it has lost its volume.
+fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
+    let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
+    (status.is_member && status.volume_id == node.volume_id).then_some(end)
+}
+
+impl Member {
+    /// Rejects a candidate whose log, ending at `last`, may lack entries that this node has lost.
+    pub(crate) fn check_candidate(&self, last: Option<wire::LogId>) -> Result<(), Status> {
+        let last = last.map(LogPosition::from);
+        let is_up_to_date = || self.max_peer_position.lock().is_some_and(|end| last >= Some(end));
+        if !self.log.has_unverified_tail() || is_up_to_date() {
+            return Ok(());
+        }
+        Err(Status::unavailable(
+            "this node may have lost its log tail, and the candidate may lack those entries too",
+        ))
+    }
+}

@@ -1,0 +1,235 @@
+//! Tracks each member's address, volume and reachability.
+//!
+//! Addresses come from the membership. A member that has moved announces its new address directly
+//! until the membership is updated, because that update needs a leader. Otherwise a group whose
+//! members have all moved could never elect one.
+//!
+//! Only the leader is in contact with all members, so its heartbeats list the unreachable members
+//! and the draining node.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::sync::RwLock;
+use raftmq_env::time::Instant;
+use tonic::metadata::MetadataMap;
+
+use crate::types::Membership;
+use crate::types::Node;
+use crate::types::NodeId;
+
+/// The time in which a stopping node is expected to exit and its peers to notice.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time without a response after which a member is unreachable.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The heartbeat header with one node id per unreachable member, including the leader itself.
+const UNREACHABLE_HEADER: &str = "raftmq-silent";
+/// The heartbeat header with the id of the draining node.
+const DRAINING_HEADER: &str = "raftmq-draining";
+
+/// The member addresses and reachability, shared by all connections of a node.
+#[derive(Clone, Default)]
+pub(crate) struct AddressBook(Arc<RwLock<Entries>>);
+
+#[derive(Default)]
+struct Entries {
+    current: BTreeMap<NodeId, Node>,
+    /// The last membership. A record that changes in it overrides an announced address.
+    recorded: BTreeMap<NodeId, Node>,
+    /// The time of each member's last response.
+    last_response: BTreeMap<NodeId, Instant>,
+    /// The unreachable members according to the leader's last heartbeat.
+    reported_unreachable: BTreeSet<NodeId>,
+    /// The draining node, and the time of the last report about it.
+    draining: Option<(NodeId, Instant)>,
+    /// The nodes to which this node has connected. Former members stay, but the set is small.
+    peers: BTreeSet<NodeId>,
+    /// The first and last heartbeat time of this node's current period as leader.
+    heartbeat_period: Option<(Instant, Instant)>,
+    /// The members that were last logged as unreachable.
+    logged_unreachable: BTreeSet<NodeId>,
+}
+
+impl AddressBook {
+    /// Returns the current record of a member.
+    pub(crate) fn get(&self, node_id: NodeId) -> Option<Node> {
+        self.0.read().current.get(&node_id).cloned()
+    }
+
+    /// Returns all members by node id.
+    pub(crate) fn nodes(&self) -> BTreeMap<NodeId, Node> {
+        self.0.read().current.clone()
+    }
+
+    /// Applies the records that changed since the previous membership.
+    pub(crate) fn update_membership(&self, membership: &Membership) {
+        let recorded: BTreeMap<NodeId, Node> =
+            membership.nodes().map(|(node_id, node)| (*node_id, node.clone())).collect();
+        let mut entries = self.0.write();
+        if entries.recorded == recorded {
+            return;
+        }
+        let Entries { current, recorded: before, last_response, .. } = &mut *entries;
+        current.retain(|node_id, _| recorded.contains_key(node_id));
+        last_response.retain(|node_id, _| recorded.contains_key(node_id));
+        for (node_id, node) in &recorded {
+            if before.get(node_id) != Some(node) {
+                current.insert(*node_id, node.clone());
+            }
+        }
+        *before = recorded;
+    }
+
+    /// Overrides a member's record with a verified new address.
+    pub(crate) fn set_address(&self, node_id: NodeId, node: Node) {
+        self.0.write().current.insert(node_id, node);
+    }
+
+    /// Records that this node has connected to a peer.
+    pub(crate) fn record_peer(&self, node_id: NodeId) {
+        self.0.write().peers.insert(node_id);
+    }
+
+    pub(crate) fn record_response(&self, node_id: NodeId) {
+        self.0.write().last_response.insert(node_id, Instant::now());
+    }
+
+    /// Returns the members that have not responded recently, including this node.
+    pub(crate) fn unreachable(&self) -> BTreeSet<NodeId> {
+        let entries = self.0.read();
+        let is_reachable = |node_id: &NodeId| {
+            entries.last_response.get(node_id).is_some_and(|at| at.elapsed() <= UNREACHABLE_TIMEOUT)
+        };
+        entries.current.keys().copied().filter(|node_id| !is_reachable(node_id)).collect()
+    }
+
+    /// Returns the unreachable members according to the leader's last heartbeat.
+    pub(crate) fn reported_unreachable(&self) -> BTreeSet<NodeId> {
+        self.0.read().reported_unreachable.clone()
+    }
+
+    /// Records that this node, as leader, has approved the stop of a node.
+    pub(crate) fn record_draining(&self, node_id: NodeId) {
+        self.0.write().draining = Some((node_id, Instant::now()));
+    }
+
+    /// Returns the node that is being drained.
+    pub(crate) fn draining(&self) -> Option<NodeId> {
+        let (node_id, since) = self.0.read().draining?;
+        (since.elapsed() < STOP_TIMEOUT).then_some(node_id)
+    }
+
+    /// Writes the unreachable and draining nodes to a heartbeat, and logs reachability changes.
+    pub(crate) fn write_heartbeat_headers(&self, header: &mut MetadataMap) {
+        if let Some(node_id) = self.draining() {
+            header.insert(DRAINING_HEADER, node_id.into());
+        }
+        let unreachable = self.unreachable();
+        for node_id in &unreachable {
+            header.append(UNREACHABLE_HEADER, (*node_id).into());
+        }
+        // Nodes that did not vote for a new leader have not had time to respond to it yet.
+        if !self.is_past_grace_period() {
+            return;
+        }
+        for (node_id, is_unreachable) in self.reachability_changes(unreachable) {
+            match is_unreachable {
+                true => tracing::warn!(node_id, "peer is unreachable"),
+                false => tracing::info!(node_id, "peer is reachable again"),
+            }
+        }
+    }
+
+    /// Records a heartbeat, and returns whether every live node has had time to respond to one.
+    fn is_past_grace_period(&self) -> bool {
+        let (now, mut entries) = (Instant::now(), self.0.write());
+        let is_continuous = |(_, last): &(Instant, Instant)| last.elapsed() <= UNREACHABLE_TIMEOUT;
+        let since = entries.heartbeat_period.filter(is_continuous).map_or(now, |(since, _)| since);
+        entries.heartbeat_period = Some((since, now));
+        since.elapsed() > UNREACHABLE_TIMEOUT
+    }
+
+    /// Returns each member whose reachability changed since the last call, and `true` if it is now
+    /// unreachable.
+    fn reachability_changes(&self, unreachable: BTreeSet<NodeId>) -> Vec<(NodeId, bool)> {
+        let mut entries = self.0.write();
+        let Entries { current, peers, logged_unreachable, .. } = &mut *entries;
+        // Exclude the leader, which never responds to itself.
+        let unreachable = unreachable.intersection(peers).copied().collect();
+        let before = std::mem::replace(logged_unreachable, unreachable);
+        let is_member = |node_id: &NodeId| current.contains_key(node_id);
+        let changed = before.symmetric_difference(logged_unreachable).copied().filter(is_member);
+        changed.map(|node_id| (node_id, logged_unreachable.contains(&node_id))).collect()
+    }
+
+    /// Reads the unreachable and draining nodes from a heartbeat.
+    pub(crate) fn read_heartbeat_headers(&self, header: &MetadataMap) {
+        let unreachable = header
+            .get_all(UNREACHABLE_HEADER)
+            .iter()
+            .filter_map(|value| value.to_str().ok()?.parse().ok());
+        let draining =
+            header.get(DRAINING_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let mut entries = self.0.write();
+        entries.reported_unreachable = unreachable.collect();
+        entries.draining = draining.map(|node_id| (node_id, Instant::now()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn node_at(port: u16) -> Node {
+        Node { peer_address: format!("host:{port}"), ..Node::default() }
+    }
+
+    fn membership(ports: [u16; 2]) -> Membership {
+        let nodes: BTreeMap<u64, Node> = (1..).zip(ports.map(node_at)).collect();
+        Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("valid membership")
+    }
+
+    #[test]
+    fn the_newest_address_of_a_member_is_used() {
+        let address_book = AddressBook::default();
+        address_book.update_membership(&membership([1, 2]));
+        address_book.set_address(2, node_at(3));
+        address_book.update_membership(&membership([4, 2]));
+        assert_eq!([1, 2].map(|id| address_book.get(id)), [Some(node_at(4)), Some(node_at(3))]);
+        address_book.update_membership(&membership([4, 5]));
+        assert_eq!(address_book.get(2), Some(node_at(5)));
+        assert_eq!(address_book.get(3), None);
+    }
+
+    #[test]
+    fn reachability_change_is_logged_once() {
+        let address_book = AddressBook::default();
+        address_book.update_membership(&membership([1, 2]));
+        address_book.record_peer(2);
+        let changes = |unreachable: &[NodeId]| {
+            address_book.reachability_changes(unreachable.iter().copied().collect())
+        };
+        assert_eq!(changes(&[1, 2]), [(2, true)], "node 1 is the leader");
+        assert!(changes(&[1, 2]).is_empty());
+        assert_eq!(changes(&[1]), [(2, false)]);
+    }
+
+    #[test]
+    fn heartbeats_report_unreachable_members_to_followers() {
+        let (leader, follower) = (AddressBook::default(), AddressBook::default());
+        leader.update_membership(&membership([1, 2]));
+        let send_heartbeat = || {
+            let mut header = MetadataMap::new();
+            leader.write_heartbeat_headers(&mut header);
+            follower.read_heartbeat_headers(&header);
+            follower.reported_unreachable()
+        };
+        assert_eq!(send_heartbeat(), BTreeSet::from([1, 2]));
+        leader.record_response(2);
+        assert_eq!(send_heartbeat(), BTreeSet::from([1]));
+    }
+}
