@@ -123,7 +123,7 @@ def measure(name):
 def table(measured):
     first = next(iter(measured.values()))
     yield (
-        "| in flight | server | messages/s | times the first server | wanted | p50 ms | p99 ms "
+        "| in flight | server | messages/s | ratio to the first server | target | p50 ms | p99 ms "
         "| server CPU per message, µs | context switches | network writes | bytes to disk, all nodes |"
     )
     yield "|--:|---|" + "--:|" * 9
@@ -140,7 +140,7 @@ def table(measured):
 
 def java_table(java):
     theirs, ours = (java[name] for name in WITH_JAVA)
-    yield f"| official Java client, 64 threads, messages/s | {' | '.join(WITH_JAVA)} | times | wanted |"
+    yield f"| official Java client, 64 threads, messages/s | {' | '.join(WITH_JAVA)} | ratio | target |"
     yield "|---|" + "--:|" * 4
     for protocol, rate in ours.items():
         yield f"| {protocol} | {theirs[protocol]:,.0f} | {rate:,.0f} | {rate / max(theirs[protocol], 1):.1f} | 1 |"
@@ -182,9 +182,9 @@ def main():
     print(text)
     (ROOT / "docs/latency.svg").write_text("\n".join(plot(measured)) + "\n")
     page = ROOT / "docs/performance.md"
-    picture = "![p50 of sends against messages a second, with 1, 16, 64 and 256 requests at a time](latency.svg)"
+    picture = "![p50 send latency against throughput, with 1, 16, 64 and 256 requests in flight](latency.svg)"
     # Replaces the previous results, which lie between the section's first paragraph and the next heading.
-    section = re.compile(r"(\n## Beside Apache RocketMQ\n\n.*?\n\n).*?(?=## )", re.DOTALL)
+    section = re.compile(r"(\n## Comparison with Apache RocketMQ\n\n.*?\n\n).*?(?=## )", re.DOTALL)
     page.write_text(section.sub(lambda found: f"{found[1]}{text}\n\n{picture}\n\n", page.read_text(), count=1))
 
 

@@ -110,7 +110,7 @@ def measure(rows):
         )
         yield from measured
         if rows == "topics":
-            what = f"a start with {measured[-1]['beside']}"
+            what = f"startup with {measured[-1]['beside']}"
             yield {"what": what, "seconds": restart(processes, directory, options)}
         if "catch-up" in rows:
             backlog = ["--topic=scale-backlog", "--seconds=3"]
@@ -133,7 +133,7 @@ def large_log():
         for segment in segments[:-10]:
             os.truncate(segment, 64 << 20)
         seconds = restart(processes, directory, options)
-        yield {"what": "a start with 100 GiB of log", "seconds": seconds, "target": 2}
+        yield {"what": "startup with 100 GiB of log", "seconds": seconds, "target": 2}
 
 
 def replaced_node():
@@ -151,7 +151,7 @@ def replaced_node():
         subprocess.run([*replace, f"--admin=127.0.0.1:{BESIDE + 2}"], check=True, timeout=900)
         if processes[3].poll() is not None:
             raise subprocess.SubprocessError("the load ended before the node was replaced")
-        yield {"what": "a node replaced under full load", "seconds": time.monotonic() - begin}
+        yield {"what": "node replacement under full load", "seconds": time.monotonic() - begin}
 
 
 def readable(name):
@@ -181,25 +181,25 @@ def missed(lines):
 
 
 def tables(lines):
-    yield "| beside | sends/s | of alone | p99 ms | times alone | slow applies | processors when idle |"
+    yield "| background load | sends/s | relative to baseline | p99 ms | p99 ratio to baseline | slow applies | CPU cores when idle |"
     yield "|---|---|---|---|---|---|---|"
     for row in lines:
         if "beside" in row:
-            done = f" ({row['meanwhile_per_s']:,.0f} a second)" if row["meanwhile_per_s"] else ""
+            done = f" ({row['meanwhile_per_s']:,.0f} per second)" if row["meanwhile_per_s"] else ""
             yield (
                 f"| {readable(row['beside'])}{done} | {row['messages_per_s']:,.0f} | {100 * row['rate_ratio']:.0f} % "
                 f"| {row['p99_us'] / 1000:.1f} | {row['p99_ratio']:.1f} | {row['slow_applies']} "
                 f"| {row['idle_processors']:.2f} |"
             )
-    yield "\n| memory of the broker for each | bytes | measured with |\n|---|---|---|"
+    yield "\n| broker memory per item | bytes | measured with |\n|---|---|---|"
     for row in lines:
         if "each" in row:
             yield f"| {row['each']} | {row['bytes']:,} | {row['count']:,} |"
-    yield "\n| a backlog, 32 messages at a time | messages/s |\n|---|---|"
+    yield "\n| backlog, in batches of 32 messages | messages/s |\n|---|---|"
     for verb, name in [("send", "sent"), ("receive", "received and acknowledged")]:
         if rate := backlog_rate(lines, verb):
             yield f"| {name} | {rate:,.0f} |"
-    yield "\n| what | seconds |\n|---|---|"
+    yield "\n| operation | seconds |\n|---|---|"
     for row in lines:
         if "what" in row:
             yield f"| {readable(row['what'])} | {row['seconds']:.1f} |"
@@ -222,6 +222,6 @@ if failures:
 if not wanted:
     page = ROOT / "docs" / "performance.md"
     # Replaces the previous tables, up to the next heading.
-    page.write_text(re.sub(r"\| beside .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
+    page.write_text(re.sub(r"\| background load .*?\n(?=\n#)", lambda _: text, page.read_text(), flags=re.DOTALL))
 if misses := list(missed(lines)):
     sys.exit("\n".join(misses))

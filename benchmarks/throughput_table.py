@@ -41,7 +41,7 @@ print()
 print(f"Machine: {os.cpu_count()} x {cpu()}, Linux {platform.release()}; load average at the end:")
 print(f"{os.getloadavg()[0]:.1f}. Any other load on the machine degrades all results.")
 print()
-print("| what | messages/s | of the echo server | p50 ms | p99 ms |")
+print("| benchmark | messages/s | relative to the echo server | p50 ms | p99 ms |")
 print("|---|---|---|---|---|")
 
 
@@ -65,36 +65,36 @@ row("one node, 256 in flight", "send-1")
 row("three nodes, 256 in flight", "send-3")
 row("one node, 256 in flight, remoting protocol", "send-1-classic")
 row("three nodes, 256 in flight, remoting protocol", "send-3-classic")
-row("one node, 32 x 32 messages a request", "send-1-batch")
-row("three nodes, 32 x 32 messages a request", "send-3-batch")
+row("one node, 32 x 32 messages per request", "send-1-batch")
+row("three nodes, 32 x 32 messages per request", "send-3-batch")
 row("one node, one at a time", "send-1-1")
 row("three nodes, one at a time", "send-3-1")
 row("one node, receive and acknowledge", "receive-1")
 row("three nodes, receive and acknowledge", "receive-3")
 row("three nodes, receive and acknowledge, FIFO group with 1,000 message groups", "fifo-32")
 row("three nodes, FIFO group, one receive at a time", "fifo-1")
-row("one node, 1000 a second, from send to receipt", "steady-1")
-row("three nodes, 1000 a second, from send to receipt", "steady-3")
+row("one node, 1000 messages/s, end to end", "steady-1")
+row("three nodes, 1000 messages/s, end to end", "steady-3")
 print()
-print("| mark | wanted | measured |")
+print("| criterion | target | measured |")
 print("|---|---|---|")
 one = 100 * median("send-1", "messages_per_s") / echo
 three = 100 * median("send-3", "messages_per_s") / echo
 single = median("send-1-1", "p99_us")
-print(f"| one node, of the echo server | at least 60 % | {one:.0f} % |")
-print(f"| three nodes on the same cores | at least 40 % | {three:.0f} % |")
+print(f"| one node, relative to the echo server | at least 60 % | {one:.0f} % |")
+print(f"| three nodes on the same cores, relative to the echo server | at least 40 % | {three:.0f} % |")
 for title, name in [("one node", "send-1"), ("three nodes", "send-3")]:
     if is_measured(f"{name}-classic"):
         classic = 100 * median(f"{name}-classic", "messages_per_s") / median(name, "messages_per_s")
-        print(f"| {title}, remoting protocol, of the gRPC rate | at least 150 % | {classic:.0f} % |")
+        print(f"| {title}, remoting protocol, relative to the gRPC rate | at least 150 % | {classic:.0f} % |")
 written = 100 * 3 * median("send-3-batch", "messages_per_s") * 1024 / 1e6 / median("disk", "sequential_mb_per_s")
-print(f"| 32 x 32 messages a request, bytes on three nodes, of what the disk writes | at least 60 % | {written:.0f} % |")
+print(f"| 32 x 32 messages per request, bytes written by three nodes, relative to disk bandwidth | at least 60 % | {written:.0f} % |")
 caught_up = 100 * median("receive-3", "messages_per_s") / median("send-3-batch", "messages_per_s")
-print(f"| three nodes, receive and acknowledge, of the rate of sends in requests of 32 | at least 100 % | {caught_up:.0f} % |")
+print(f"| three nodes, receive and acknowledge, relative to the send rate with batches of 32 | at least 100 % | {caught_up:.0f} % |")
 per_byte = [it["bytes"] / 3 / 1024 / sent["messages"] for it, sent in zip(lines("written-3"), lines("send-3"))]
-print(f"| bytes to disk for each body byte, on each of three nodes, 256 in flight | at most 1.25 | {statistics.median(per_byte):.2f} |")
+print(f"| bytes written to disk per body byte, on each of three nodes, 256 in flight | at most 1.25 | {statistics.median(per_byte):.2f} |")
 steady = [median("steady-3", key) / 1e3 for key in ("p50_us", "p99_us")]
-print(f"| 1000 a second, three nodes, p50 and p99 | under 2 and 10 ms | {steady[0]:.1f} and {steady[1]:.1f} ms |")
+print(f"| 1000 messages/s, three nodes, p50 and p99 | under 2 and 10 ms | {steady[0]:.1f} and {steady[1]:.1f} ms |")
 print(
     f"| one send at a time, one node, p99 | at most fdatasync p99 + 5 ms = "
     f"{fdatasync_p99 / 1e3 + 5:.1f} ms | {single / 1e3:.1f} ms |"

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# driver.sh build CLIENT, driver.sh run CLIENT [VERSION]: builds the driver in the folder CLIENT into $DRIVER_OUT, or runs
-# it in place of this shell.
+# driver.sh build CLIENT, driver.sh run CLIENT [VERSION]: builds the driver in the folder CLIENT into $DRIVER_OUT, or
+# executes it, replacing this shell.
 #
-# Building does nothing where nothing has changed. A client logs to the directory in which it runs.
+# The build is skipped if nothing has changed. A client writes its logs to its working directory.
 set -euo pipefail
 
 verb=$1 client=$2 version=${3-}
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)/$client
 mkdir -p "${DRIVER_OUT:?set it to the directory to build into}"
 out=$(cd "$DRIVER_OUT" && pwd)
-# Small heap, one collector thread, quick compiler: many drivers share two cores.
+# Many drivers share two cores, so use a small heap, the serial collector and only the C1 compiler.
 java="-Xmx256m -XX:+UseSerialGC -XX:TieredStopAtLevel=1"
 
 # maven JAR [OPTION...]: builds a jar, unless it is newer than its source.
@@ -46,15 +46,15 @@ build-node)
     rm -rf "$out/app/src"
     cp -R "$here/src" "$here/package.json" "$here/package-lock.json" "$here/.npmrc" "$out/app/"
     if ! cmp -s "$here/package-lock.json" "$out/app/installed-lock.json"; then
-        # No package needs its install script: what is compiled comes ready-made.
+        # No package needs its install script, because native code ships prebuilt.
         (cd "$out/app" && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error)
         cp "$here/package-lock.json" "$out/app/installed-lock.json"
     fi
     ;;
 build-rust)
-    # Set by `cargo test`. When they change, the build script of ring runs again and nearly everything is recompiled.
+    # `cargo test` sets these variables. A change reruns ring's build script and recompiles nearly everything.
     unset "${!CARGO_PKG_@}" CARGO_MANIFEST_DIR
-    # Set by `make` for our own code.
+    # `make` sets this variable for the main workspace only.
     unset RUSTC_WORKSPACE_WRAPPER
     CARGO_TARGET_DIR=$out cargo build --quiet --locked --manifest-path "$here/Cargo.toml"
     ;;

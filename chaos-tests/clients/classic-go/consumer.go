@@ -32,7 +32,7 @@ func newConsumer(command command) (client, error) {
 		consumer.WithConsumeFromWhere(from),
 	}
 	if command.FromMs > 0 {
-		// The client reads it as UTC, unlike that for Java.
+		// The Go client parses the timestamp as UTC, unlike the Java client.
 		timestamp := time.UnixMilli(command.FromMs).UTC().Format("20060102150405")
 		options = append(options,
 			consumer.WithConsumeFromWhere(consumer.ConsumeFromTimestamp), consumer.WithConsumeTimestamp(timestamp))
@@ -73,11 +73,11 @@ func delivered(id string, message *primitive.MessageExt) {
 	})
 }
 
-// Gets messages by itself: concurrently, in order, or all of them.
+// A push consumer in concurrent, orderly or broadcast mode.
 type pusher struct {
 	id       string
 	consumer rocketmq.PushConsumer
-	// How many deliveries of a message fail, by its body.
+	// The number of deliveries that should still fail, keyed by message body.
 	failures map[string]int
 	lock     sync.Mutex
 	orderly  bool
@@ -145,14 +145,14 @@ func (p *pusher) reply(ctx context.Context, message *primitive.MessageExt) error
 	if err != nil {
 		return err
 	}
-	// The client forgets it.
+	// CreateReplyMessage does not set the body.
 	reply.Body = answer
 	_, err = p.replies.SendSync(ctx, reply)
 	return err
 }
 
 func (p *pusher) carryOut(command command, _ map[string]any) error {
-	return fmt.Errorf("a push consumer cannot %s", command.Do)
+	return fmt.Errorf("a push consumer does not support the command %s", command.Do)
 }
 
 func (p *pusher) stop() error {
@@ -164,7 +164,7 @@ func (p *pusher) stop() error {
 	return p.consumer.Shutdown()
 }
 
-// Asks for messages.
+// A pull consumer, which polls for messages on request.
 type puller struct {
 	id       string
 	topic    string
@@ -186,7 +186,7 @@ func (p *puller) carryOut(command command, _ map[string]any) error {
 	ctx := context.Background()
 	request, err := p.consumer.Poll(ctx, time.Duration(command.WaitMs)*time.Millisecond)
 	if err != nil {
-		// Nothing came in time.
+		// The poll timed out without messages.
 		return nil
 	}
 	for _, message := range request.GetMsgList() {

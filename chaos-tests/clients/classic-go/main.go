@@ -1,4 +1,4 @@
-// Carries out commands with the official client for the remoting protocol, as chaos-tests/clients/README.md says.
+// Executes test commands with the official remoting client. See chaos-tests/clients/README.md.
 package main
 
 import (
@@ -12,7 +12,7 @@ import (
 	"github.com/apache/rocketmq-client-go/v2/rlog"
 )
 
-// What a test asks for. Not every field is for every command.
+// A command from the test. Each command uses only some of the fields.
 type command struct {
 	Seq        uint64            `json:"seq"`
 	Do         string            `json:"do"`
@@ -45,11 +45,11 @@ type command struct {
 	WaitMs     int64             `json:"wait_ms"`
 }
 
-// A producer or consumer that has started.
+// A running producer or consumer.
 type client interface {
-	// Carries out a command, and adds to its answer.
+	// Executes a command, and adds its results to the response.
 	carryOut(command command, answer map[string]any) error
-	// Ends it in order.
+	// Shuts down the client gracefully.
 	stop() error
 }
 
@@ -67,7 +67,7 @@ func main() {
 	for {
 		line, err := lines.ReadBytes('\n')
 		if err != nil {
-			// The test has ended, however it did.
+			// End of input means that the test has exited.
 			return
 		}
 		var command command
@@ -95,7 +95,7 @@ func carryOut(command command, answer map[string]any) error {
 	default:
 		known, ok := clients.Load(command.ID)
 		if !ok {
-			return fmt.Errorf("there is no %s", command.ID)
+			return fmt.Errorf("client %s is not running", command.ID)
 		}
 		if command.Do == "stop" {
 			clients.Delete(command.ID)
@@ -109,7 +109,7 @@ func carryOut(command command, answer map[string]any) error {
 	return err
 }
 
-// Writes a line.
+// Writes one JSON line to standard output.
 func write(line map[string]any) {
 	text, err := json.Marshal(line)
 	if err != nil {
@@ -120,7 +120,7 @@ func write(line map[string]any) {
 	fmt.Println(string(text))
 }
 
-// A byte for each character of a Latin-1 text.
+// Decodes a body from its Latin-1 form, which has one character per byte.
 func toBytes(text string) []byte {
 	body := make([]byte, 0, len(text))
 	for _, character := range text {
@@ -129,7 +129,7 @@ func toBytes(text string) []byte {
 	return body
 }
 
-// A character for each byte.
+// Encodes a body as Latin-1 text, with one character per byte.
 func toText(body []byte) string {
 	characters := make([]rune, len(body))
 	for at, one := range body {
@@ -138,7 +138,7 @@ func toText(body []byte) string {
 	return string(characters)
 }
 
-// Without them, nothing is signed.
+// Returns the command's credentials. Empty credentials disable request signing.
 func credentials(command command) primitive.Credentials {
 	return primitive.Credentials{AccessKey: command.AccessKey, SecretKey: command.SecretKey}
 }

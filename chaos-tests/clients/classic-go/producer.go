@@ -12,18 +12,18 @@ import (
 	"github.com/apache/rocketmq-client-go/v2/producer"
 )
 
-// Sends messages in every way that the client has.
+// A producer for every send mode that the client supports.
 type sender struct {
 	id     string
 	plain  rocketmq.Producer
 	halves rocketmq.TransactionProducer
-	// What it says of a transaction, by the body of its message: first at once, and then when it is asked.
+	// Transaction decisions by message body: one for the send, then one for each check.
 	decisions map[string][]string
 	lock      sync.Mutex
 }
 
-// Chooses by the sharding key where a message has one; otherwise as the client does by itself, which tries another broker
-// after a failure.
+// Selects a queue by the message's sharding key, if it has one. Otherwise it uses the client's default round-robin
+// selector, which tries another broker after a failure.
 type selector struct {
 	byKey, inTurn producer.QueueSelector
 }
@@ -49,7 +49,7 @@ func newProducer(command command) (client, error) {
 		producer.WithCredentials(credentials(command)),
 		producer.WithVIPChannel(command.Vip),
 		producer.WithSendMsgTimeout(timeout),
-		// It tries one queue after the other, and those of a dead broker follow each other.
+		// The client retries on consecutive queues, and the queues of a dead broker are adjacent.
 		producer.WithRetry(8),
 		producer.WithQueueSelector(selector{producer.NewHashQueueSelector(), producer.NewRoundRobinQueueSelector()}),
 	}
@@ -106,7 +106,7 @@ func (s *sender) carryOut(command command, answer map[string]any) error {
 			answer["reply"] = string(reply.Body)
 		}
 	default:
-		err = fmt.Errorf("how is %s?", command.How)
+		err = fmt.Errorf("unknown send mode %s", command.How)
 	}
 	if err != nil || result == nil {
 		return err
@@ -175,7 +175,7 @@ func (s *sender) ExecuteLocalTransaction(message *primitive.Message) primitive.L
 	return s.decide(message.Body)
 }
 
-// CheckLocalTransaction is called when a broker asks.
+// CheckLocalTransaction is called when a broker checks the transaction's state.
 func (s *sender) CheckLocalTransaction(message *primitive.MessageExt) primitive.LocalTransactionState {
 	write(map[string]any{"id": s.id, "body": string(message.Body)})
 	return s.decide(message.Body)

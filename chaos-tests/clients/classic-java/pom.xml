@@ -9,7 +9,7 @@
   <name>Test driver around the official RocketMQ client for the remoting protocol</name>
 
   <properties>
-    <!-- driver.sh builds it with each version that is tested. -->
+    <!-- driver.sh builds the driver once for each tested client version. -->
     <rocketmq.client.version>5.3.3</rocketmq.client.version>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>

@@ -11,11 +11,11 @@ import (
 )
 
 const (
-	// Brokers may refuse shorter polls.
+	// Brokers may reject shorter long polling times.
 	longPoll = 5 * time.Second
 	// The client does not renew the invisible time of messages of lite topics.
 	liteInvisible = 10 * time.Second
-	// The client returns it as an error when nothing came.
+	// The status code that the client returns as an error when a receive finds no messages.
 	messageNotFound = 40401
 )
 
@@ -73,14 +73,14 @@ func describe(message *rmq.MessageView) object {
 	}
 }
 
-// Gets messages by itself.
+// A push consumer.
 type pusher struct {
 	id       string
 	consumer interface{ GracefulStop() error }
 	lite     rmq.LitePushConsumer
-	// How many deliveries of a message fail, by its body.
+	// The number of deliveries that should still fail, keyed by message body.
 	failures map[string]int
-	// For how long the lite topic of a message is suspended when it comes first, by its body.
+	// The milliseconds for which a message's first delivery suspends its lite topic, keyed by body.
 	suspend map[string]int64
 	stuck   bool
 	lock    sync.Mutex
@@ -109,7 +109,7 @@ func (p *pusher) consume(message *rmq.MessageView) rmq.ConsumerResult {
 
 func (p *pusher) carryOut(command command, _ object) error {
 	if p.lite == nil {
-		return fmt.Errorf("it has no lite topics")
+		return fmt.Errorf("the consumer does not support lite topics; start it with kind lite_push")
 	}
 	if command.Do == "subscribe" {
 		return p.lite.SubscribeLite(*command.LiteTopic)
@@ -121,10 +121,10 @@ func (p *pusher) stop() error {
 	return p.consumer.GracefulStop()
 }
 
-// Asks for messages.
+// A simple consumer, which receives messages on request.
 type asker struct {
 	consumer rmq.SimpleConsumer
-	// What it has received, by receipt handle.
+	// The received messages, keyed by receipt handle.
 	received map[string]*rmq.MessageView
 	lock     sync.Mutex
 }
@@ -148,10 +148,10 @@ func (a *asker) carryOut(command command, answer object) error {
 	a.lock.Lock()
 	message := a.received[command.Handle]
 	a.lock.Unlock()
-	// A change replaces the handle in the message, also one that is refused.
+	// Restore the requested handle, because changing the invisible time overwrites it, even on failure.
 	message.ReceiptHandle = command.Handle
 	if command.Do == "ack" {
-		// The client ignores what the server says.
+		// The client ignores the status in the server's response.
 		return a.consumer.Ack(ctx, message)
 	}
 	if err := a.consumer.ChangeInvisibleDuration(message, invisible); err != nil {

@@ -1,4 +1,4 @@
-// Carries out commands with the official client, as chaos-tests/clients/README.md says.
+// Executes test commands with the official client. See chaos-tests/clients/README.md.
 package main
 
 import (
@@ -13,7 +13,7 @@ import (
 	"go.uber.org/zap"
 )
 
-// What a test asks for. Not every field is for every command.
+// A command from the test. Each command uses only some of the fields.
 type command struct {
 	Seq          uint64            `json:"seq"`
 	Do           string            `json:"do"`
@@ -47,11 +47,11 @@ type command struct {
 
 type object = map[string]any
 
-// A producer or consumer that has started.
+// A running producer or consumer.
 type client interface {
-	// Carries out a command, and adds to its answer.
+	// Executes a command, and adds its results to the response.
 	carryOut(command command, answer object) error
-	// Ends it in order.
+	// Shuts down the client gracefully.
 	stop() error
 }
 
@@ -61,8 +61,8 @@ var (
 )
 
 func main() {
-	// One of the client's loggers writes each call to a file that all processes share. It can only be replaced for
-	// each connection.
+	// One of the client's loggers writes every request to a file that all processes share. That logger can only be
+	// replaced per connection.
 	newRpcClient := rmq.NewRpcClient
 	quiet := rmq.WithRpcClientConnOption(rmq.WithZapLogger(zap.NewNop()))
 	rmq.NewRpcClient = func(target string, options ...rmq.RpcClientOption) (rmq.RpcClient, error) {
@@ -72,7 +72,7 @@ func main() {
 	for {
 		line, err := lines.ReadBytes('\n')
 		if err != nil {
-			// The test has ended, however it did.
+			// End of input means that the test has exited.
 			return
 		}
 		var command command
@@ -100,7 +100,7 @@ func carryOut(command command, answer object) error {
 	default:
 		known, ok := clients.Load(command.ID)
 		if !ok {
-			return fmt.Errorf("there is no %s", command.ID)
+			return fmt.Errorf("client %s is not running", command.ID)
 		}
 		if command.Do == "stop" {
 			clients.Delete(command.ID)
@@ -114,7 +114,7 @@ func carryOut(command command, answer object) error {
 	return err
 }
 
-// Writes a line.
+// Writes one JSON line to standard output.
 func write(line object) {
 	text, err := json.Marshal(line)
 	if err != nil {
@@ -135,7 +135,7 @@ func config(command command) *rmq.Config {
 	}
 }
 
-// A body is a text with a character for each byte.
+// Decodes a body from its Latin-1 form, which has one character per byte.
 func toBytes(body string) []byte {
 	bytes := make([]byte, 0, len(body))
 	for _, character := range body {

@@ -9,18 +9,18 @@ import (
 	rmq "github.com/apache/rocketmq-clients/golang/v5"
 )
 
-// Sends messages of every kind that the client has.
+// A producer for every message type that the client supports.
 type sender struct {
 	id       string
 	producer rmq.Producer
-	// What it says of a transaction, by the body of its message: first at once, and then when it is asked.
+	// Transaction decisions by message body: one for the send, then one for each check.
 	decisions map[string][]string
 	lock      sync.Mutex
 }
 
 func newProducer(command command) (client, error) {
 	sender := &sender{id: command.ID, decisions: map[string][]string{}}
-	// One without a topic never starts.
+	// A producer without a topic never finishes starting.
 	options := []rmq.ProducerOption{rmq.WithTopics(command.Topic)}
 	if command.Transactions {
 		options = append(options, rmq.WithTransactionChecker(&rmq.TransactionChecker{Check: sender.check}))

@@ -12,7 +12,7 @@
     <rocketmq.client.version>5.2.0</rocketmq.client.version>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
-    <!-- driver.sh sets it from DRIVER_OUT. -->
+    <!-- driver.sh sets this property from DRIVER_OUT. -->
     <driver.out>${project.basedir}/target</driver.out>
   </properties>
 
@@ -55,7 +55,7 @@
         <version>3.4.2</version>
       </plugin>
       <plugin>
-        <!-- A lib folder instead of a shaded jar: the client is one big jar already. -->
+        <!-- Use a lib directory instead of a shaded jar, because the client is already one large jar. -->
         <artifactId>maven-dependency-plugin</artifactId>
         <version>3.8.1</version>
         <executions>

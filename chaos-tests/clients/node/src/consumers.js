@@ -1,4 +1,4 @@
-// Consumers that say which messages they get.
+// Consumers that report the messages they receive.
 
 import {
   ConsumeResult, ConsumeResultSuspend, FilterExpression, LitePushConsumerImpl, PushConsumer,
@@ -7,7 +7,7 @@ import {
 
 import { credentials, describe, logger, startup, write } from './output.js';
 
-// Brokers may refuse shorter polls.
+// Brokers may reject shorter long polling times.
 const LONG_POLL_MS = 5_000;
 // The package does not export the enum of filter types.
 const SQL = 2;
@@ -34,7 +34,7 @@ export async function start(command) {
   return new Consumer(await startup(client));
 }
 
-/** Fails as many deliveries of a message as it is told, and suspends the lite topic of one when it comes first. */
+/** Returns a listener that fails deliveries and suspends lite topics as the command specifies. */
 function listener({ id, failures = {}, suspend_ms: suspendMs = {}, stuck }) {
   return (message) => {
     const event = { id, ...describe(message) };
@@ -51,9 +51,9 @@ function listener({ id, failures = {}, suspend_ms: suspendMs = {}, stuck }) {
   };
 }
 
-/** Its methods are the commands. */
+/** Wraps a consumer. Each public method implements the command of the same name. */
 class Consumer {
-  // What it has received, by receipt handle.
+  // The received messages, keyed by receipt handle.
   #received = new Map();
 
   constructor(client) {
@@ -81,7 +81,7 @@ class Consumer {
   }
 
   #message({ handle }) {
-    // A change replaces the handle in the message.
+    // Restore the requested handle, because changing the invisible time overwrites it.
     const message = this.#received.get(handle);
     message.receiptHandle = handle;
     return message;

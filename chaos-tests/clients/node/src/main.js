@@ -1,4 +1,4 @@
-// Carries out commands with the official client, as chaos-tests/clients/README.md says.
+// Executes test commands with the official client. See chaos-tests/clients/README.md.
 
 import { createInterface } from 'node:readline';
 

@@ -1,18 +1,18 @@
-// What the driver writes, and what all clients are made with.
+// The driver's output, and setup helpers shared by producers and consumers.
 
 import { getDefaultLogger } from 'rocketmq-client-nodejs';
 
-// The client itself waits without limit for the settings that the server sends at start.
+// The client has no timeout while it waits for the server's settings at startup.
 const STARTUP_MS_MAX = 30_000;
 
-// A body is a text with a character for each byte.
+// Bodies are encoded as Latin-1 text, with one character per byte.
 export const BODY = 'latin1';
 
-// The client's own logger, less `close`: a client closes it at shutdown and then logs once more,
-// which ends as an error on stderr.
+// The client's default logger without `close`. The client closes its logger at shutdown and then
+// logs again, which would print an error to stderr.
 export const logger = Object.assign(getDefaultLogger(), { close: undefined });
 
-// `undefined`: nothing is signed.
+// Returns `undefined` if the command has no access key, which disables request signing.
 export function credentials({ access_key: accessKey, secret_key: accessSecret }) {
   return accessKey ? { accessKey, accessSecret } : undefined;
 }
@@ -41,7 +41,7 @@ export function describe(message) {
 export async function startup(client) {
   let timer;
   const late = new Promise((_, reject) => {
-    timer = setTimeout(() => reject(new Error('startup takes too long')), STARTUP_MS_MAX);
+    timer = setTimeout(() => reject(new Error(`client startup timed out after ${STARTUP_MS_MAX} ms`)), STARTUP_MS_MAX);
   });
   await Promise.race([client.startup(), late]).finally(() => clearTimeout(timer));
   return client;

@@ -1,4 +1,4 @@
-// Sends messages of every kind that the client has.
+// A producer for every message type that the client supports.
 
 import { createRequire } from 'node:module';
 
@@ -6,7 +6,7 @@ import { Producer } from 'rocketmq-client-nodejs';
 
 import { BODY, credentials, describe, logger, startup, write } from './output.js';
 
-// The package does not export what a checker has to answer with.
+// The package does not export the enum that a transaction checker must return.
 const { TransactionResolution } = createRequire(import.meta.url)(
   'rocketmq-client-nodejs/proto/apache/rocketmq/v2/definition_pb.js',
 );
@@ -17,7 +17,7 @@ const RESOLUTIONS = {
 };
 
 export class Sender {
-  // What it says of a transaction, by the body of its message: first at once, and then when it is asked.
+  // Transaction decisions by message body: one for the send, then one for each check.
   #decisions = new Map();
 
   static async start(command) {

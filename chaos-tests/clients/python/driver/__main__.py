@@ -1,4 +1,4 @@
-"""Carries out commands with the official client, as chaos-tests/clients/README.md says."""
+"""Executes test commands with the official client. See chaos-tests/clients/README.md."""
 
 import json
 import os
@@ -16,7 +16,7 @@ def answer(command):
     told = {"seq": command["seq"]}
     try:
         told.update(carry_out(command) or {})
-    except BaseException as error:  # The client raises all sorts.
+    except BaseException as error:  # The client raises many unrelated exception types.
         told["error"] = f"{type(error).__name__}: {error}"
     write(told)
 
@@ -36,7 +36,7 @@ def carry_out(command):
 
 if __name__ == "__main__":
     for line in sys.stdin:
-        # A thread for each: some wait long.
+        # Each command gets a thread, because some commands block for a long time.
         threading.Thread(target=answer, args=(json.loads(line),)).start()
-    # Threads that still wait would hold up the exit.
+    # A normal exit would wait for threads that are still blocked.
     os._exit(0)

@@ -1,4 +1,4 @@
-"""Consumers that say which messages they get."""
+"""Consumers that report the messages they receive."""
 
 import threading
 
@@ -16,7 +16,7 @@ from rocketmq.grpc_protocol import FilterType
 from output import BODY, describe, write
 from producer import configuration
 
-# Brokers may refuse shorter polls.
+# Brokers may reject shorter long polling times.
 LONG_POLL_SECONDS = 5
 
 
@@ -48,7 +48,7 @@ class Listener(MessageListener):
     def __init__(self, command):
         self._id = command["id"]
         self._is_stuck = command.get("stuck")
-        # How many deliveries of a message fail, by its body.
+        # The number of deliveries that should still fail, keyed by message body.
         self._failures = command.get("failures", {})
 
     def consume(self, message):
@@ -62,11 +62,11 @@ class Listener(MessageListener):
 
 
 class Consumer:
-    """Its methods are the commands."""
+    """Wraps a consumer. Each public method implements the command of the same name."""
 
     def __init__(self, client):
         self.client = client
-        # What it has received, by receipt handle.
+        # The received messages, keyed by receipt handle.
         self._received = {}
 
     def receive(self, command):
@@ -86,15 +86,15 @@ class Consumer:
         return message.receipt_handle
 
     def _message(self, command):
-        # A change replaces the handle in the message.
+        # Restore the requested handle, because changing the invisible time overwrites it.
         message = self._received[command["handle"]]
         message.receipt_handle = command["handle"]
         return message
 
     def subscribe(self, command):
         self.client.subscribe_lite(command["lite_topic"])
-        # A bug of the client: its request to add a subscription lists each character of the name as a lite topic. Its
-        # request with all subscriptions, which it also sends every 30 s, is right.
+        # Works around a client bug: the request that adds a subscription lists each character of the name as a lite
+        # topic. The full subscription sync, which the client also sends every 30 s, is correct.
         self.client.subscribe_lite_all()
 
     def unsubscribe(self, command):

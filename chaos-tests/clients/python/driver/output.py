@@ -1,4 +1,4 @@
-"""What the driver writes."""
+"""Writes responses and events to standard output."""
 
 import json
 import sys
@@ -6,7 +6,7 @@ import threading
 import time
 
 LOCK = threading.Lock()
-# A body is a text with a character for each byte.
+# Bodies are encoded as Latin-1 text, with one character per byte.
 BODY = "latin-1"
 
 

@@ -1,4 +1,4 @@
-"""Sends messages of every kind that the client has."""
+"""A producer for every message type that the client supports."""
 
 from rocketmq import (
     ClientConfiguration,
@@ -26,7 +26,7 @@ def configuration(command):
 class Sender(TransactionChecker):
     def __init__(self, command):
         self._id = command["id"]
-        # What it says of a transaction, by the body of its message: first at once, and then when it is asked.
+        # Transaction decisions by message body: one for the send, then one for each check.
         self._decisions = {}
         checker = self if command.get("transactions") else None
         self.client = Producer(configuration(command), [command["topic"]], checker)

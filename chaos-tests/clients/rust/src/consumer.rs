@@ -1,4 +1,4 @@
-//! Asks for messages: the client has no push consumer.
+//! A simple consumer. The Rust client has no push consumer.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -18,7 +18,7 @@ pub struct Consumer {
     client: SimpleConsumer,
     topic: String,
     filter: FilterExpression,
-    /// What it has received, by receipt handle.
+    /// The received messages, keyed by receipt handle.
     received: Mutex<HashMap<String, Arc<MessageView>>>,
 }
 
@@ -42,11 +42,11 @@ impl Consumer {
             "receive" => self.receive(command).await,
             "ack" => {
                 let handle = text(command, "handle");
-                let message = self.received.lock().expect("no holder panics").get(handle).cloned();
-                self.client.ack(&*message.context("no such message")?).await?;
+                let message = self.received.lock().expect("lock poisoned").get(handle).cloned();
+                self.client.ack(&*message.context("unknown receipt handle")?).await?;
                 Ok(json!({}))
             }
-            other => bail!("it cannot {other}"),
+            other => bail!("the consumer does not support the command {other}"),
         }
     }
 
@@ -55,7 +55,7 @@ impl Consumer {
         let invisible = Duration::from_millis(command["invisible_ms"].as_u64().unwrap_or(0));
         let messages =
             self.client.receive_with(&self.topic, &self.filter, count, invisible).await?;
-        let mut received = self.received.lock().expect("no holder panics");
+        let mut received = self.received.lock().expect("lock poisoned");
         let told = messages.into_iter().map(|message| {
             let (mut told, handle) = (describe(&message), message.receipt_handle());
             told["handle"] = handle.as_str().into();

@@ -1,4 +1,4 @@
-//! Carries out commands with the official client, as `chaos-tests/clients/README.md` says.
+//! Executes test commands with the official client. See `chaos-tests/clients/README.md`.
 
 mod consumer;
 mod producer;
@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use crate::consumer::Consumer;
 use crate::producer::Sender;
 
-/// Both the long poll and the whole deadline of a receive, since this client adds nothing to it.
+/// The long polling time of a receive. This client also uses it as the request deadline.
 const LONG_POLL: Duration = Duration::from_secs(10);
 
-/// A producer or consumer that has started.
+/// A running producer or consumer.
 #[derive(Clone)]
 enum Client {
     Producer(Arc<Sender>),
@@ -35,8 +35,8 @@ async fn main() {
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let clients = Arc::clone(&clients);
         tokio::spawn(async move {
-            let command: Value = serde_json::from_str(&line).expect("a command is JSON");
-            // The client panics where it cannot connect.
+            let command: Value = serde_json::from_str(&line).expect("invalid JSON command");
+            // The client panics if it cannot connect.
             let outcome = AssertUnwindSafe(carry_out(&clients, &command)).catch_unwind().await;
             let mut answer = match outcome {
                 Ok(Ok(answer)) => answer,
@@ -57,26 +57,26 @@ async fn carry_out(clients: &Clients, command: &Value) -> anyhow::Result<Value> 
         "producer" => Client::Producer(Arc::new(Sender::start(command).await?)),
         "consumer" => Client::Consumer(Arc::new(Consumer::start(command).await?)),
         "stop" => {
-            let client = clients.lock().expect("no holder panics").remove(id);
-            match client.context("it does not run")? {
+            let client = clients.lock().expect("lock poisoned").remove(id);
+            match client.context("the client is not running")? {
                 Client::Producer(producer) => Sender::stop(producer).await?,
                 Client::Consumer(consumer) => Consumer::stop(consumer).await?,
             }
             return Ok(json!({}));
         }
         _ => {
-            let client = clients.lock().expect("no holder panics").get(id).cloned();
-            return match client.context("it does not run")? {
+            let client = clients.lock().expect("lock poisoned").get(id).cloned();
+            return match client.context("the client is not running")? {
                 Client::Producer(producer) => producer.send(command).await,
                 Client::Consumer(consumer) => consumer.carry_out(command).await,
             };
         }
     };
-    clients.lock().expect("no holder panics").insert(id.to_owned(), started);
+    clients.lock().expect("lock poisoned").insert(id.to_owned(), started);
     Ok(json!({}))
 }
 
-/// A text of a command, empty where it has none.
+/// Returns a string field of a command, or an empty string if the field is absent.
 fn text<'a>(command: &'a Value, name: &str) -> &'a str {
     command[name].as_str().unwrap_or_default()
 }
@@ -96,7 +96,7 @@ fn describe(message: &MessageView) -> Value {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is past 1970");
     json!({
         "at_ms": now.as_millis() as u64,
-        // A text with a character for each byte.
+        // Bodies are encoded as Latin-1 text, with one character per byte.
         "body": message.body().iter().copied().map(char::from).collect::<String>(),
         "topic": message.topic(),
         "tag": message.tag(),

@@ -1,4 +1,4 @@
-//! Sends messages of every kind that the client has.
+//! A producer for every message type that the client supports.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{client_option, describe, text};
 
-/// What it says of a transaction, by the body of its message: first at once, and then when it is asked.
+/// Transaction decisions by message body: one for the send, then one for each check.
 type Decisions = Arc<Mutex<HashMap<String, Vec<String>>>>;
 
 pub struct Sender {
@@ -48,7 +48,7 @@ impl Sender {
         }
         let body = body(command);
         let decisions = serde_json::from_value(command["decisions"].clone())?;
-        self.decisions.lock().expect("no holder panics").insert(body.to_owned(), decisions);
+        self.decisions.lock().expect("lock poisoned").insert(body.to_owned(), decisions);
         let transaction = self.producer.send_transaction_message(message).await?;
         let message_id = transaction.message_id().to_owned();
         match decide(&self.decisions, body) {
@@ -68,7 +68,7 @@ impl Sender {
 }
 
 fn decide(decisions: &Decisions, body: &str) -> TransactionResolution {
-    let mut decisions = decisions.lock().expect("no holder panics");
+    let mut decisions = decisions.lock().expect("lock poisoned");
     let left = decisions.get_mut(body).filter(|left| !left.is_empty());
     match left.map(|left| left.remove(0)).as_deref() {
         Some("commit") => TransactionResolution::COMMIT,
@@ -100,7 +100,7 @@ fn message(command: &Value) -> Result<impl Message + use<>, ClientError> {
         builder = builder.set_message_group(message_group);
     }
     if let Some(at_ms) = command["deliver_at_ms"].as_i64() {
-        // The client has whole seconds.
+        // The client accepts only whole seconds.
         builder = builder.set_delivery_timestamp(at_ms / 1_000);
     }
     if command["how"] == "transaction" {

@@ -39,7 +39,7 @@ public class Shop {
         }
     }
 
-    /** The lamp is delivered only once it is paid for. The broker asks about that some seconds later. */
+    /** Leaves the lamp's transaction undecided, and commits it when the broker checks a few seconds later. */
     @Component
     @RocketMQTransactionListener
     static class Payments implements RocketMQLocalTransactionListener {

@@ -13,17 +13,17 @@ import org.apache.rocketmq.remoting.RPCHook;
 import org.apache.rocketmq.tools.command.MQAdminStartup;
 import org.apache.rocketmq.tools.command.SubCommand;
 
-/** Runs commands of {@code mqadmin} in this process, where they start quickly. */
+/** Runs {@code mqadmin} commands in this process, which avoids starting a JVM for each. */
 final class Admin {
     private Admin() {
     }
 
-    /** What the command prints. */
+    /** Runs a command and returns its standard output. */
     static synchronized String run(String nameServer, String[] args, RPCHook signing) throws Exception {
         MQAdminStartup.initCommand();
         Method find = MQAdminStartup.class.getDeclaredMethod("findSubCommand", String.class);
         find.setAccessible(true);
-        // Some can be used only once.
+        // Create a new instance, because some subcommands can be used only once.
         SubCommand command = (SubCommand) find.invoke(null, args[0]).getClass().getConstructor().newInstance();
         Options options = command.buildCommandlineOptions(new Options());
         CommandLine line = new PosixParser().parse(options, Arrays.copyOfRange(args, 1, args.length));

@@ -25,7 +25,7 @@ import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.common.message.MessageQueue;
 import org.apache.rocketmq.common.sysflag.MessageSysFlag;
 
-/** Consumers that say which messages they get. */
+/** Consumers that report the messages they receive. */
 final class Consumers {
     private Consumers() {
     }
@@ -59,10 +59,10 @@ final class Consumers {
         Main.write(event);
     }
 
-    /** Gets messages by itself: concurrently, in order, or all of them. */
+    /** A push consumer in concurrent, orderly or broadcast mode. */
     private static final class Push implements Client {
         private final DefaultMQPushConsumer consumer;
-        /** How many deliveries of a message fail, by its body. */
+        /** The number of deliveries that should still fail, keyed by message body. */
         private final Map<String, Integer> failures = new ConcurrentHashMap<>();
         private DefaultMQProducer replies;
 
@@ -101,7 +101,7 @@ final class Consumers {
                 broadcast(consumer);
             }
             if ("pop".equals(Main.text(command, "kind", "push"))) {
-                // Versions before 5.0 lack it.
+                // Use reflection, because versions before 5.0 lack this method.
                 DefaultMQPushConsumer.class.getMethod("setClientRebalance", boolean.class).invoke(consumer, false);
             }
             switch (Main.text(command, "kind", "push")) {
@@ -116,17 +116,17 @@ final class Consumers {
             try {
                 consumer.start();
             } catch (Exception error) {
-                // Version 4 would go on with a filter that was refused.
+                // Version 4 would keep running after the broker has rejected its filter.
                 consumer.shutdown();
                 throw error;
             }
         }
 
-        /** Only counts messages, and reports once how long it took from the first to the last of {@code goal}. */
+        /** Counts messages without reporting them, and reports the time taken to receive {@code goal} messages. */
         private void count(String id, long goal) {
             AtomicLong counted = new AtomicLong();
             AtomicLong firstNs = new AtomicLong();
-            // A task for each message would make the client slower than the brokers.
+            // One task per message would make the client slower than the brokers.
             consumer.setConsumeMessageBatchMaxSize(consumer.getPullBatchSize());
             consumer.registerMessageListener((MessageListenerConcurrently) (messages, context) -> {
                 firstNs.compareAndSet(0, System.nanoTime());
@@ -141,7 +141,7 @@ final class Consumers {
             });
         }
 
-        /** The type of the model is in another package in each version of the client. */
+        /** Enables broadcast mode by reflection, because the enum's package differs between client versions. */
         private static void broadcast(DefaultMQPushConsumer consumer) throws ReflectiveOperationException {
             for (Method method : DefaultMQPushConsumer.class.getMethods()) {
                 if ("setMessageModel".equals(method.getName())) {
@@ -183,7 +183,7 @@ final class Consumers {
         }
     }
 
-    /** Asks for messages. */
+    /** A lite pull consumer, which polls for messages on request. */
     private static final class Lite implements Client {
         private final String id;
         private final DefaultLitePullConsumer consumer;
@@ -224,7 +224,7 @@ final class Consumers {
         }
     }
 
-    /** Reads queues one after the other, and keeps its place itself. */
+    /** A pull consumer that reads each queue in turn and tracks its offsets locally. */
     private static final class Pull implements Client {
         private final String id;
         private final DefaultMQPullConsumer consumer;

@@ -16,7 +16,7 @@ import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.remoting.RPCHook;
 
 /**
- * Carries out commands with the official client, as chaos-tests/clients/README.md says.
+ * Executes test commands with the official client. See chaos-tests/clients/README.md.
  */
 public final class Main {
     private static final Map<String, Client> CLIENTS = new ConcurrentHashMap<>();
@@ -33,7 +33,7 @@ public final class Main {
             JsonObject command = JsonParser.parseString(line).getAsJsonObject();
             workers.execute(() -> answer(command));
         }
-        // The test has ended, however it did.
+        // End of input means that the test has exited.
         Runtime.getRuntime().halt(0);
     }
 
@@ -63,28 +63,28 @@ public final class Main {
         }
     }
 
-    /** Writes a line. */
+    /** Writes one JSON line to standard output. */
     static synchronized void write(JsonObject line) {
         OUT.println(line);
         OUT.flush();
     }
 
-    /** A text of a command, or another one where it has none. */
+    /** Returns a string field of a command, or {@code otherwise} if the field is absent. */
     static String text(JsonObject command, String name, String otherwise) {
         return command.has(name) ? command.get(name).getAsString() : otherwise;
     }
 
-    /** A number of a command, or another one where it has none. */
+    /** Returns a numeric field of a command, or {@code otherwise} if the field is absent. */
     static long number(JsonObject command, String name, long otherwise) {
         return command.has(name) ? command.get(name).getAsLong() : otherwise;
     }
 
-    /** Whether a command says so. */
+    /** Returns whether a boolean field of a command is present and true. */
     static boolean is(JsonObject command, String name) {
         return command.has(name) && command.get(name).getAsBoolean();
     }
 
-    /** Signs requests, where a command names a user. */
+    /** Returns a hook that signs requests, or null if the command has no access key. */
     static RPCHook signing(JsonObject command) {
         if (!command.has("access_key")) {
             return null;

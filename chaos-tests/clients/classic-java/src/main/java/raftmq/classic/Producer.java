@@ -21,17 +21,17 @@ import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.remoting.RPCHook;
 
-/** Sends messages in every way that the client has. */
+/** A producer for every send mode that the client supports. */
 final class Producer implements Client {
     private final DefaultMQProducer producer;
-    /** What the producer says of a transaction, by the body of its message: first at once, and then when it is asked. */
+    /** Transaction decisions by message body: one for the send, then one for each check. */
     private final Map<String, List<String>> decisions = new ConcurrentHashMap<>();
 
     Producer(String id, JsonObject command) throws Exception {
         String group = command.get("group").getAsString();
         RPCHook signing = Main.signing(command);
         synchronized (Producer.class) {
-            // A producer reads it when it is created. In 4.9.8 setCompressType changes only the mark on a message.
+            // A producer reads this property on creation. In 4.9.8, setCompressType changes only the message's flag.
             System.setProperty("rocketmq.message.compressType", Main.text(command, "compression", "ZLIB"));
             if (Main.is(command, "transactions")) {
                 producer = transactions(id, group, signing);
@@ -82,7 +82,7 @@ final class Producer implements Client {
     @Override
     public void carryOut(JsonObject command, JsonObject answer) throws Exception {
         if ("recall".equals(command.get("do").getAsString())) {
-            // Version 4 lacks it.
+            // Use reflection, because version 4 lacks this method.
             Object recalled = DefaultMQProducer.class.getMethod("recallMessage", String.class, String.class)
                     .invoke(producer, command.get("topic").getAsString(), command.get("handle").getAsString());
             answer.addProperty("message_id", (String) recalled);
@@ -112,7 +112,7 @@ final class Producer implements Client {
                 answer.addProperty("reply", body(request(messages.get(0))));
                 yield null;
             }
-            default -> throw new IllegalArgumentException("how?");
+            default -> throw new IllegalArgumentException("unknown send mode " + Main.text(command, "how", "sync"));
         };
         if (result != null) {
             answer.addProperty("status", result.getSendStatus().name());
@@ -143,13 +143,13 @@ final class Producer implements Client {
         return sent.get(10, TimeUnit.SECONDS);
     }
 
-    /** Waits for the reply itself: in 5.3.3 the call that waits gives up once the request is stored. */
+    /** Waits for the reply through a callback, because in 5.3.3 the blocking call stops waiting once the request is stored. */
     private Message request(Message message) throws Exception {
         CompletableFuture<Message> reply = new CompletableFuture<>();
         producer.request(message, new RequestCallback() {
             @Override
             public void onSuccess(Message got) {
-                // It is called without a message too, once the request is stored.
+                // The client also calls this with null once the request is stored.
                 if (got != null) {
                     reply.complete(got);
                 }
@@ -179,7 +179,7 @@ final class Producer implements Client {
             message.setDelayTimeLevel(command.get("delay_level").getAsInt());
         }
         if (command.has("deliver_at_ms")) {
-            // The same as setDeliverTimeMs, which version 4 lacks.
+            // Equivalent to setDeliverTimeMs, which version 4 lacks.
             MessageAccessor.putProperty(message, "TIMER_DELIVER_MS", command.get("deliver_at_ms").getAsString());
         }
         return message;

@@ -3,13 +3,13 @@ package raftmq.driver;
 import com.google.gson.JsonObject;
 import java.io.IOException;
 
-/** A producer or consumer that has started. */
+/** A running producer or consumer. */
 interface Client {
-    /** Carries out a command, and adds to its answer. */
+    /** Executes a command, and adds its results to the response. */
     default void carryOut(JsonObject command, JsonObject answer) throws Exception {
         throw new UnsupportedOperationException(command.toString());
     }
 
-    /** Ends it in order. */
+    /** Shuts down the client gracefully. */
     void stop() throws IOException;
 }

@@ -20,10 +20,10 @@ import org.apache.rocketmq.client.apis.consumer.SimpleConsumer;
 import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.java.message.MessageViewImpl;
 
-/** Consumers that say which messages they get. */
+/** Consumers that report the messages they receive. */
 final class Consumers {
     private static final ClientServiceProvider PROVIDER = ClientServiceProvider.loadService();
-    /** Brokers may refuse shorter polls. */
+    /** Brokers may reject shorter long polling times. */
     private static final Duration LONG_POLL = Duration.ofSeconds(5);
 
     private Consumers() {
@@ -51,7 +51,7 @@ final class Consumers {
         return told;
     }
 
-    /** The client writes to the map, so it must be a mutable one. */
+    /** Returns a mutable subscription map, because the client modifies it. */
     private static Map<String, FilterExpression> subscription(JsonObject command) {
         FilterExpression filter = FilterExpression.SUB_ALL;
         if (command.has("tags")) {
@@ -62,12 +62,12 @@ final class Consumers {
         return new HashMap<>(Map.of(Main.text(command, "topic"), filter));
     }
 
-    /** Gets messages by itself. */
+    /** A push consumer. */
     private static final class Push implements Client {
         private final String id;
         private final boolean isStuck;
         private final Closeable consumer;
-        /** How many deliveries of a message fail, by its body. */
+        /** The number of deliveries that should still fail, keyed by message body. */
         private final Map<String, Integer> failures = new ConcurrentHashMap<>();
 
         Push(String id, JsonObject command) throws ClientException {
@@ -124,10 +124,10 @@ final class Consumers {
         }
     }
 
-    /** Asks for messages. */
+    /** A simple consumer, which receives messages on request. */
     private static final class Simple implements Client {
         private final SimpleConsumer consumer;
-        /** What it has received, by receipt handle. */
+        /** The received messages, keyed by receipt handle. */
         private final Map<String, MessageViewImpl> received = new ConcurrentHashMap<>();
 
         Simple(JsonObject command) throws ClientException {
@@ -152,7 +152,7 @@ final class Consumers {
                 answer.add("messages", messages);
                 return;
             }
-            // A change replaces the handle in the message.
+            // Restore the requested handle, because changing the invisible time overwrites it.
             String handle = Main.text(command, "handle");
             MessageViewImpl message = received.get(handle);
             message.setReceiptHandle(handle);
@@ -164,7 +164,7 @@ final class Consumers {
             }
         }
 
-        /** The public interface hides the handle, but the class behind it is public. */
+        /** Stores a message and returns its receipt handle, which only the implementation class exposes. */
         private String keep(MessageViewImpl message) {
             received.put(message.getReceiptHandle(), message);
             return message.getReceiptHandle();

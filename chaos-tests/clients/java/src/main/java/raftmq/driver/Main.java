@@ -14,7 +14,7 @@ import org.apache.rocketmq.client.apis.ClientConfiguration;
 import org.apache.rocketmq.client.apis.ClientConfigurationBuilder;
 import org.apache.rocketmq.client.apis.StaticSessionCredentialsProvider;
 
-/** Carries out commands with the official client, as chaos-tests/clients/README.md says. */
+/** Executes test commands with the official client. See chaos-tests/clients/README.md. */
 public final class Main {
     private static final Map<String, Client> CLIENTS = new ConcurrentHashMap<>();
     private static final PrintStream OUT = new PrintStream(System.out, true, StandardCharsets.UTF_8);
@@ -30,7 +30,7 @@ public final class Main {
             JsonObject command = JsonParser.parseString(line).getAsJsonObject();
             workers.execute(() -> answer(command));
         }
-        // The test has ended, however it did. Clients that still run would hold up the exit.
+        // End of input means that the test has exited. Running clients would block a normal exit.
         Runtime.getRuntime().halt(0);
     }
 
@@ -55,7 +55,7 @@ public final class Main {
         }
     }
 
-    /** The server's code is only in the text, which may be that of a cause. */
+    /** Formats an error with all its causes, because the server's status code may appear only in a cause. */
     private static String describe(Throwable error) {
         StringBuilder text = new StringBuilder(error.toString());
         for (Throwable cause = error.getCause(); cause != null; cause = cause.getCause()) {
@@ -64,12 +64,12 @@ public final class Main {
         return text.toString();
     }
 
-    /** Writes a line. */
+    /** Writes one JSON line to standard output. */
     static synchronized void write(JsonObject line) {
         OUT.println(line);
     }
 
-    /** A text of a command that must have it. */
+    /** Returns a required string field of a command. */
     static String text(JsonObject command, String name) {
         return command.get(name).getAsString();
     }

@@ -18,11 +18,11 @@ import org.apache.rocketmq.client.apis.producer.SendReceipt;
 import org.apache.rocketmq.client.apis.producer.Transaction;
 import org.apache.rocketmq.client.apis.producer.TransactionResolution;
 
-/** Sends messages of every kind that the client has. */
+/** A producer for every message type that the client supports. */
 final class Producer implements Client {
     private final ClientServiceProvider provider = ClientServiceProvider.loadService();
     private final org.apache.rocketmq.client.apis.producer.Producer producer;
-    /** What it says of a transaction, by the body of its message: first at once, and then when it is asked. */
+    /** Transaction decisions by message body: one for the send, then one for each check. */
     private final Map<String, Iterator<JsonElement>> decisions = new ConcurrentHashMap<>();
 
     Producer(String id, JsonObject command) throws ClientException {
