@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-pub use raftmq_listener::Plaintext;
-pub use raftmq_listener::Tls;
-use raftmq_listener::is_loopback;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::signature::Credentials;
 pub use raftmq_raft_store::FlushMode;
+pub use raftmq_transport::Plaintext;
+pub use raftmq_transport::Tls;
+use raftmq_transport::is_loopback;
 
 use crate::state::command::FEATURE_LEVEL;
 

@@ -16,9 +16,9 @@ use axum::response::IntoResponse;
 use axum::response::Response;
 use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::hold_data_until_sent;
 use raftmq_raft_store::Leadership;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::hold_data_until_sent;
 use tokio::sync::Mutex;
 
 use crate::gauges;

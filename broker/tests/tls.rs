@@ -11,7 +11,6 @@ use cluster::code;
 use cluster::message;
 use raftmq_broker::Plaintext;
 use raftmq_broker::Tls;
-use raftmq_listener::Authority;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
@@ -19,6 +18,7 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::read_frame;
 use raftmq_proto::v2::Code;
+use raftmq_transport::Authority;
 use serde_json::Value;
 use serde_json::json;
 use tokio::io::AsyncRead;
@@ -71,7 +71,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     let [admin, peer] = [&cluster.configs[0].admin_listen, &cluster.configs[0].peer_listen]
         .map(|address| endpoint(address));
     for admin in [&admin, &endpoint(&other.configs[0].admin_listen)] {
-        let mut node = AdminClient::new(raftmq_listener::channel(admin));
+        let mut node = AdminClient::new(raftmq_transport::channel(admin));
         let topic = wire::CreateTopicRequest { name: "t".into(), ..Default::default() };
         node.create_topic(topic).await.unwrap();
         let group = wire::CreateGroupRequest { name: "g".into(), ..Default::default() };
@@ -93,7 +93,7 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     assert!(["broker-a.0", "broker-b.2"].iter().all(|name| assigned.contains(name)), "{assigned}");
 
     // CLI commands that use the remoting protocol also connect over TLS.
-    let mut command = raftmq_listener::stream(other.address(0).to_owned()).await.unwrap();
+    let mut command = raftmq_transport::stream(other.address(0).to_owned()).await.unwrap();
     invoke(&mut command, codes::HEART_BEAT, json!({ "clientID": "c" })).await;
 
     // With plaintext disabled, only metrics and probes are served without TLS.
@@ -107,6 +107,6 @@ async fn mutual_tls_admits_nodes_and_rejects_callers_without_a_certificate() {
     anonymous.cluster_status(wire::ClusterStatusRequest {}).await.unwrap_err();
     let mut anonymous = PeerClient::new(peer.connect_lazy());
     anonymous.node_status(wire::NodeStatusRequest {}).await.unwrap_err();
-    let mut node = PeerClient::new(raftmq_listener::channel(&peer));
+    let mut node = PeerClient::new(raftmq_transport::channel(&peer));
     node.node_status(wire::NodeStatusRequest {}).await.unwrap();
 }

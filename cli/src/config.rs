@@ -17,8 +17,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::ValueEnum;
-use raftmq_listener::Plaintext;
-use raftmq_listener::Tls;
+use raftmq_transport::Plaintext;
+use raftmq_transport::Tls;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

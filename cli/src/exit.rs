@@ -8,8 +8,8 @@ use raftmq_client::AdminError;
 use raftmq_client::RpcError;
 use raftmq_client::SendError;
 use raftmq_client::remoting;
-use raftmq_listener::TlsError;
 use raftmq_proto::v2::Code;
+use raftmq_transport::TlsError;
 
 use crate::logging;
 

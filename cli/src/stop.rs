@@ -34,7 +34,7 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
                 _ = terminate.recv() => info!("received SIGTERM; shutting down"),
                 _ = interrupt.recv() => info!("received SIGINT; shutting down (repeat to force)"),
                 _ = hangup.recv() => {
-                    raftmq_listener::reload();
+                    raftmq_transport::reload();
                     continue;
                 }
             }

@@ -90,7 +90,7 @@ pub(crate) fn channel(address: &str) -> Result<Channel, RpcError> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok(raftmq_listener::channel(&endpoint))
+    Ok(raftmq_transport::channel(&endpoint))
 }
 
 impl Connection {

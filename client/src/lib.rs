@@ -63,10 +63,10 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmq_listener::Plaintext;
-use raftmq_listener::TlsError;
-use raftmq_listener::init_operator_tls;
 use raftmq_proto::signature::Credentials;
+use raftmq_transport::Plaintext;
+use raftmq_transport::TlsError;
+use raftmq_transport::init_operator_tls;
 
 /// The timeout of one request, excluding any long-polling time. It matches the default of the
 /// official clients.

@@ -345,7 +345,7 @@ struct Connection {
 
 impl Connection {
     async fn connect(address: &str) -> io::Result<Self> {
-        let connecting = raftmq_listener::stream(address.to_owned());
+        let connecting = raftmq_transport::stream(address.to_owned());
         let connection = tokio::time::timeout(Duration::from_secs(3), connecting).await??;
         let (reader, writer) = tokio::io::split(connection);
         let writer = BufWriter::with_capacity(BUFFER_BYTES, Box::new(writer) as Writer);

@@ -1,13 +1,13 @@
 //! Admission control: limits the memory held by requests. Any client can connect, and some requests
 //! that are forwarded to brokers are large.
 
-use raftmq_listener::AdmissionError;
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::RequestBudget;
-use raftmq_listener::RequestPermit;
-use raftmq_listener::Role;
 use raftmq_proto::limits::RejectedRequest;
 use raftmq_proto::v2::Code;
+use raftmq_transport::AdmissionError;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::RequestBudget;
+use raftmq_transport::RequestPermit;
+use raftmq_transport::Role;
 use tonic::Status;
 
 /// The total bytes of requests that are being received or forwarded. Brokers and other peers each

@@ -7,12 +7,12 @@ use std::io;
 use std::time::Duration;
 use std::time::Instant;
 
-use raftmq_listener::Connection;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::read_frame;
 use raftmq_proto::remoting::route;
+use raftmq_transport::Connection;
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::io::BufReader;

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use prost::Message;
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::RequestBudget;
-use raftmq_listener::RequestPermit;
 use raftmq_proto::limits::RejectedRequest;
 use raftmq_proto::v2::Code;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::RequestBudget;
+use raftmq_transport::RequestPermit;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;
@@ -66,7 +66,7 @@ impl ResponseBudget {
     }
 
     /// Builds a response that counts against the budget until it has been sent. See
-    /// [`raftmq_listener::hold_until_sent`].
+    /// [`raftmq_transport::hold_until_sent`].
     pub(crate) fn respond<Q, A: Message>(
         &self,
         request: &Request<Q>,

@@ -8,8 +8,6 @@ use std::time::Duration;
 use std::time::UNIX_EPOCH;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use raftmq_listener::Authority;
-use raftmq_listener::Tls;
 use raftmq_namesrv::Config;
 use raftmq_namesrv::NameServer;
 use raftmq_namesrv::route_table::TOPICS_GUARANTEED;
@@ -23,6 +21,8 @@ use raftmq_proto::route::auto_created_topic;
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_transport::Authority;
+use raftmq_transport::Tls;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -77,7 +77,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
     assert!(metrics.render().contains(counted), "{}", metrics.render());
     let mut client = MessagingServiceClient::new(anonymous);
     client.query_route(QueryRouteRequest::default()).await.unwrap();
-    let mut broker = NameServerClient::new(raftmq_listener::channel(&endpoint));
+    let mut broker = NameServerClient::new(raftmq_transport::channel(&endpoint));
     assert_eq!(broker.register(register()).await.unwrap().into_inner().refusal, "");
 
     // Limits also apply to authenticated brokers, and a rejected group does not affect others.
@@ -94,7 +94,7 @@ async fn tls_authenticates_brokers_keeps_limits_and_reloads_certificates() {
 
     // With a flow control window of 0, this client never reads its responses. Together they exceed
     // the per-connection budget.
-    let stalled = raftmq_listener::channel(&endpoint.clone().initial_stream_window_size(0));
+    let stalled = raftmq_transport::channel(&endpoint.clone().initial_stream_window_size(0));
     let topic = Some(Resource { name: "demo".to_owned(), ..Resource::default() });
     let query = QueryRouteRequest { topic, ..QueryRouteRequest::default() };
     let mut unread = JoinSet::new();

@@ -9,8 +9,6 @@ use crate::types::Membership;
 use crate::types::Node;
 use crate::types::NodeId;
 
-pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
-
 /// Returns the group's feature level, or `None` if the membership is empty.
 pub(crate) fn group_level(membership: &Membership) -> Option<u32> {
     lowest(membership).map(|node| node.feature_level)

@@ -52,16 +52,14 @@
 //! # }
 //! ```
 
-pub mod apply;
+mod ballast;
 pub mod commit_log;
-mod entry_cache;
+mod config;
 mod feature_level;
 mod files;
-mod group;
-mod group_file;
 pub mod log_store;
-pub mod manifest;
 mod network;
+mod node;
 pub mod objects;
 pub mod offline;
 mod segments;
@@ -72,20 +70,22 @@ pub mod state_machine;
 mod types;
 
 pub use commit_log::FlushMode;
-pub use group::AddNodeProgress;
-pub use group::ChangeError;
-pub use group::FatalError;
-pub use group::Leadership;
-pub use group::MemberInfo;
-pub use group::ProposeError;
-pub use group::RaftConfig;
-pub use group::RaftGroup;
-pub use group::RaftHandle;
-pub use group::RecordLocation;
-pub use group::StartError;
+pub use config::RaftConfig;
+pub use node::AddNodeProgress;
+pub use node::ChangeError;
+pub use node::FatalError;
+pub use node::Leadership;
+pub use node::MemberInfo;
+pub use node::ProposeError;
+pub use node::RaftGroup;
+pub use node::RaftHandle;
+pub use node::RecordLocation;
+pub use node::StartError;
 pub use start_clock::clock_ahead_ms;
 pub use types::Body;
 pub use types::Node;
 pub use types::NodeId;
 pub use types::Reply;
 pub use types::TypeConfig;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -11,7 +11,6 @@ use openraft::testing::log::Suite;
 use raftmq_raft_store::FlushMode;
 use raftmq_raft_store::Reply;
 use raftmq_raft_store::TypeConfig;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::CommitLog;
 use raftmq_raft_store::commit_log::LogConfig;
 use raftmq_raft_store::commit_log::LogPosition;
@@ -19,6 +18,7 @@ use raftmq_raft_store::log_store::LogStore;
 use raftmq_raft_store::snapshot::SnapshotDirectory;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
 use raftmq_raft_store::state_machine::SharedState;
 use raftmq_raft_store::state_machine::StateMachine;
 

@@ -21,11 +21,11 @@ use raftmq_env::trace;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 use raftmq_raft_store::Reply;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::log_file;

@@ -674,8 +674,8 @@ fn list_page(node: &Node, request: &wire::ListMetadataRequest) -> wire::ListMeta
 #[cfg(not(feature = "simulation"))]
 #[cfg(test)]
 mod tests {
-    use raftmq_listener::Listener;
     use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
+    use raftmq_transport::Listener;
     use tonic::transport::Server;
 
     use super::*;

@@ -30,9 +30,9 @@ use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RecordLocation;
-use raftmq_raft_store::manifest;
-use raftmq_raft_store::manifest::SegmentRecord;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::manifest;
+use raftmq_raft_store::state::manifest::SegmentRecord;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 

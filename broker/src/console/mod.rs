@@ -40,8 +40,8 @@ use axum::middleware::from_fn;
 use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::get;
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::Plaintext;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::Plaintext;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 

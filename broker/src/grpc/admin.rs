@@ -1,13 +1,13 @@
 //! The `Admin` gRPC service, which serves admin tools on the admin port and other nodes on the peer
 //! port.
 
-use raftmq_listener::AdmissionError;
-use raftmq_listener::BudgetedService;
-use raftmq_listener::ConnectionInfo;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::v2;
+use raftmq_transport::AdmissionError;
+use raftmq_transport::BudgetedService;
+use raftmq_transport::ConnectionInfo;
 use tonic::Request;
 use tonic::Status;
 use tonic::service::Routes;

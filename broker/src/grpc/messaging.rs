@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::Stream;
-use raftmq_listener::ConnectionInfo as Connection;
 use raftmq_proto::header;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::names;
@@ -19,6 +18,7 @@ use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::QueryOffsetPolicy;
 use raftmq_proto::v2::TransactionResolution;
+use raftmq_transport::ConnectionInfo as Connection;
 use tokio::time::Instant;
 use tonic::Request;
 use tonic::Response;

@@ -296,11 +296,11 @@ impl Node {
 mod tests {
     use std::collections::VecDeque;
 
-    use raftmq_listener::Listener;
     use raftmq_proto::raftmq::admin_server::AdminServer;
     use raftmq_proto::raftmq::name_server_server::NameServer;
     use raftmq_proto::raftmq::name_server_server::NameServerServer;
     use raftmq_proto::route::BROKER_GROUP_HEADER;
+    use raftmq_transport::Listener;
     use tonic::Code;
     use tonic::Request;
     use tonic::Response;

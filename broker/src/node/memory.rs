@@ -14,10 +14,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_listener::BytesByOwner;
-use raftmq_listener::MemoryUsage;
-use raftmq_listener::RequestBudget;
-pub(crate) use raftmq_listener::RequestPermit;
+use raftmq_transport::BytesByOwner;
+use raftmq_transport::MemoryUsage;
+use raftmq_transport::RequestBudget;
+pub(crate) use raftmq_transport::RequestPermit;
 
 use crate::error::Limit;
 use crate::error::RequestError;
@@ -208,7 +208,7 @@ impl ResponsePermit {
 
 impl ResponsePermit {
     /// Wraps `answer` in a gRPC response that holds this permit until it is sent. See
-    /// [`raftmq_listener::hold_until_sent`].
+    /// [`raftmq_transport::hold_until_sent`].
     pub(crate) fn into_response<T>(self: Arc<Self>, message: T) -> tonic::Response<T> {
         let mut response = tonic::Response::new(message);
         response.extensions_mut().insert(self);

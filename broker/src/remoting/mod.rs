@@ -37,8 +37,8 @@ mod produce;
 mod route;
 mod session;
 
-use raftmq_listener::Connection;
-use raftmq_listener::Listener;
+use raftmq_transport::Connection;
+use raftmq_transport::Listener;
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;

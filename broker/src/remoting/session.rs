@@ -15,13 +15,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_listener::Connection;
-use raftmq_listener::TRANSFER_TIMEOUT;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::read_frame;
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::signature::SignedRequest;
+use raftmq_transport::Connection;
+use raftmq_transport::TRANSFER_TIMEOUT;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::io::BufReader;
@@ -340,7 +340,7 @@ impl Session {
     async fn read(
         self: Arc<Self>,
         reader: &mut ReadHalf<Connection>,
-        connection_info: &raftmq_listener::ConnectionInfo,
+        connection_info: &raftmq_transport::ConnectionInfo,
         responses: mpsc::Sender<PendingResponse>,
         stop: &CancellationToken,
     ) -> io::Result<()> {

@@ -479,9 +479,9 @@ pub(crate) fn fuzz(bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_listener::Listener;
     use raftmq_proto::raftmq::Message;
     use raftmq_proto::raftmq::relay_server::RelayServer;
+    use raftmq_transport::Listener;
     use tonic::Code;
     use tonic::transport::Server;
 

@@ -19,8 +19,8 @@ use raftmq_broker::state::Popped;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::Empty;
 use raftmq_proto::raftmq::lite_start::From;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_raft_store::state_machine::Apply;
 
 use crate::replica::Replica;
 use crate::replica::commands;

@@ -15,10 +15,10 @@ use raftmq_broker::state::Applier;
 use raftmq_broker::state::CommandReply;
 use raftmq_broker::state::IndexEntry;
 use raftmq_broker::state::SharedState;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::Applied;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
 
 /// A replica of the state machine: a state store in a temporary directory, and the in-memory state.
 pub struct Replica {

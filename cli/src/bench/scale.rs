@@ -515,7 +515,7 @@ impl Scale {
             BackgroundLoad::SlowReader => {
                 let address = format!("http://{}", self.endpoint.endpoints().swap_remove(0));
                 let channel = Endpoint::from_shared(address).map_err(Failure::failed)?;
-                let client = MessagingServiceClient::new(raftmq_listener::channel(&channel));
+                let client = MessagingServiceClient::new(raftmq_transport::channel(&channel));
                 (0..16).map(|_| spawn(read_slowly(client.clone()))).collect()
             }
             BackgroundLoad::DeadMember => {

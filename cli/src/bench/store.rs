@@ -16,11 +16,11 @@ use raftmq_raft_store::Leadership;
 use raftmq_raft_store::RaftConfig;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::Reply;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format::BODY_BYTES_MAX;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
 use serde::Serialize;
 
 use super::load::LoadPlan;

@@ -11,9 +11,9 @@ use std::path::Path;
 use std::path::PathBuf;
 
 use clap::Args;
-use raftmq_listener::Authority;
-use raftmq_listener::IssuedCertificate;
 use raftmq_proto::names;
+use raftmq_transport::Authority;
+use raftmq_transport::IssuedCertificate;
 use serde::Serialize;
 
 use super::user::generate_secret_key;

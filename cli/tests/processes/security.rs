@@ -7,13 +7,13 @@ use std::net::IpAddr;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 
-use raftmq_listener::ConnectionInfo;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::signature::Credentials;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_transport::ConnectionInfo;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 

@@ -317,31 +317,31 @@ pub mod net {
     use std::io;
 
     /// Returns a gRPC channel that connects on first use.
-    pub use raftmq_listener::channel as connect_lazy;
+    pub use raftmq_transport::channel as connect_lazy;
     /// Returns a lazily connected, CRC-protected gRPC channel for forwarding client requests.
-    pub use raftmq_listener::crc_channel as connect_checked;
-    pub use raftmq_listener::earliest_certificate_expiry;
+    pub use raftmq_transport::crc_channel as connect_checked;
+    pub use raftmq_transport::earliest_certificate_expiry;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
     pub use tonic::transport::Channel;
     pub use tonic::transport::Endpoint;
 
-    use raftmq_listener::Limits;
+    use raftmq_transport::Limits;
 
     /// Returns the endless stream of peer connections that `listener` accepts, with at most
     /// `connections_max` open at a time.
     pub fn incoming(
         listener: Listener,
         connections_max: usize,
-    ) -> io::Result<raftmq_listener::Incoming> {
+    ) -> io::Result<raftmq_transport::Incoming> {
         let limits = Limits { connections_max, ..Limits::default() };
-        let listener = raftmq_listener::Listener::from_std(listener)?.name("peers").limits(limits);
+        let listener = raftmq_transport::Listener::from_std(listener)?.name("peers").limits(limits);
         Ok(listener.into_incoming())
     }
 
     /// Protects the connection on which `request` arrived from eviction when the port is full.
     pub fn protect_connection<T>(request: &tonic::Request<T>) {
-        raftmq_listener::ConnectionInfo::protect(request);
+        raftmq_transport::ConnectionInfo::protect(request);
     }
 
     /// Returns `service` unchanged. In the simulation, where nodes share a process, this binds the

@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use raftmq_listener::BytesByOwner;
-use raftmq_listener::ConnectionInfo;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::Status;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_transport::BytesByOwner;
+use raftmq_transport::ConnectionInfo;
 use tokio_stream::Stream;
 use tokio_stream::StreamExt;
 use tonic::Request;
@@ -238,7 +238,7 @@ fn client(address: &str) -> Option<MessagingServiceClient<Channel>> {
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES);
-    let channel = raftmq_listener::channel(&endpoint);
+    let channel = raftmq_transport::channel(&endpoint);
     Some(MessagingServiceClient::new(channel).max_decoding_message_size(ITEM_BYTES_MAX))
 }
 

@@ -14,7 +14,6 @@ use std::task::Context;
 use std::task::Poll;
 
 use parking_lot::Mutex;
-use raftmq_listener::RequestPermit;
 use raftmq_proto::header;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::RouteMember;
@@ -22,6 +21,7 @@ use raftmq_proto::route::Shape;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::messaging_service_server::MessagingService;
 use raftmq_proto::v2::*;
+use raftmq_transport::RequestPermit;
 use tokio_stream::Stream;
 use tokio_stream::StreamExt;
 use tonic::Request;

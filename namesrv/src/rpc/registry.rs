@@ -3,10 +3,6 @@
 
 use std::time::Duration;
 
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::NODE_NAME;
-use raftmq_listener::RejectionLogLimiter;
-use raftmq_listener::Role;
 use raftmq_proto::raftmq::ListClusterRequest;
 use raftmq_proto::raftmq::ListClusterResponse;
 use raftmq_proto::raftmq::ListRoutesRequest;
@@ -15,6 +11,10 @@ use raftmq_proto::raftmq::ListedRoute;
 use raftmq_proto::raftmq::RegisterRequest;
 use raftmq_proto::raftmq::RegisterResponse;
 use raftmq_proto::raftmq::name_server_server::NameServer;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::NODE_NAME;
+use raftmq_transport::RejectionLogLimiter;
+use raftmq_transport::Role;
 use tonic::Request;
 use tonic::Response;
 use tonic::Status;

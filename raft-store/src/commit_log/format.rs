@@ -44,7 +44,7 @@ use bytes::BufMut;
 use bytes::Bytes;
 use bytes::BytesMut;
 
-use crate::feature_level::VERSION;
+use crate::VERSION;
 
 /// The size of the header that precedes the first frame of a segment.
 pub const SEGMENT_HEADER_BYTES: u64 = 64;

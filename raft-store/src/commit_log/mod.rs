@@ -62,7 +62,7 @@ use self::view::View;
 use self::writer::Change;
 use self::writer::Operation;
 use self::writer::Writer;
-use crate::feature_level::VERSION;
+use crate::VERSION;
 use crate::files::retry_on_disk_full;
 use crate::files::with_path;
 use raftmq_env::time::Instant;

@@ -1,4 +1,4 @@
-//! The gRPC transport for Raft. This module is the client side, and `server` is the server side.
+//! The gRPC transport for Raft. This module is the client side, and `node::server` is the server side.
 //!
 //! The leader has three connections to each follower: one for the pipelined append stream (Raft
 //! thesis §10.2.2), one for heartbeats, which must not queue behind bulk data, and one for
@@ -8,7 +8,6 @@
 //! (`AddressBook`). The broker, not this module, forwards client requests.
 
 pub(crate) mod address_book;
-pub(crate) mod server;
 mod snapshot;
 mod target_identity;
 
@@ -59,9 +58,6 @@ use tokio::time::Sleep;
 use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::address_book::AddressBook;
-pub(crate) use self::snapshot::ChunkStream;
-pub(crate) use self::snapshot::guarded_stream;
-pub(crate) use self::snapshot::spawn_stream;
 pub(crate) use self::target_identity::TargetIdentity;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;

@@ -31,22 +31,22 @@ use self::merge::Merge;
 use self::merge::Part;
 use self::merge::Source;
 pub use self::survivor::Survivor;
-use crate::apply::Apply;
 use crate::commit_log;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
 use crate::files;
-use crate::group;
-use crate::group_file;
-use crate::manifest::Change;
-use crate::manifest::SegmentRecord;
-use crate::manifest::State;
+use crate::node;
 use crate::objects::ObjectStore;
 use crate::objects::object_name;
 use crate::segments::Throttle;
 use crate::snapshot;
 use crate::snapshot::SnapshotDirectory;
+use crate::state::group_file;
+use crate::state::manifest::Change;
+use crate::state::manifest::SegmentRecord;
+use crate::state::manifest::State;
+use crate::state_machine::Apply;
 use crate::state_machine::Replica;
 use crate::state_machine::SharedState;
 use crate::types;
@@ -143,7 +143,7 @@ impl Target {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
             }
         }
-        let lock = group::lock(directory)?.ok_or(io::ErrorKind::ResourceBusy)?;
+        let lock = node::lock(directory)?.ok_or(io::ErrorKind::ResourceBusy)?;
         Self::begin(directory, Some(lock))
     }
 
@@ -291,7 +291,7 @@ impl Recovery {
             });
             self.sources.push(Source::committed(parts.collect()));
         }
-        let mut report = Report { group_id: group::new_group_id(), ..Report::default() };
+        let mut report = Report { group_id: node::new_group_id(), ..Report::default() };
         let mut writer = LogWriter::new(work.join("log"), report.group_id, self.is_dry_run);
         let gaps = self.replay(&mut replica, &mut writer, &mut report).await?;
         let last = shared

@@ -14,7 +14,7 @@ use crate::commit_log::format::FrameKind;
 use crate::commit_log::inspect;
 use crate::commit_log::inspect::Corruption;
 use crate::commit_log::inspect::InspectedEntry;
-use crate::group;
+use crate::node;
 use crate::snapshot;
 use crate::types::NodeId;
 
@@ -57,7 +57,7 @@ impl Survivor {
             // Check before locking: a lock file would make the directory non-empty for a restore.
             return Err(not_found());
         }
-        let Some(lock) = group::lock(directory)? else {
+        let Some(lock) = node::lock(directory)? else {
             let text = "a node is running in this directory; stop it first";
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         };
@@ -120,16 +120,16 @@ impl Survivor {
     /// prevents creating a new group, or `None` if it does not.
     pub async fn find_conflict(&self, address: &str) -> Option<&'static str> {
         let has_same_name = |status: &wire::NodeStatusResponse| {
-            self.group_hash == Some(group::group_hash(&status.cluster, &status.group))
+            self.group_hash == Some(node::group_hash(&status.cluster, &status.group))
         };
-        match group::fetch_status(address).await {
+        match node::fetch_status(address).await {
             Ok(status) if status.group_id == self.group_id => Some("is running in this group"),
             Ok(status) if status.is_member && has_same_name(&status) => {
                 Some("belongs to a group that has already replaced this group")
             }
             Ok(_) => None,
             Err(_) => {
-                group::accepts_connections(address).await.then_some("does not report its status")
+                node::accepts_connections(address).await.then_some("does not report its status")
             }
         }
     }

@@ -5,10 +5,10 @@
 //! entries or an error, and never skips one. An entry whose loss an operator has accepted is
 //! returned as a placeholder, so callers that copy segments need no special case.
 
-pub(crate) mod object_store;
 mod peers;
 mod repair;
 mod throttle;
+pub(crate) mod tiered;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -20,12 +20,12 @@ use bytes::Bytes;
 use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 
-use self::object_store::TieredStorage;
 pub(crate) use self::peers::Peers;
 use self::repair::Repairs;
 pub(crate) use self::repair::repair_forever;
 pub(crate) use self::repair::scrub_forever;
 pub(crate) use self::throttle::Throttle;
+use self::tiered::TieredStorage;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::commit_log::ReadError;
@@ -33,9 +33,9 @@ use crate::commit_log::format;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::commit_log::format::Frame;
 use crate::commit_log::format::FrameKind;
-use crate::group::RaftConfig;
-use crate::manifest::State;
+use crate::config::RaftConfig;
 use crate::state::StateStore;
+use crate::state::manifest::State;
 use crate::state_machine::SharedState;
 
 /// The approximate size of one message of a bulk transfer.
@@ -198,8 +198,8 @@ impl Segments {
         let read = self.objects.read(object, index, self.shared.clone()).await;
         let (until, text) = match read {
             Ok(frames) => return Ok(take_consecutive(&frames, index..end, bytes_max)),
-            Err(object_store::ReadFailure::Missing { until, text }) => (until, text),
-            Err(object_store::ReadFailure::Unreachable(text)) => {
+            Err(tiered::ReadFailure::Missing { until, text }) => (until, text),
+            Err(tiered::ReadFailure::Unreachable(text)) => {
                 return Err(FetchError::Unreachable(text));
             }
         };

@@ -14,9 +14,9 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::Throttle;
+use crate::ballast::has_space_for;
 use crate::commit_log::CommitLog;
-use crate::group::RaftConfig;
-use crate::group::has_space_for;
+use crate::config::RaftConfig;
 use crate::network;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::network::RaftClient;

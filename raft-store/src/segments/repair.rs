@@ -32,7 +32,7 @@ use crate::commit_log::format::Frame;
 use crate::commit_log::format::FrameError;
 use crate::commit_log::format::FrameKind;
 use crate::files::remove_if_exists;
-use crate::manifest::State;
+use crate::state::manifest::State;
 
 /// The initial backoff after a failed repair. It doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);

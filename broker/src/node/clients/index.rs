@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use lru::LruCache;
 use raftmq_env::time::Instant;
-use raftmq_listener::BytesByOwner;
+use raftmq_transport::BytesByOwner;
 use tokio::sync::mpsc;
 
 use super::notify::QueuedNotification;

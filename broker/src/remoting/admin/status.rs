@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use raftmq_listener::Tls;
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_raft_store::state::StateStore;
+use raftmq_transport::Tls;
 use serde_json::Value;
 use serde_json::json;
 

@@ -17,13 +17,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use raftmq_listener::ConnectionInfo as Connection;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route::BROKER_GROUP_HEADER;
 use raftmq_proto::route::MISSING_HEADER;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_raft_store::Leadership;
+use raftmq_transport::ConnectionInfo as Connection;
 use tonic::Code;
 use tonic::ConnectError;
 use tonic::Request;
@@ -354,8 +354,8 @@ pub(crate) fn audit_change(access: &AuthContext, asked: &str, reason: Option<&st
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
     use futures::FutureExt;
-    use raftmq_listener::Listener;
     use raftmq_proto::raftmq::admin_server::AdminServer;
+    use raftmq_transport::Listener;
     use tokio::sync::watch;
     use tonic::transport::Server;
 

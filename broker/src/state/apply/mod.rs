@@ -39,10 +39,10 @@ use prost::Message;
 use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::Reply;
-use raftmq_raft_store::apply::Apply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::Batch;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
 use tokio::sync::watch;
 
 pub(crate) use self::deliveries::RELEASE_BATCH_MAX;

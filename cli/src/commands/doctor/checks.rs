@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
-use raftmq_listener::is_loopback;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::GroupRoute;
@@ -13,6 +12,7 @@ use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_proto::raftmq::RouteTopic;
 use raftmq_proto::route::broker_group_of;
 use raftmq_proto::route::is_ordered;
+use raftmq_transport::is_loopback;
 use serde::Serialize;
 
 use crate::commands::cluster;

@@ -81,7 +81,7 @@ pub async fn inspect_servers(addresses: &BTreeSet<&str>) -> (Vec<ServerInfo>, u6
     let responded_ms = now_ms();
     let expiries = addresses
         .iter()
-        .map(|address| timeout(PROBE_TIMEOUT, raftmq_listener::fetch_certificate_expiry(address)));
+        .map(|address| timeout(PROBE_TIMEOUT, raftmq_transport::fetch_certificate_expiry(address)));
     let expiries = join_all(expiries).await;
     let servers =
         addresses.iter().zip(dates).zip(expiries).map(|((address, date), expiry)| ServerInfo {

@@ -12,10 +12,10 @@ use raftmq_env::time::Instant;
 use super::Member;
 use super::Metrics;
 use super::RaftHandle;
-use super::ballast;
 use super::bootstrap::fetch_status;
 use super::membership::match_index;
-use crate::manifest::State;
+use crate::ballast;
+use crate::state::manifest::State;
 use crate::types;
 use crate::types::TypeConfig;
 

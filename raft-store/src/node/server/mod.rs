@@ -4,6 +4,8 @@
 //! until it is a confirmed member. It always rejects messages for another node, volume or group,
 //! and messages with an implausibly high term.
 
+pub(super) mod snapshot;
+
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -25,10 +27,10 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::ChunkStream;
+use self::snapshot::ChunkStream;
 use crate::commit_log::format;
-use crate::group::Member;
 use crate::network::is_term_reserved;
+use crate::node::Member;
 use crate::types;
 use crate::types::NodeId;
 use crate::types::TypeConfig;

@@ -21,10 +21,10 @@ use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::RaftConfig;
-use crate::network::ChunkStream;
+use crate::config::RaftConfig;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
 use crate::network::TargetIdentity;
+use crate::node::server::snapshot::ChunkStream;
 use crate::segments::Segments;
 use crate::types::NodeId;
 
@@ -43,7 +43,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 /// A peer service that needs only the log.
 #[derive(Clone)]
-pub(super) struct StartupLogServer {
+pub(crate) struct StartupLogServer {
     segments: Arc<Segments>,
     node_id: NodeId,
     address: String,
@@ -52,13 +52,13 @@ pub(super) struct StartupLogServer {
 }
 
 impl StartupLogServer {
-    pub(super) fn new(config: &RaftConfig, segments: &Arc<Segments>, committed_next: u64) -> Self {
+    pub(crate) fn new(config: &RaftConfig, segments: &Arc<Segments>, committed_next: u64) -> Self {
         let (node_id, address) = (config.node_id, config.peer_listen.clone());
         Self { segments: segments.clone(), node_id, address, committed_next }
     }
 
     /// Awaits the startup step `step`, and serves entries concurrently if it is slow.
-    pub(super) async fn serve_during<T>(self, mut step: impl Future<Output = T> + Unpin) -> T {
+    pub(crate) async fn serve_during<T>(self, mut step: impl Future<Output = T> + Unpin) -> T {
         // A single-node group has no peers to serve.
         if !self.segments.log.can_rejoin() {
             return step.await;
@@ -105,7 +105,7 @@ fn reject<T>() -> RpcResult<T> {
 }
 
 /// Returns the volume id that a starting node includes when it rejects a status request.
-pub(super) fn volume_from_error(error: &Status) -> Option<&str> {
+pub(crate) fn volume_from_error(error: &Status) -> Option<&str> {
     error.metadata().get(VOLUME_HEADER)?.to_str().ok()
 }
 
@@ -192,9 +192,9 @@ mod tests {
     use super::*;
     use crate::commit_log::CommitLog;
     use crate::commit_log::LogConfig;
-    use crate::group::bootstrap::request_status;
+    use crate::node::bootstrap::request_status;
     use crate::segments::Throttle;
-    use crate::segments::object_store::TieredStorage;
+    use crate::segments::tiered::TieredStorage;
 
     /// Otherwise another process could take over its node id.
     #[tokio::test]

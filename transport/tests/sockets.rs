@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use raftmq_listener::ConnectionInfo;
-use raftmq_listener::Limits;
-use raftmq_listener::Listener;
-use raftmq_listener::Tls;
-use raftmq_listener::serve_http;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::Limits;
+use raftmq_transport::Listener;
+use raftmq_transport::Tls;
+use raftmq_transport::serve_http;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

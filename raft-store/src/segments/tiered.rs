@@ -21,9 +21,9 @@ use super::Frames;
 use super::Throttle;
 use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
-use crate::manifest::Manifest;
 use crate::objects::ObjectStore;
 use crate::objects::object_name;
+use crate::state::manifest::Manifest;
 use crate::state_machine::SharedState;
 
 /// The target size of an object, exceeded by its last entry. Any read downloads a whole object.
@@ -413,8 +413,8 @@ fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObje
 mod tests {
     use super::*;
     use crate::commit_log::LogPosition;
-    use crate::manifest::Change;
-    use crate::manifest::SegmentRecord;
+    use crate::state::manifest::Change;
+    use crate::state::manifest::SegmentRecord;
 
     const OBJECTS: u64 = 20;
 

@@ -6,14 +6,14 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::RaftHandle;
-use crate::manifest::State;
-use crate::network::ChunkStream;
-use crate::network::guarded_stream;
-use crate::network::spawn_stream;
+use crate::node::server::snapshot::ChunkStream;
+use crate::node::server::snapshot::guarded_stream;
+use crate::node::server::snapshot::spawn_stream;
 use crate::segments;
 use crate::segments::CHUNK_BYTES;
 use crate::segments::FetchError;
 use crate::segments::Sources;
+use crate::state::manifest::State;
 
 impl RaftHandle {
     /// Builds a snapshot and describes it in the only message of the returned stream. The node

@@ -10,20 +10,18 @@
 //! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
 
 mod backup;
-mod ballast;
 mod bootstrap;
 mod install;
 mod leadership;
 mod membership;
 mod propose;
 mod read;
-mod rebuild;
 mod reclaim;
+mod recovery;
+mod server;
 mod start;
-mod startup_log_server;
 mod status;
 mod tiering;
-mod unverified_tail;
 mod watchdog;
 
 use std::collections::BTreeMap;
@@ -51,7 +49,6 @@ use tokio::sync::oneshot;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-pub(crate) use self::ballast::has_space_for;
 pub(crate) use self::bootstrap::fetch_status;
 pub(crate) use self::bootstrap::new_group_id;
 pub use self::leadership::Leadership;
@@ -60,29 +57,33 @@ pub use self::membership::ChangeError;
 pub(crate) use self::membership::accepts_connections;
 pub use self::propose::ProposeError;
 pub use self::read::RecordLocation;
+use self::recovery::rebuild;
+use self::recovery::startup_log_server::StartupLogServer;
+use self::recovery::unverified_tail;
+use self::server::PeerService;
 pub(crate) use self::start::lock;
-use self::startup_log_server::StartupLogServer;
 pub use self::status::MemberInfo;
-use crate::apply::Apply;
+use crate::ballast;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FatalHandler;
 use crate::commit_log::FlushMode;
 use crate::commit_log::Identity;
 use crate::commit_log::LogPosition;
 use crate::commit_log::OpenError;
+use crate::config::RaftConfig;
 use crate::feature_level;
 use crate::files;
 use crate::log_store::LogStore;
 use crate::network::AddressBook;
 use crate::network::Network;
 use crate::network::PEER_MESSAGE_BYTES_MAX;
-use crate::network::server::PeerService;
 use crate::segments;
 use crate::segments::Segments;
 use crate::snapshot::Incoming;
 use crate::snapshot::SnapshotDirectory;
 use crate::state::Applied;
 use crate::state::StateStore;
+use crate::state_machine::Apply;
 use crate::state_machine::Replica;
 use crate::state_machine::SharedState;
 use crate::state_machine::StateMachine;
@@ -95,72 +96,6 @@ use raftmq_env::task::DedicatedRuntime;
 const RAFT_THREADS: usize = 2;
 /// The maximum concurrent requests per peer connection. Each forwarded long poll uses one.
 const STREAMS_MAX: u32 = 16_384;
-
-/// The configuration of one node of a broker group.
-#[derive(Clone)]
-pub struct RaftConfig {
-    /// The name of the cluster.
-    pub cluster: String,
-    /// The name of the broker group.
-    pub group: String,
-    /// The id of this node.
-    pub node_id: NodeId,
-    /// The data directory.
-    pub directory: PathBuf,
-    /// The node ids and peer addresses (`host:port`) of the initial members, including this node.
-    pub members: Vec<(NodeId, String)>,
-    /// The `host:port` on which this node listens for peers.
-    pub peer_listen: String,
-    /// The `host:port` to which clients and forwarding nodes connect.
-    pub client_address: String,
-    /// The first port for remoting clients, or 0 if remoting is disabled.
-    pub remoting_port: u32,
-    /// Whether an append completes before or after `fdatasync`.
-    pub flush: FlushMode,
-    /// The size at which this node, as leader, seals a segment.
-    pub segment_bytes: u64,
-    /// The interval between the leader's heartbeats.
-    pub heartbeat: Duration,
-    /// The minimum and maximum election timeout (Raft thesis §3.4), counted from the expiry of the
-    /// leader lease. The maximum is also the lease duration.
-    pub election: (Duration, Duration),
-    /// The combined rate limit for snapshots, segments, backups and the object store, or 0 for no
-    /// limit. Changes take effect immediately.
-    pub transfer_bytes_per_second: Arc<AtomicU64>,
-    /// The time in which the scrubber reads all closed segments once to detect corruption.
-    pub scrub_interval: Duration,
-    /// The directory or bucket URL for tiered storage.
-    pub tier_to: Option<String>,
-    /// The capacity of the memory cache for entries read from tiered storage.
-    pub tier_cache_bytes: u64,
-    /// The settings that should be equal on all nodes, reported so that operators can compare them.
-    pub settings: HashMap<String, String>,
-    /// The highest feature level that this node supports. The group uses its members' minimum.
-    pub feature_level: u32,
-    /// The handler that is called when the disk fails.
-    pub on_fatal: FatalHandler,
-}
-
-impl RaftConfig {
-    /// Returns the record that the membership should have for this node.
-    fn local_node(&self, identity: Identity) -> Node {
-        Node {
-            peer_address: self.local_peer_address(),
-            client_address: self.client_address.clone(),
-            remoting_port: self.remoting_port,
-            volume_id: identity.volume(),
-            epoch: identity.epoch,
-            feature_level: self.feature_level,
-            version: feature_level::VERSION.to_owned(),
-            ..Node::default()
-        }
-    }
-
-    fn local_peer_address(&self) -> String {
-        let own = self.members.iter().find(|(id, _)| *id == self.node_id);
-        own.map_or_else(String::new, |(_, address)| address.clone())
-    }
-}
 
 /// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
@@ -487,7 +422,7 @@ impl RaftGroup {
         runtime
             .spawn(segments::scrub_forever(member.segments.clone(), member.config.scrub_interval));
         runtime.spawn(watchdog::watch_disk(member.clone()));
-        runtime.spawn(ballast::watch(member.clone()));
+        runtime.spawn(watchdog::watch_free_space(member.clone()));
         runtime.spawn(install::remove_obsolete_snapshots(member.clone()));
         runtime.spawn(rebuild::verify_forever(member.clone(), corruption));
         Ok(Self { member, leadership, threads, _lock: lock })

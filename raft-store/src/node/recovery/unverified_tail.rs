@@ -12,10 +12,10 @@ use std::time::Duration;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::Member;
-use super::Metrics;
-use super::bootstrap::fetch_statuses;
 use crate::commit_log::LogPosition;
+use crate::node::Member;
+use crate::node::Metrics;
+use crate::node::bootstrap::fetch_statuses;
 use crate::types;
 use crate::types::Node;
 
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const PROBLEM_SOURCE: &str = "log";
 
 /// Waits until the log tail is verified, then enables elections.
-pub(super) async fn verify_tail(member: Arc<Member>) {
+pub(crate) async fn verify_tail(member: Arc<Member>) {
     if !member.log.has_unverified_tail() {
         return;
     }

@@ -17,13 +17,13 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::Member;
-use super::RaftHandle;
-use super::bootstrap::STATUS_TIMEOUT;
-use super::install;
-use super::leadership;
-use crate::network::ChunkStream;
-use crate::network::guarded_stream;
+use crate::node::Member;
+use crate::node::RaftHandle;
+use crate::node::bootstrap::STATUS_TIMEOUT;
+use crate::node::install;
+use crate::node::leadership;
+use crate::node::server::snapshot::ChunkStream;
+use crate::node::server::snapshot::guarded_stream;
 use crate::segments::CHUNK_BYTES;
 use crate::segments::Peers;
 use crate::segments::Sources;
@@ -40,7 +40,7 @@ const PROBLEM_SOURCE: &str = "state";
 
 /// Verifies the state until shutdown. `corruption` reports local corruption that was found after a
 /// follower rejected a snapshot.
-pub(super) async fn verify_forever(member: Arc<Member>, mut corruption: watch::Receiver<String>) {
+pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::Receiver<String>) {
     loop {
         let verdict = match corruption.has_changed() {
             Ok(true) if member.log.can_rejoin() => {
@@ -142,7 +142,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
 async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
     // Use a separate directory, which startup never installs and the leader's offers do not touch.
-    let incoming = Incoming::new(member.config.directory.join(super::start::REBUILD_DIR));
+    let incoming = Incoming::new(member.config.directory.join(crate::node::start::REBUILD_DIR));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
     install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
     let snapshot = incoming.describe(&offer)?;
@@ -174,7 +174,7 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
 }
 
 /// Requests a snapshot that covers `min_index`. The peer keeps it while the stream is open.
-pub(super) async fn request_snapshot(
+pub(crate) async fn request_snapshot(
     peers: &Peers,
     address: &str,
     min_index: u64,

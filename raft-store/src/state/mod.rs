@@ -7,6 +7,9 @@
 //!
 //! Table 0 is reserved for this crate; all other tables belong to the broker.
 
+pub(crate) mod group_file;
+pub mod manifest;
+
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -19,13 +22,13 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use self::manifest::Change;
+use self::manifest::Manifest;
 use crate::commit_log::LogPosition;
 use crate::files::is_disk_full;
 use crate::files::remove_if_exists;
 use crate::files::retry_on_disk_full;
-use crate::manifest;
-use crate::manifest::Change;
-use crate::manifest::Manifest;
+use crate::state::manifest;
 use crate::types;
 use crate::types::StoredMembership;
 use raftmq_env::KvBatch;

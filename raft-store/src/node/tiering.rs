@@ -6,13 +6,13 @@ use bytes::Bytes;
 use raftmq_proto::raftmq::StoredObject;
 
 use super::RaftHandle;
-use crate::manifest::SegmentRecord;
-use crate::manifest::State;
 use crate::segments;
 use crate::segments::Sources;
-use crate::segments::object_store::NOT_CONFIGURED;
-use crate::segments::object_store::OBJECT_BYTES;
-use crate::segments::object_store::Operation;
+use crate::segments::tiered::NOT_CONFIGURED;
+use crate::segments::tiered::OBJECT_BYTES;
+use crate::segments::tiered::Operation;
+use crate::state::manifest::SegmentRecord;
+use crate::state::manifest::State;
 
 impl RaftHandle {
     /// Returns the most recent object store failure, or an error message if remote segments exist

@@ -156,7 +156,7 @@ impl Member {
             message_first_index: self.log.log_start_index(),
             log_bytes: self.log.disk_bytes(),
             flush: self.config.flush.as_str().to_owned(),
-            version: feature_level::VERSION.to_owned(),
+            version: crate::VERSION.to_owned(),
             client_address: self.config.client_address.clone(),
             remoting_port: self.config.remoting_port,
             peer_address: self.config.local_peer_address(),

@@ -4,14 +4,19 @@
 //! slow leader would slow down the whole group. Leadership moves only if the peers' disks are much
 //! faster: if all disks are slow, a slow leader is better than none.
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
+use raftmq_env::fs;
+use raftmq_env::task;
 
 use super::Member;
 use super::bootstrap::request_status;
 use super::leadership;
+use crate::ballast;
 use crate::types::NodeId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -71,4 +76,40 @@ async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
         return None;
     }
     better.iter().max_by_key(|status| status.last_log_index).map(|status| status.node_id)
+}
+
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The key of this module's problem in the node status.
+const PROBLEM_SOURCE: &str = "disk";
+
+/// Releases the ballast when a write blocks on a full disk, and reports that in the node status.
+pub(super) async fn watch_free_space(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(FREE_SPACE_INTERVAL).await;
+        let full = member.disk_full_message();
+        if full.is_some() {
+            let directory = member.config.directory.clone();
+            let release = move || ballast::release(&directory, fs::space(&directory)?);
+            let released = task::spawn_blocking(release).await;
+            if let Err(error) = released.map_err(io::Error::other).and_then(|result| result) {
+                tracing::warn!(%error, "failed to delete the ballast file");
+            }
+        }
+        member.set_problem(PROBLEM_SOURCE, full.unwrap_or_default());
+    }
+}
+
+impl Member {
+    /// Returns a message for operators if a write is blocked on a full disk.
+    pub(super) fn disk_full_message(&self) -> Option<String> {
+        let store_is_waiting = self.shared.store.is_waiting_for_space.load(Ordering::Relaxed);
+        (store_is_waiting || self.log.is_disk_full()).then(|| {
+            let directory = self.config.directory.display();
+            format!(
+                "the disk of {directory} is full: this node stores nothing until space is freed, \
+                 then resumes automatically; delete other programs' files or enlarge the disk"
+            )
+        })
+    }
 }

@@ -3,12 +3,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
-use raftmq_listener::Authority;
-use raftmq_listener::Listener;
-use raftmq_listener::Tls;
-use raftmq_listener::init_operator_tls;
-use raftmq_listener::reload;
-use raftmq_listener::stream;
+use raftmq_transport::Authority;
+use raftmq_transport::Listener;
+use raftmq_transport::Tls;
+use raftmq_transport::init_operator_tls;
+use raftmq_transport::reload;
+use raftmq_transport::stream;
 use tokio_stream::StreamExt;
 
 #[tokio::test]

@@ -9,52 +9,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Member;
 use crate::files;
 use raftmq_env::fs;
 use raftmq_env::task;
 
 const FILE_NAME: &str = "spare";
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The key of this module's problem in the node status.
-const PROBLEM_SOURCE: &str = "disk";
 /// The ballast size. It covers startup and one retention round, mostly state store flushes.
 const BALLAST_BYTES: u64 = 32 << 20;
 /// Caps the ballast at this fraction of a small disk, whose state store is also small.
 const DISK_SIZE_DIVISOR: u64 = 16;
 /// The ballast is created only if this multiple of its size is free.
 const FREE_SPACE_FACTOR: u64 = 4;
-
-/// Releases the ballast when a write blocks on a full disk, and reports that in the node status.
-pub(super) async fn watch(member: Arc<Member>) {
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let full = member.disk_full_message();
-        if full.is_some() {
-            let directory = member.config.directory.clone();
-            let release = move || release(&directory, fs::space(&directory)?);
-            let released = task::spawn_blocking(release).await;
-            if let Err(error) = released.map_err(io::Error::other).and_then(|result| result) {
-                tracing::warn!(%error, "failed to delete the ballast file");
-            }
-        }
-        member.set_problem(PROBLEM_SOURCE, full.unwrap_or_default());
-    }
-}
-
-impl Member {
-    /// Returns a message for operators if a write is blocked on a full disk.
-    pub(super) fn disk_full_message(&self) -> Option<String> {
-        let store_is_waiting = self.shared.store.is_waiting_for_space.load(Ordering::Relaxed);
-        (store_is_waiting || self.log.is_disk_full()).then(|| {
-            let directory = self.config.directory.display();
-            format!(
-                "the disk of {directory} is full: this node stores nothing until space is freed, \
-                 then resumes automatically; delete other programs' files or enlarge the disk"
-            )
-        })
-    }
-}
 
 fn ballast_size(disk_bytes: u64) -> u64 {
     BALLAST_BYTES.min(disk_bytes / DISK_SIZE_DIVISOR)
@@ -67,7 +32,7 @@ pub(crate) fn has_space_for(bytes: u64, (free_bytes, disk_bytes): (u64, u64)) ->
 }
 
 /// Deletes the ballast file if the disk is full.
-pub(super) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) -> io::Result<()> {
+pub(crate) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) -> io::Result<()> {
     let path = directory.join(FILE_NAME);
     if free_bytes >= ballast_size(disk_bytes) || !fs::exists(&path)? {
         return Ok(());
@@ -78,7 +43,7 @@ pub(super) fn release(directory: &Path, (free_bytes, disk_bytes): (u64, u64)) ->
 }
 
 /// Creates the ballast file if it is missing or incomplete and enough space is free.
-pub(super) fn ensure(directory: &Path) {
+pub(crate) fn ensure(directory: &Path) {
     if let Err(error) = create(directory) {
         // Some file systems do not support preallocation.
         tracing::debug!(%error, "failed to create the ballast file");

@@ -6,6 +6,9 @@
 //!   after a crash the state store must not refer to entries that the local log lacks.
 //! - An entry's changes and its position become visible atomically, before the reply is sent.
 
+mod apply;
+mod entry_cache;
+
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
@@ -22,20 +25,20 @@ use openraft::alias::SnapshotOf;
 use openraft::storage::EntryResponder;
 use openraft::storage::RaftStateMachine;
 
-use crate::apply::Apply;
+pub use self::apply::Apply;
+use self::entry_cache::EntryCache;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
-use crate::entry_cache::EntryCache;
 use crate::feature_level;
 use crate::files;
-use crate::group_file;
 use crate::snapshot::SnapshotBuilder;
 use crate::snapshot::SnapshotDirectory;
 use crate::snapshot::SnapshotFiles;
 use crate::state::Applied;
 use crate::state::Batch;
 use crate::state::StateStore;
+use crate::state::group_file;
 use crate::types;
 use crate::types::Body;
 use crate::types::Entry;

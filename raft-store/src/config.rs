@@ -1,0 +1,112 @@
+//! The configuration of one Raft node.
+
+use crate::commit_log::CommitLog;
+use crate::commit_log::FatalHandler;
+use crate::commit_log::FlushMode;
+use crate::commit_log::Identity;
+use crate::commit_log::LogPosition;
+use crate::commit_log::OpenError;
+use crate::feature_level;
+use crate::files;
+use crate::log_store::LogStore;
+use crate::snapshot::Incoming;
+use crate::snapshot::SnapshotDirectory;
+use crate::state::Applied;
+use crate::state::StateStore;
+use crate::state_machine::Apply;
+use crate::state_machine::Replica;
+use crate::state_machine::SharedState;
+use crate::state_machine::StateMachine;
+use crate::types::Node;
+use crate::types::NodeId;
+use crate::types::TypeConfig;
+use futures::future::BoxFuture;
+use openraft::Raft;
+use openraft::ReadPolicy;
+use openraft::SnapshotPolicy;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::RaftError;
+use openraft::metrics::RaftServerMetrics;
+use raftmq_env::sync::Mutex;
+use raftmq_env::task::DedicatedRuntime;
+use raftmq_proto::raftmq::peer_server::PeerServer;
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
+use tonic::service::Routes;
+
+/// The configuration of one node of a broker group.
+#[derive(Clone)]
+pub struct RaftConfig {
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The name of the broker group.
+    pub group: String,
+    /// The id of this node.
+    pub node_id: NodeId,
+    /// The data directory.
+    pub directory: PathBuf,
+    /// The node ids and peer addresses (`host:port`) of the initial members, including this node.
+    pub members: Vec<(NodeId, String)>,
+    /// The `host:port` on which this node listens for peers.
+    pub peer_listen: String,
+    /// The `host:port` to which clients and forwarding nodes connect.
+    pub client_address: String,
+    /// The first port for remoting clients, or 0 if remoting is disabled.
+    pub remoting_port: u32,
+    /// Whether an append completes before or after `fdatasync`.
+    pub flush: FlushMode,
+    /// The size at which this node, as leader, seals a segment.
+    pub segment_bytes: u64,
+    /// The interval between the leader's heartbeats.
+    pub heartbeat: Duration,
+    /// The minimum and maximum election timeout (Raft thesis §3.4), counted from the expiry of the
+    /// leader lease. The maximum is also the lease duration.
+    pub election: (Duration, Duration),
+    /// The combined rate limit for snapshots, segments, backups and the object store, or 0 for no
+    /// limit. Changes take effect immediately.
+    pub transfer_bytes_per_second: Arc<AtomicU64>,
+    /// The time in which the scrubber reads all closed segments once to detect corruption.
+    pub scrub_interval: Duration,
+    /// The directory or bucket URL for tiered storage.
+    pub tier_to: Option<String>,
+    /// The capacity of the memory cache for entries read from tiered storage.
+    pub tier_cache_bytes: u64,
+    /// The settings that should be equal on all nodes, reported so that operators can compare them.
+    pub settings: HashMap<String, String>,
+    /// The highest feature level that this node supports. The group uses its members' minimum.
+    pub feature_level: u32,
+    /// The handler that is called when the disk fails.
+    pub on_fatal: FatalHandler,
+}
+
+impl RaftConfig {
+    /// Returns the record that the membership should have for this node.
+    pub(crate) fn local_node(&self, identity: Identity) -> Node {
+        Node {
+            peer_address: self.local_peer_address(),
+            client_address: self.client_address.clone(),
+            remoting_port: self.remoting_port,
+            volume_id: identity.volume(),
+            epoch: identity.epoch,
+            feature_level: self.feature_level,
+            version: crate::VERSION.to_owned(),
+            ..Node::default()
+        }
+    }
+
+    pub(crate) fn local_peer_address(&self) -> String {
+        let own = self.members.iter().find(|(id, _)| *id == self.node_id);
+        own.map_or_else(String::new, |(_, address)| address.clone())
+    }
+}
