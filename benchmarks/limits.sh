@@ -16,7 +16,7 @@ run_part() {
     # These tests compare an operation on a small and a large state, and assert their own limits.
     complexity)
         serial_test --bench complexity
-        cargo_workspace test --lib -- --ignored nobody_holds_the_state_lock
+        cargo_workspace test --lib -- --ignored state_lock_is_never_held_for_long
         ;;
     clients)
         build_client_drivers
@@ -27,7 +27,7 @@ run_part() {
         done
         ;;
     catch-up) serial_test --test migrate --ignored ;;
-    console) broker/console/check.sh ;;
+    console) broker/console/tests/check.sh ;;
     drills)
         build_client_drivers
         chaos-tests/run.sh suite ci --benchmark --jobs 2 --budget 90

@@ -8,7 +8,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 fail() { echo "release.sh: $*" >&2; exit 1; }
 version=$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 grep -q "^## $version (20" CHANGELOG.md || fail "CHANGELOG.md has no section \"## $version (DATE)\""
-[ -f "broker/tests/released/$version.tar.gz" ] || fail "missing test data broker/tests/released/$version.tar.gz; see docs/upgrades.md"
+[ -f "broker/state/tests/released/$version.tar.gz" ] || fail "missing test data broker/state/tests/released/$version.tar.gz; see docs/upgrades.md"
 [ -z "$(git status --porcelain)" ] || fail "the working tree has uncommitted changes"
 
 # Exported because sbom.py also reads it.

@@ -89,7 +89,7 @@ run_shard() {
         fuzz/run.sh
         ;;
     console) ## every page and action in a browser; PARTS="pages users" selects some
-        broker/console/check.sh
+        broker/console/tests/check.sh
         ;;
     dashboards) ## dashboards and alerts against a real Prometheus
         scripts/setup.sh python prometheus
@@ -103,7 +103,7 @@ run_shard() {
     lint) ## licences and advisories of dependencies, shell scripts, and the GitHub workflow
         scripts/setup.sh cargo-deny shellcheck actionlint
         check_dependencies
-        shellcheck --external-sources .ci/run {scripts,benchmarks,chaos-tests,simulation,fuzz,broker/console}/*.sh
+        shellcheck --external-sources .ci/run {scripts,benchmarks,chaos-tests,simulation,fuzz,broker/console/tests}/*.sh
         actionlint
         ;;
     *) fail "unknown shard \"$1\"; \`make extended\` lists the shards" ;;

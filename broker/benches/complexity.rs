@@ -8,7 +8,7 @@
 
 #[path = "../tests/cluster/mod.rs"]
 mod cluster;
-#[path = "../tests/replica/mod.rs"]
+#[path = "../state/tests/replica/mod.rs"]
 mod replica;
 
 use std::iter;
@@ -21,14 +21,14 @@ use cluster::code;
 use cluster::message;
 use cluster::request;
 use cluster::resource;
-use raftmq_broker::command::Command;
-use raftmq_broker::command::NewMessage;
-use raftmq_broker::state::CommandReply;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_state::CommandReply;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
 use replica::Replica;
 use replica::commands;
 use tokio::task::JoinSet;

@@ -10,16 +10,11 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_env::net;
-use raftmq_env::task;
-use raftmq_proto::raftmq::admin_server::AdminServer;
-use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
-use raftmq_proto::raftmq::relay_server::RelayServer;
 use raftmq_proto::remoting::route::PORT_STEP;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_raft_store::FatalError;
 use raftmq_raft_store::Leadership;
-use raftmq_raft_store::RaftConfig;
 use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
@@ -33,44 +28,29 @@ use raftmq_transport::serve_http;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 
-use crate::background::disk;
-use crate::background::first_user;
-use crate::background::metadata_sync;
-use crate::background::metadata_sync::MetadataSyncService;
-use crate::background::redelivery;
-use crate::background::registrar;
-use crate::background::retention;
-use crate::background::tiering;
-use crate::background::timers;
-use crate::config::Config;
-use crate::console::Console;
-use crate::dispatch::Dispatchers;
 use crate::fatal::fatal_exit;
-use crate::grpc;
-use crate::grpc::AdmissionLayer;
-use crate::grpc::MessagingService;
 use crate::http;
-use crate::log::proposer::Proposer;
-use crate::node::Node;
-use crate::node::clients::ClientRegistry;
-use crate::node::disk_budget::DiskBudget;
-use crate::node::memory::MemoryBudget;
-use crate::node::peers::BrokerGroupCheck;
-use crate::node::peers::PEER_MESSAGE_BYTES_MAX;
-use crate::node::pulls::WaitingPulls;
-use crate::node::rate::RateLimiter;
-use crate::remoting;
-use crate::service::ForwardService;
-use crate::service::Service;
-use crate::service::admin_api::AdminOrigin;
-use crate::service::admin_api::AdminService;
-use crate::service::members;
-use crate::state::Applier;
-use crate::state::SharedState;
-use crate::state::WakeFn;
+use raftmq_console::Console;
+use raftmq_core::config::Config;
+use raftmq_core::node::Node;
+use raftmq_core::node::assemble;
+use raftmq_core::service::Service;
+use raftmq_core::service::members;
+use raftmq_core::service::peer_routes;
+use raftmq_core::tasks::disk;
+use raftmq_core::tasks::first_user;
+use raftmq_core::tasks::metadata_sync;
+use raftmq_core::tasks::redelivery;
+use raftmq_core::tasks::registrar;
+use raftmq_core::tasks::retention;
+use raftmq_core::tasks::tiering;
+use raftmq_core::tasks::timers;
+use raftmq_grpc as grpc;
+use raftmq_grpc::AdmissionLayer;
+use raftmq_grpc::MessagingService;
+use raftmq_remoting as remoting;
 
 /// The maximum number of concurrent HTTP/2 streams (requests) per connection.
 const STREAMS_MAX: u32 = 4096;
@@ -257,177 +237,6 @@ impl Broker {
             );
         }
         self.raft.shutdown().await;
-    }
-}
-
-/// Builds a node without binding any port. The node participates in Raft once the caller serves the
-/// peer port.
-pub(crate) async fn assemble(
-    config: Arc<Config>,
-    on_fatal: FatalHandler,
-    state_machine: impl FnOnce(Applier) -> Box<dyn Apply>,
-    stop: CancellationToken,
-) -> Result<(Node, RaftGroup), StartError> {
-    let state = Arc::new(SharedState::default());
-    let (dispatchers, pulls) =
-        (Arc::new(Dispatchers::default()), Arc::new(WaitingPulls::default()));
-    let applier =
-        Applier::new(state.clone(), waker(state.clone(), dispatchers.clone(), pulls.clone()));
-    let (metadata, next_due) = (applier.metadata(), applier.next_due());
-    let acl = applier.acl();
-    let raft = RaftGroup::start(raft_config(&config, on_fatal), state_machine(applier)).await?;
-    let proposer = Proposer::start(raft.handle(), state.clone());
-    let memory = Arc::new(MemoryBudget::default());
-    let node = Node {
-        config,
-        raft: raft.handle(),
-        leadership: raft.leadership(),
-        state,
-        proposer,
-        clients: Arc::new(ClientRegistry::new(memory.clone())),
-        dispatchers,
-        pulls,
-        pull_commits: Arc::default(),
-        last_slow_read: Arc::default(),
-        pending_copies: Arc::default(),
-        rate_limiter: Arc::new(RateLimiter::default()),
-        throughput: Arc::default(),
-        counters: Arc::default(),
-        disk_budget: Arc::new(DiskBudget::default()),
-        memory,
-        peers: Arc::default(),
-        cluster_view: Arc::default(),
-        metadata,
-        next_due,
-        acl,
-        audit_limiter: Arc::default(),
-        stop,
-    };
-    Ok((node, raft))
-}
-
-/// Returns the callback that wakes long-polling receives and pulls when messages are stored.
-fn waker(
-    state: Arc<SharedState>,
-    dispatchers: Arc<Dispatchers>,
-    pulls: Arc<WaitingPulls>,
-) -> WakeFn {
-    let runtime = task::Handle::current();
-    Box::new(move |stored, lite_topics| {
-        if !stored.is_empty() {
-            dispatchers.wake(stored);
-            pulls.wake(stored);
-        }
-        if !lite_topics.is_empty() {
-            // Use a separate task, because this may block on a receive that is scanning for
-            // messages.
-            let (state, dispatchers, lite_topics) =
-                (state.clone(), dispatchers.clone(), lite_topics.to_vec());
-            runtime.spawn(async move { dispatchers.wake_lite(&state, &lite_topics) });
-        }
-    })
-}
-
-/// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
-/// and metadata sync with other broker groups.
-pub(crate) fn peer_routes(node: &Node) -> Routes {
-    let group_check = BrokerGroupCheck { node: node.clone(), protects_connections: true };
-    let forward = RelayServer::new(ForwardService::new(node.clone()))
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
-    let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
-    // The leader of every other broker group may connect for metadata sync. These are too many
-    // connections to protect from eviction.
-    let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
-    let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
-    Routes::new(net::bind_service_to_node(InterceptedService::new(forward, group_check.clone())))
-        .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
-        .add_service(net::bind_service_to_node(metadata_sync))
-}
-
-/// Builds a single-node broker group without listeners, for tests. The node becomes the leader
-/// shortly afterwards.
-#[cfg(test)]
-pub(crate) async fn single_node_fixture() -> (Node, RaftGroup, tempfile::TempDir) {
-    single_node_fixture_with(|_| ()).await
-}
-
-/// Builds a single-node broker group for tests, after applying `configure` to the default
-/// configuration.
-#[cfg(test)]
-pub(crate) async fn single_node_fixture_with(
-    configure: impl FnOnce(&mut Config),
-) -> (Node, RaftGroup, tempfile::TempDir) {
-    let directory = tempfile::tempdir().unwrap();
-    let config = {
-        let mut config = Config::single(directory.path().to_owned());
-        configure(&mut config);
-        Arc::new(config)
-    };
-    let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
-    let stop = CancellationToken::new();
-    let assembled = assemble(config, Arc::new(|_| ()), state_machine, stop).await;
-    let (node, raft) = assembled.unwrap();
-    (node, raft, directory)
-}
-
-/// Runs a test on a runtime with one blocking thread, which [`occupy_blocking_thread`] can occupy.
-#[cfg(test)]
-pub(crate) fn with_one_blocking_thread(test: impl Future<Output = ()>) {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
-    runtime.block_on(test);
-}
-
-/// Occupies the runtime's only blocking thread until the returned guard is released.
-#[cfg(test)]
-pub(crate) fn occupy_blocking_thread() -> BusyThread {
-    let (sender, receiver) = std::sync::mpsc::channel();
-    BusyThread { sender, task: tokio::task::spawn_blocking(move || receiver.recv()) }
-}
-
-/// A guard that keeps a blocking thread occupied.
-#[cfg(test)]
-pub(crate) struct BusyThread {
-    sender: std::sync::mpsc::Sender<()>,
-    task: tokio::task::JoinHandle<Result<(), std::sync::mpsc::RecvError>>,
-}
-
-#[cfg(test)]
-impl BusyThread {
-    pub(crate) async fn release(self) {
-        drop(self.sender);
-        assert!(self.task.await.unwrap().is_err());
-    }
-}
-
-fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
-    let members =
-        config.members.iter().map(|member| (member.node_id, member.peer_address.clone())).collect();
-    RaftConfig {
-        cluster: config.cluster.clone(),
-        group: config.broker_group.clone(),
-        node_id: config.node_id,
-        directory: config.data_dir.clone(),
-        members,
-        peer_listen: config.peer_listen.clone(),
-        client_address: config.client_advertise.clone(),
-        remoting_port: config.advertised_remoting_port().into(),
-        flush: config.flush,
-        segment_bytes: config.segment_bytes,
-        heartbeat: config.timing.heartbeat,
-        election: (config.timing.election_min, config.timing.election_max),
-        transfer_bytes_per_second: config.transfer_bytes_per_second.clone(),
-        scrub_interval: config.scrub_interval,
-        feature_level: config.feature_level,
-        tier_to: config.tier_to.clone(),
-        tier_cache_bytes: config.tier_cache_bytes,
-        settings: config
-            .group_wide_settings()
-            .into_iter()
-            .map(|(key, value)| (key.to_owned(), value))
-            .collect(),
-        on_fatal,
     }
 }
 

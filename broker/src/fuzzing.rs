@@ -9,10 +9,10 @@ use raftmq_proto::raftmq::Message;
 use raftmq_proto::raftmq::UpdatePoliciesRequest;
 use raftmq_proto::remoting::properties;
 
-use crate::dispatch::Filter;
-use crate::request::compression;
-use crate::request::handle;
-use crate::state::acl;
+use raftmq_core::request::compression;
+use raftmq_core::request::handle;
+use raftmq_filter::Filter;
+use raftmq_state::acl;
 
 /// Parses a filter expression and evaluates it against a message with the given properties.
 pub fn filter(expression: &str, properties: &str) {
@@ -53,20 +53,20 @@ pub fn body(body: &[u8]) {
 /// Decodes the JSON body of a remoting request as a heartbeat, a lock request, an assignment query,
 /// a consumer group, a user and a list of policies.
 pub fn json_body(body: &[u8]) {
-    crate::remoting::fuzz(body);
+    raftmq_remoting::fuzz(body);
 }
 
 /// Decodes a console API request for every route. The first line is the query string, and the rest
 /// is the body.
 pub fn console_request(request: &str) {
     let (query, body) = request.split_once('\n').unwrap_or((request, ""));
-    crate::console::fuzz(query, &Bytes::copy_from_slice(body.as_bytes()));
+    raftmq_console::fuzz(query, &Bytes::copy_from_slice(body.as_bytes()));
 }
 
 /// Decodes MessagePack from a peer as every forwarded request type, every response type and a
 /// client notification.
 pub fn relayed(bytes: &[u8]) {
-    crate::service::fuzz(bytes);
+    raftmq_core::service::fuzz(bytes);
 }
 
 /// Parses the resources, actions and networks of the policies in an encoded

@@ -21,9 +21,9 @@ use raftmq_transport::ConnectionInfo;
 use raftmq_transport::hold_data_until_sent;
 use tokio::sync::Mutex;
 
-use crate::gauges;
-use crate::gauges::TimerCache;
-use crate::node::Node;
+use raftmq_core::gauges;
+use raftmq_core::gauges::TimerCache;
+use raftmq_core::node::Node;
 
 #[derive(Clone)]
 struct HttpState {
@@ -110,7 +110,7 @@ mod tests {
     use tonic::codegen::Service;
 
     use super::*;
-    use crate::broker::single_node_fixture;
+    use raftmq_core::node::test_util::single_node_fixture;
 
     #[tokio::test]
     async fn unread_metrics_responses_count_against_the_memory_budget() {

@@ -29,20 +29,21 @@ use tonic::Status;
 use tonic::Streaming;
 use tonic::codec::Codec as _;
 
-use crate::admin::losses;
-use crate::background::redelivery;
-use crate::background::retention;
-use crate::background::tiering;
-use crate::background::timers;
-use crate::broker;
 use crate::broker::StartError;
-use crate::config::Config;
-use crate::grpc::MessagingService;
-use crate::log::proposer::ProposeResult;
-use crate::node::Node;
-use crate::service::Service;
-use crate::state;
-use crate::state::command::Command;
+use raftmq_core::admin::losses;
+use raftmq_core::config::Config;
+use raftmq_core::log::proposer::ProposeResult;
+use raftmq_core::node::Node;
+use raftmq_core::node::assemble;
+use raftmq_core::service::Service;
+use raftmq_core::service::peer_routes;
+use raftmq_core::tasks::redelivery;
+use raftmq_core::tasks::retention;
+use raftmq_core::tasks::tiering;
+use raftmq_core::tasks::timers;
+use raftmq_grpc::MessagingService;
+use raftmq_state as state;
+use raftmq_state::command::Command;
 
 /// A running simulated node. It belongs to the simulated process that started it.
 pub struct SimulatedBroker {
@@ -153,10 +154,9 @@ impl SimulatedBroker {
         let stop = CancellationToken::new();
         let config = Arc::new(config);
         let state_machine = |applier| state_machine(Box::new(applier));
-        let (node, raft) =
-            broker::assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
+        let (node, raft) = assemble(config.clone(), on_fatal, state_machine, stop.clone()).await?;
         net::Listener::bind(&config.peer_listen)
-            .and_then(|peers| raft.serve_peers(peers, usize::MAX, broker::peer_routes(&node)))
+            .and_then(|peers| raft.serve_peers(peers, usize::MAX, peer_routes(&node)))
             .map_err(raftmq_raft_store::StartError::from)?;
         task::spawn(redelivery::run(node.clone(), stop.clone()));
         task::spawn(retention::run(node.clone(), stop.clone()));

@@ -642,7 +642,8 @@ impl Node {
             command.env(FEATURE_LEVEL_ENV, level.to_string());
         }
         if std::env::var_os("RUST_LOG").is_none() {
-            command.env("RUST_LOG", "info,raftmq_broker=debug");
+            command
+                .env("RUST_LOG", "info,raftmq_core=debug,raftmq_grpc=debug,raftmq_remoting=debug");
         }
         let process = Process::start(&self.name, &self.directory, command)?;
         if let Some(proxy) = &self.site.proxy {

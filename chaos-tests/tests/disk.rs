@@ -46,7 +46,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     volume.fill(100 << 20).unwrap();
     wait_for("the broker to reject messages", TEST_TIMEOUT, async || {
         let report = raftmq(&["why", "not-writable", "topic"]);
-        ensure!(report.starts_with("no message is taken: the disk of node 1"), "{report}");
+        ensure!(report.starts_with("all sends are rejected: the disk of node 1"), "{report}");
         Ok(())
     })
     .await

@@ -108,7 +108,7 @@ async fn check_retries_and_dead_letters_migrate(
     .await?;
     let events = new_client.events("later");
     ensure!(sorted_bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
-    ensure!(report.contains(" 1 delayed messages, 0 of transactions"), "{report}");
+    ensure!(report.contains(" 1 delayed messages, 0 half messages"), "{report}");
     Ok(())
 }
 
@@ -258,7 +258,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     send(&new_client, "both", 0..9).await?;
     let result = migrate_once(&old.name_server, &new.endpoint(), "both").await;
     let error = result.err().context("the migration mixed copies with other messages")?.to_string();
-    ensure!(error.contains("none of the last is a copy"), "{error}");
+    ensure!(error.contains("none of the latest is a copy"), "{error}");
 
     // Migrate back from RaftMQ to RocketMQ.
     new.create(&["back".to_owned()], &[]).await?;

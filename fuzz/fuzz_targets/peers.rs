@@ -8,7 +8,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-use raftmq_broker::command;
+use raftmq_state::command;
 use raftmq_namesrv::route_table::RouteTable;
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::raftmq;

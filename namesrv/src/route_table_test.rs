@@ -443,7 +443,7 @@ fn invalid_routes_are_rejected() {
     );
     assert_eq!(
         reject(|route| route.topics[0].name = "a b".to_owned()),
-        "the topic name contains ' ', allowed are letters a-z A-Z, digits and % | - _"
+        "the topic name contains ' '; only a-z, A-Z, 0-9 and % | - _ are allowed"
     );
     assert_eq!(
         reject(|route| route.topics[0].queue_count = 1_025),

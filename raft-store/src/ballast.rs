@@ -5,13 +5,9 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use crate::files;
 use raftmq_env::fs;
-use raftmq_env::task;
 
 const FILE_NAME: &str = "spare";
 /// The ballast size. It covers startup and one retention round, mostly state store flushes.

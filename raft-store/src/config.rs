@@ -1,49 +1,15 @@
 //! The configuration of one Raft node.
 
-use crate::commit_log::CommitLog;
 use crate::commit_log::FatalHandler;
 use crate::commit_log::FlushMode;
 use crate::commit_log::Identity;
-use crate::commit_log::LogPosition;
-use crate::commit_log::OpenError;
-use crate::feature_level;
-use crate::files;
-use crate::log_store::LogStore;
-use crate::snapshot::Incoming;
-use crate::snapshot::SnapshotDirectory;
-use crate::state::Applied;
-use crate::state::StateStore;
-use crate::state_machine::Apply;
-use crate::state_machine::Replica;
-use crate::state_machine::SharedState;
-use crate::state_machine::StateMachine;
 use crate::types::Node;
 use crate::types::NodeId;
-use crate::types::TypeConfig;
-use futures::future::BoxFuture;
-use openraft::Raft;
-use openraft::ReadPolicy;
-use openraft::SnapshotPolicy;
-use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::RaftError;
-use openraft::metrics::RaftServerMetrics;
-use raftmq_env::sync::Mutex;
-use raftmq_env::task::DedicatedRuntime;
-use raftmq_proto::raftmq::peer_server::PeerServer;
-use std::collections::BTreeMap;
 use std::collections::HashMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-use tonic::service::Routes;
 
 /// The configuration of one node of a broker group.
 #[derive(Clone)]

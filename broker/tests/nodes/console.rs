@@ -111,7 +111,7 @@ async fn a_follower_serves_the_whole_json_api() {
     let settings = format!("GET /v1/cluster/nodes/{}/settings", other + 1);
     let HttpResponse(status, _, rejected) = http(&cluster, node, &settings, "", "").await;
     let text = rejected["error"]["message"].as_str().unwrap();
-    assert!(status == 503 && text.starts_with("the responsible node"), "{rejected}");
+    assert!(status == 503 && text.starts_with("the target node"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftmq_broker::Applier;
 use raftmq_broker::FlushMode;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
@@ -15,6 +14,7 @@ use raftmq_raft_store::commit_log::inspect;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Survivor;
 use raftmq_raft_store::offline::Target;
+use raftmq_state::Applier;
 
 use crate::cluster;
 use crate::cluster::Cluster;
@@ -449,7 +449,7 @@ async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     })
     .await;
     wait_for("the new node reports the corruption", async || {
-        status_matches(&cluster, 1, |status| status.trouble.contains("damaged")).await
+        status_matches(&cluster, 1, |status| status.trouble.contains("corrupt")).await
     })
     .await;
     cluster.wait_for_convergence().await;

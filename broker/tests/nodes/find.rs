@@ -4,11 +4,6 @@
 use std::time::Duration;
 use std::time::SystemTime;
 
-use raftmq_broker::command;
-use raftmq_broker::command::Command;
-use raftmq_broker::command::NewMessage;
-use raftmq_broker::command::Send;
-use raftmq_broker::command::Visibility;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
@@ -18,6 +13,11 @@ use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::v2::TransactionResolution;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Send;
+use raftmq_state::command::Visibility;
 
 use crate::cluster;
 use crate::cluster::Cluster;

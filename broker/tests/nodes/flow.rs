@@ -95,7 +95,8 @@ async fn sends_over_the_rate_limit_are_rejected_for_that_topic_only() {
     assert_eq!(code(&batch.status), Code::Ok);
     let rejected = send_one(&mut client, "refused").await;
     assert_eq!(rejected.code(), Code::TooManyRequests);
-    assert!(rejected.message.contains("topic t takes 5 messages a second"), "{rejected:?}");
+    let expected = "send rate limit exceeded for topic t (5 messages/s)";
+    assert!(rejected.message.contains(expected), "{rejected:?}");
     let other = cluster::send(&mut client, messages("other", "x", 100)).await;
     assert_eq!(code(&other.status), Code::Ok);
 
@@ -215,7 +216,7 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
 
     let rejected = admin.update_topic(update("t", 3)).await.unwrap_err();
     assert_eq!(rejected.code(), tonic::Code::FailedPrecondition);
-    assert!(rejected.message().contains("cannot have fewer"), "{rejected}");
+    assert!(rejected.message().contains("queue count cannot be reduced"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use raftmq_broker::Config;
 use raftmq_broker::FatalError;
-use raftmq_broker::command::FEATURE_LEVEL;
-use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
+use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::command::TEST_FEATURE_LEVEL;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tokio::net::TcpStream;
@@ -234,15 +234,15 @@ async fn a_group_uses_its_lowest_feature_level_and_rejects_older_nodes() {
         .expect("the downgraded node kept running");
     node.stop().await;
     let FatalError::Rejected(reason) = fatal else { panic!("{fatal:?}") };
-    let levels = format!("with feature level {old}, and its group uses level {new}: start it with");
-    assert!(reason.starts_with("node 3 has raftmq ") && reason.contains(&levels), "{reason}");
+    let levels = format!("at feature level {old}, but its group uses level {new}; start it with");
+    assert!(reason.starts_with("node 3 runs raftmq ") && reason.contains(&levels), "{reason}");
 
     // A downgraded node with data of the new feature level fails to start.
     cluster.nodes[1].take().unwrap().stop().await;
     cluster.configs[1].feature_level = old;
     let reason =
         cluster.try_start_node(1).await.err().expect("the downgraded node started").to_string();
-    assert!(reason.starts_with("node 2 has raftmq ") && reason.contains(&levels), "{reason}");
+    assert!(reason.starts_with("node 2 runs raftmq ") && reason.contains(&levels), "{reason}");
 }
 
 /// The backup would count as the newest one, but lack the entries that the other nodes have stored
@@ -257,7 +257,7 @@ async fn a_node_without_a_quorum_rejects_backups() {
     let mut admin = cluster.admin(leader).await;
     wait_for(async || {
         let begun = admin.begin_backup(wire::BeginBackupRequest { at_leader: true }).await;
-        begun.is_err_and(|error| error.message().contains("lately"))
+        begun.is_err_and(|error| error.message().contains("recent"))
     })
     .await;
 }

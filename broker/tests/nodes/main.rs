@@ -21,7 +21,7 @@ mod lite;
 mod neighbours;
 mod pull;
 mod remoting;
-#[path = "../replica/mod.rs"]
+#[path = "../../state/tests/replica/mod.rs"]
 mod replica;
 mod retention;
 mod tiering;

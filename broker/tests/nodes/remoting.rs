@@ -629,7 +629,7 @@ async fn a_remoting_consumer_in_a_grpc_group_gets_an_explanatory_error() {
     let group = [("consumerGroup", "g".to_owned())];
     let rejected = late.invoke(codes::GET_CONSUMER_LIST_BY_GROUP, &group, "").await;
     assert_ne!(rejected.code, codes::SUCCESS, "{rejected:?}");
-    assert!(rejected.remark.contains("give the others a group of their own"), "{rejected:?}");
+    assert!(rejected.remark.contains("move the others to a separate group"), "{rejected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -146,7 +146,7 @@ async fn a_replaced_node_reads_the_store_and_an_outage_affects_only_old_data() {
     std::fs::rename(&store, &lost).unwrap();
     let status = pull_first(&cluster).await;
     assert_eq!(status.code(), Code::HaNotAvailable, "{status:?}");
-    assert!(status.message.contains("old messages lie in"), "{status:?}");
+    assert!(status.message.contains("older messages"), "{status:?}");
     let late = wire::CreateGroupRequest { name: "late".into(), ..Default::default() };
     cluster.admin(0).await.create_group(late).await.unwrap();
     let mut client = cluster.client(replaced).await;
@@ -202,7 +202,8 @@ async fn admin_requests_time_out_when_the_object_store_hangs() {
     let (peeked, found) = responses.expect("the admin requests hang along with the store");
     for status in [peeked.unwrap_err(), found.unwrap_err()] {
         let text = status.message();
-        assert!(text.contains("old messages lie in") && text.contains("takes long"), "{status:?}");
+        assert!(text.contains("older messages are in"), "{status:?}");
+        assert!(text.contains("slow to respond"), "{status:?}");
     }
 }
 

@@ -145,7 +145,7 @@ pub(super) async fn descriptors(
     tokio::time::sleep(duration).await;
 
     let log = testbed.cluster.broker_log(leader)?;
-    let logged_failures = log[log_bytes..].matches("could not accept").count();
+    let logged_failures = log[log_bytes..].matches("failed to accept connections").count();
     if let Some(status) = testbed.cluster.try_reap(leader)? {
         must!(
             status.code() == Some(STORAGE_FAILED),

@@ -120,6 +120,6 @@ pub async fn a_group_has_members_of_one_protocol(ctx: &TestContext<'_>) -> anyho
         result.err().context("the gRPC consumer was admitted")
     });
     let text = format!("{:#}", rejection.await?);
-    ensure!(text.contains(&group) && text.contains("remoting protocol"), "{text}");
+    ensure!(text.contains(&group) && text.contains("both gRPC and remoting members"), "{text}");
     Ok(())
 }

@@ -133,7 +133,7 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
         tier_to: None,
         tier_cache_bytes: 0,
         settings: HashMap::new(),
-        feature_level: raftmq_broker::command::FEATURE_LEVEL,
+        feature_level: raftmq_state::command::FEATURE_LEVEL,
         on_fatal: Arc::new(|error| {
             raftmq_broker::fatal_exit(&format!("failed to write the commit log: {error}"));
         }),

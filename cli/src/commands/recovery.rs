@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmq_broker::Applier;
 use raftmq_proto::raftmq::LossRecord;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Target;
+use raftmq_state::Applier;
 use serde::Serialize;
 
 use crate::exit::Exit;

@@ -12,12 +12,12 @@ use raftmq_broker::Config;
 use raftmq_broker::FlushMode;
 use raftmq_broker::Member;
 use raftmq_broker::Timing;
-use raftmq_broker::command::FEATURE_LEVEL;
-use raftmq_broker::command::TEST_FEATURE_LEVEL;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
+use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde::Deserialize;
 use serde::Serialize;
 
@@ -775,7 +775,7 @@ mod tests {
     fn require_auth_is_rejected_with_an_unprotected_port() {
         let flags = ["--require-auth", "--peer-listen=0.0.0.0:8082"];
         let error = config(&flags).unwrap_err();
-        let open = "anybody who can connect to 0.0.0.0:8082 (peer_listen) is taken for a node";
+        let open = "any host that can reach 0.0.0.0:8082 (peer_listen) is trusted as a peer node";
         assert!(error.contains(open), "{error}");
         let with = |more: &[&str]| config(&[&flags[..], more].concat()).unwrap();
         assert_eq!(with(&["--plaintext=everybody"]).open_port_warnings().len(), 1);
@@ -785,7 +785,7 @@ mod tests {
         let open = ["--admin-listen=10.0.0.1:1", "--peer-listen=[::1]:1"];
         assert_eq!(
             config(&open).unwrap().open_port_warnings(),
-            ["anybody who can connect to 10.0.0.1:1 (admin_listen) can do what operators do"]
+            ["any host that can reach 10.0.0.1:1 (admin_listen) can run admin commands"]
         );
     }
 

@@ -123,7 +123,7 @@ fn backups_are_atomic_and_incremental_and_verify_detects_corruption() {
     assert_eq!(corrupt.code(), 1);
     let name = largest.file_name().unwrap().to_str().unwrap();
     let stderr = corrupt.err();
-    assert!(stderr.contains(&format!("files/{name}")) && stderr.contains("is damaged"), "{stderr}");
+    assert!(stderr.contains(&format!("files/{name}")) && stderr.contains("is corrupt"), "{stderr}");
 }
 
 #[test]

@@ -144,7 +144,7 @@ fn port_in_use_is_reported() {
     let address = taken.local_addr().unwrap().to_string();
     let started = raftmq(&["namesrv", "--http-listen", "127.0.0.1:0", "--listen", &address]);
     assert_eq!(started.code(), 1);
-    assert!(started.err().contains("is another raftmq running?"), "{}", started.err());
+    assert!(started.err().contains("is another raftmq process running?"), "{}", started.err());
 }
 
 #[test]
@@ -454,10 +454,10 @@ fn config_show_reports_sources_and_values_after_restart() {
     assert!(!shown.to_string().contains("secret-key"), "{shown}");
     std::fs::write(&file, "frist_user = 'admin:secret-key'").unwrap();
     let shown = config("show").json();
-    assert!(shown[0]["problem"].as_str().unwrap().contains("would not start again"), "{shown}");
+    assert!(shown[0]["problem"].as_str().unwrap().contains("would fail to restart"), "{shown}");
     let (admin, client) = (format!("{host}:{}", PORT + 2), format!("{host}:{PORT}"));
     let doctor = raftmq(&["doctor", "--admin", &admin, "--endpoint", &client]);
-    assert!(doctor.out().contains("broker-a-1 would not start again"), "{}", doctor.out());
+    assert!(doctor.out().contains("broker-a-1 would fail to restart"), "{}", doctor.out());
     assert!(!shown.to_string().contains("secret-key"), "{shown}");
 
     let changed = config("set log_level debug").json();
@@ -493,11 +493,11 @@ fn lite_topic_is_created_by_the_first_send() {
         retry(|| client(&format!("message send sessions to-{name} --lite-topic {name}")));
     }
     let third = client("message send sessions x --lite-topic s3");
-    assert!(third.err().contains("has 2 lite topics"), "{}", third.err());
+    assert!(third.err().contains("for topic sessions (2 lite topics)"), "{}", third.err());
     let receive = "message receive sessions --group readers --lite-topic s2";
     assert_eq!(client(receive).json()["body"], "to-s2");
     let two = client(&format!("{receive} --lite-topic s1"));
-    assert!(two.err().contains("allows 1 to each client"), "{}", two.err());
+    assert!(two.err().contains("allows 1 per client"), "{}", two.err());
 
     let page = admin("lite list sessions --limit 1").json();
     assert_eq!((&page["total_count"], &page["next_name"]), (&2.into(), &"s2".into()));
@@ -789,7 +789,7 @@ fn migration_reports_queues_that_it_does_not_copy() {
     let mut migration = Server::start(&mut command(&arguments));
     retry(|| new_admin("topic describe orders")).json();
     admin("topic update orders --queues 2").json();
-    migration.wait_for("the topic has 2 queues now, and only 1 are copied");
+    migration.wait_for("the topic now has 2 queues, but only 1 are copied");
 }
 
 /// The broker has only 150 file descriptors, all of which the idle connections could use up.
@@ -841,7 +841,7 @@ fn connections_leave_descriptors_for_the_log() {
     std::fs::write(segment, bytes).unwrap();
     let corrupt = raftmq(&words(&verify));
     assert_eq!(corrupt.code(), 1);
-    assert!(corrupt.err().contains("in the frame of index 0"), "{}", corrupt.err());
+    assert!(corrupt.err().contains("checksum mismatch in frame 0:"), "{}", corrupt.err());
 }
 
 /// Uses RocketMQ's default ports, which applications have in their configuration, if they are free.
@@ -965,8 +965,9 @@ fn fatal_exit_is_logged() {
     assert_ne!(cluster.cli("topic create another").code(), 0);
     assert_eq!(cluster.nodes[0].wait_for_exit(), Some(70));
     let log = cluster.nodes[0].log();
-    assert!(log.contains("broker-a-1 starts"), "{log}");
-    assert!(log.contains("ending the process"), "{log}");
+    let start = log.lines().find(|line| line.contains("starting the broker"));
+    assert!(start.is_some_and(|line| line.contains("broker=broker-a-1")), "{log}");
+    assert!(log.contains("fatal error; exiting"), "{log}");
 }
 
 #[test]

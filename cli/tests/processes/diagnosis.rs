@@ -29,10 +29,10 @@ fn the_doctor_finds_a_follower_that_is_down() {
         Some(doctor_findings(&cluster)).filter(|problems| !problems.is_empty())
     });
     assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].starts_with(&format!("{name} does not answer the others")), "{found:?}");
+    assert!(found[0].starts_with(&format!("{name} is unreachable from its peers")), "{found:?}");
     let log = wait_for("the outage is logged", || {
         let mut logs = cluster.nodes.iter().map(|node| node.log());
-        logs.find(|log| log.contains("a node does not answer"))
+        logs.find(|log| log.contains("peer is unreachable"))
     });
     assert!(!log.contains("failed to send a heartbeat"), "{log}");
 
@@ -52,7 +52,7 @@ fn doctor_finds_an_unreachable_advertised_address() {
     cluster.wait_for_voters(&[1]);
     let found = doctor_findings(&cluster);
     let expected =
-        "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers: Connection refused";
+        "broker-a-1 directs clients to 127.0.0.1:1, which is unreachable: Connection refused";
     assert!(found.iter().any(|finding| finding.starts_with(expected)), "{found:?}");
 }
 
@@ -74,10 +74,10 @@ fn doctor_without_admin_access_checks_routes_and_lists_skipped_checks() {
     let has = |found: &[String], text: &str| found.iter().any(|finding| finding.contains(text));
 
     let (found, unchecked) = run_doctor(&[]);
-    assert!(has(&found, "sends clients of RocketMQ 4 to 127.0.0.1:28611"), "{found:?}");
+    assert!(has(&found, "directs RocketMQ 4 clients to 127.0.0.1:28611"), "{found:?}");
     assert!(unchecked.contains("--admin") && unchecked.contains("add --topic"), "{unchecked}");
     let (found, unchecked) = run_doctor(&["--topic", "t"]);
-    assert!(has(&found, "sends clients to 127.0.0.1:1, where nobody answers"), "{found:?}");
+    assert!(has(&found, "directs clients to 127.0.0.1:1, which is unreachable"), "{found:?}");
     assert!(unchecked.contains("--admin") && !unchecked.contains("--topic"), "{unchecked}");
 }
 

@@ -76,7 +76,7 @@ fn metadata_propagates_to_every_broker_group() {
     let rejected =
         broker_groups.a.cli(&format!("backup create {} --broker-group b", backup_dir.display()));
     assert_eq!(rejected.code(), 4);
-    assert!(rejected.err().contains("ask a node of b"), "{}", rejected.err());
+    assert!(rejected.err().contains("connect to a node of b"), "{}", rejected.err());
 
     // With several groups, removing a node requires naming its group.
     let rejected = broker_groups.a.cli("cluster remove-node 1");
@@ -261,7 +261,7 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     foreign.wait_for_voters(&[1]);
     foreign.ok("topic create foreign");
     wait_for("the foreign group has formed a cluster", || {
-        foreign.nodes[0].log().contains("has joined its cluster").then_some(())
+        foreign.nodes[0].log().contains("broker group joined the cluster").then_some(())
     });
     foreign.nodes[0].stop();
     foreign.name_server = name_server;

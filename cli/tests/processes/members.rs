@@ -27,7 +27,7 @@ fn second_process_with_the_id_of_a_live_node_exits() {
     let log = cluster.nodes[stray].log();
     let address = cluster.nodes[leader].peer();
     let id = cluster.nodes[leader].id;
-    assert!(log.contains(&format!("node id {id} is taken: that node runs at {address}")), "{log}");
+    assert!(log.contains(&format!("node id {id} is taken by the node at {address}")), "{log}");
     for node in 0..3 {
         cluster.send(node);
     }
@@ -71,7 +71,7 @@ fn paused_process_keeps_its_node_id() {
     let stray = cluster.add_with_same_id(victim);
     cluster.run(stray);
     wait_for("the second process logs why it is waiting", || {
-        cluster.nodes[stray].log().contains("takes connections").then_some(())
+        cluster.nodes[stray].log().contains("accepts connections at").then_some(())
     });
     cluster.nodes[victim].signal("CONT");
     assert_eq!(cluster.nodes[stray].wait_for_exit(), Some(2));
@@ -151,7 +151,7 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     let rejected = cluster.cli(&format!("cluster remove-node {other}"));
     assert_eq!(rejected.code(), 1);
     let stderr = rejected.err();
-    assert!(stderr.contains(&format!("node {dead} does not answer")), "{stderr}");
+    assert!(stderr.contains(&format!("node {dead} is unreachable")), "{stderr}");
     assert_eq!(cluster.voters(), [1, 2, 3]);
     cluster.ok(&format!("cluster remove-node {dead}"));
     assert_eq!(cluster.cli(&format!("cluster remove-node {dead}")).code(), 3);
@@ -159,7 +159,7 @@ fn removal_that_would_lose_the_quorum_is_rejected() {
     // Shrink the group to one node, which must then work without the others.
     cluster.ok(&format!("cluster remove-node {other}"));
     let last = cluster.cli(&format!("cluster remove-node {leader}"));
-    assert!(last.err().contains("it is the last one"), "{}", last.err());
+    assert!(last.err().contains("it is the last voter"), "{}", last.err());
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
@@ -201,7 +201,7 @@ fn node_is_drained_only_while_all_others_are_ready() {
     };
     assert_rejected(&cluster, "is about to stop");
     cluster.nodes[first].kill();
-    assert_rejected(&cluster, "does not answer");
+    assert_rejected(&cluster, "is unreachable");
 
     // A node that restarts alone still remembers the last leader, but must not report ready.
     for node in 0..3 {
@@ -211,7 +211,7 @@ fn node_is_drained_only_while_all_others_are_ready() {
     wait_for("the node responds", || cluster.status_of(first));
     wait_for("the node reports that it is not ready", || {
         let response = cluster.nodes[first].http_get("/readyz");
-        let has_no_leader = response.contains("has not heard from a leader");
+        let has_no_leader = response.contains("no recent contact with a leader");
         (response.starts_with("HTTP/1.0 503") && has_no_leader).then_some(())
     });
 }
@@ -298,7 +298,7 @@ fn replacement_of_the_only_node_receives_the_whole_log() {
     cluster.send(successor);
 
     let rejected = cluster.cli(&format!("cluster replace-node 77 {peer}"));
-    assert!(rejected.err().contains("is a member already"), "{}", rejected.err());
+    assert!(rejected.err().contains("is already a member"), "{}", rejected.err());
 }
 
 #[test]
@@ -335,10 +335,10 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
             .then_some(status)
     });
     let problem = status["trouble"].as_str().unwrap();
-    assert!(problem.contains("fetching what it lacks: "), "{problem}");
+    assert!(problem.contains("fetching missing data: "), "{problem}");
     let response = cluster.nodes[node].http_get("/startupz");
     assert!(response.starts_with("HTTP/1.0 503"), "{response}");
-    assert!(response.contains("fetching what it lacks: "), "{response}");
+    assert!(response.contains("fetching missing data: "), "{response}");
 
     let staged = cluster.nodes[node].dir.join("log");
     let kept_bytes = wait_for("a whole segment has arrived", || {

@@ -69,7 +69,7 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     for node in 0..3 {
         cluster.nodes[node].signal("HUP");
         wait_for("the new certificate is in use", || {
-            cluster.nodes[node].log().contains("using new certificates").then_some(())
+            cluster.nodes[node].log().contains("reloaded the certificates").then_some(())
         });
     }
     cluster.nodes[0].stop();

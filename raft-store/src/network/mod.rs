@@ -512,7 +512,7 @@ fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
 /// time out and retry with the next term. A pre-vote (§9.6) is retried with the same term, so it is
 /// granted only once the reservation is durable. Waiting for the disk instead would respond to all
 /// candidates at the same moment and split the vote.
-async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
+pub async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
     matches!(tokio::time::timeout(RESERVATION_TIMEOUT, log.reserve_term(term)).await, Ok(Ok(())))
 }
 

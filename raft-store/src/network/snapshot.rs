@@ -1,23 +1,15 @@
 //! Offers a snapshot to a follower.
 
-use std::io;
-
 use openraft::alias::SnapshotOf;
 use openraft::errors::StreamingError;
 use openraft::errors::Unreachable;
 use openraft::raft::SnapshotResponse;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
 use raftmq_env::task;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
-use tonic::Status;
 
 use super::Connection;
-use crate::segments::CHUNK_BYTES;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
 use crate::types::TypeConfig;

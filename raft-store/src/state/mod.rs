@@ -28,7 +28,6 @@ use crate::commit_log::LogPosition;
 use crate::files::is_disk_full;
 use crate::files::remove_if_exists;
 use crate::files::retry_on_disk_full;
-use crate::state::manifest;
 use crate::types;
 use crate::types::StoredMembership;
 use raftmq_env::KvBatch;

@@ -1,8 +1,8 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
-use raftmq_broker::command;
 use raftmq_raft_store::commit_log::format::Frame;
 use raftmq_raft_store::commit_log::format::FrameKind;
+use raftmq_state::command;
 use serde::Deserialize;
 use serde::Serialize;
 

@@ -222,7 +222,7 @@ impl RestorePlan {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_broker::command;
+    use raftmq_state::command;
 
     use super::*;
 

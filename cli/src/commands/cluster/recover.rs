@@ -13,13 +13,13 @@ use std::time::SystemTime;
 
 use clap::Args;
 use futures::future::join_all;
-use raftmq_broker::command;
 use raftmq_proto::names;
 use raftmq_raft_store::commit_log::inspect::Corruption;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Survivor;
 use raftmq_raft_store::offline::Target;
+use raftmq_state::command;
 use serde::Serialize;
 
 use crate::commands::backup;

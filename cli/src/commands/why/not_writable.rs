@@ -119,7 +119,7 @@ fn denial_reason(sender: &Sender, topic: &str) -> Option<(String, String)> {
             format!("user {name} is disabled"),
             format!("raftmq user update {quoted_name} --disabled false"),
         )),
-        Some(user) if raftmq_broker::may_send(user, topic) => None,
+        Some(user) if raftmq_state::acl::may_send(user, topic) => None,
         Some(_) => Some((
             format!("user {name} may not send to {topic}: no policy allows it, or one denies it"),
             format!("raftmq policy list {quoted_name}"),

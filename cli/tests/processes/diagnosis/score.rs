@@ -12,7 +12,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use std::time::Instant;
 
-use raftmq_broker::command::TEST_FEATURE_LEVEL;
+use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -91,7 +91,7 @@ const CONSUMERS: &[Case] = &[
         fault: "the name server is down",
         inject: |scenario| scenario.name_server.nodes[0].kill(),
         command: "doctor",
-        cause: "no name server or broker answers at",
+        cause: "no name server or broker is reachable at",
     },
 ];
 
@@ -104,7 +104,7 @@ const DELIVERIES: &[Case] = &[
             scenario.consume("failing", "--no-ack --invisible 10s");
         },
         command: "why lag failing",
-        cause: "1 of 1 messages in flight were handed out before",
+        cause: "1 of 1 messages in flight are redeliveries",
     },
     Case {
         fault: "the receive rate limit is reached",
@@ -114,7 +114,7 @@ const DELIVERIES: &[Case] = &[
             scenario.consume("limited", "");
         },
         command: "why lag limited",
-        cause: "may receive 5 messages a second",
+        cause: "has reached its receive rate limit of 5 messages/s",
     },
     Case {
         fault: "consumers of a group have different filters",
@@ -147,7 +147,7 @@ const PRODUCERS: &[Case] = &[
             scenario.produce("narrow");
         },
         command: "why not-writable narrow",
-        cause: "takes 10 messages a second, and gets more",
+        cause: "has reached its send rate limit of 10 messages/s",
     },
     Case {
         fault: "the user may not send",
@@ -171,7 +171,7 @@ const PRODUCERS: &[Case] = &[
             scenario.cluster.run(1);
         },
         command: "doctor",
-        cause: "feature_level is not the same at all nodes of broker-a: 1 at node 2",
+        cause: "feature_level differs between the nodes of broker-a: 1 at node 2",
     },
 ];
 
@@ -180,7 +180,7 @@ const MACHINE: &[Case] = &[
         fault: "a broker advertises a wrong address",
         inject: |scenario| scenario.restart(0, &["--client-advertise=127.0.0.1:1"]),
         command: DOCTOR_WITHOUT_ADMIN,
-        cause: "broker-a-1 sends clients to 127.0.0.1:1, where nobody answers",
+        cause: "broker-a-1 directs clients to 127.0.0.1:1, which is unreachable",
     },
     Case {
         fault: "a broker advertises wrong remoting ports",
@@ -189,7 +189,7 @@ const MACHINE: &[Case] = &[
             scenario.restart(0, &[&listen, "--remoting-advertise-port=28631"]);
         },
         command: DOCTOR_WITHOUT_ADMIN,
-        cause: "broker-a-1 sends clients of RocketMQ 4 to",
+        cause: "broker-a-1 directs RocketMQ 4 clients to",
     },
     Case {
         fault: "a certificate expires in ten days",
@@ -214,7 +214,7 @@ const MACHINE: &[Case] = &[
             scenario.produce("t");
         },
         command: "why slow",
-        cause: "the disk of node 1, which leads, keeps sends waiting",
+        cause: "the disk of node 1 (the leader) delays sends",
     },
     Case {
         fault: "a broker's clock is a minute ahead",
@@ -222,7 +222,7 @@ const MACHINE: &[Case] = &[
             scenario.shim(60, 0);
         },
         command: DOCTOR_WITHOUT_ADMIN,
-        cause: "ahead of that of this machine",
+        cause: "ahead of this machine's clock",
     },
 ];
 
@@ -237,19 +237,19 @@ const REPLICAS: &[Case] = &[
             scenario.cluster.nodes[2].signal("STOP");
         },
         command: "doctor",
-        cause: "broker-a-3 does not answer the others",
+        cause: "broker-a-3 is unreachable from its peers",
     },
     Case {
         fault: "a node has different settings",
         inject: |scenario| scenario.restart(2, &["--retention-ms=3600000"]),
         command: "doctor",
-        cause: "retention_ms is not the same at all nodes",
+        cause: "retention_ms differs between the nodes",
     },
     Case {
         fault: "the quorum is lost",
         inject: |scenario| scenario.cluster.nodes[1..].iter_mut().for_each(Node::kill),
         command: "why not-writable t",
-        cause: "nodes 2, 3 do not answer, and a majority",
+        cause: "nodes 2, 3 are unreachable, and a majority",
     },
 ];
 
@@ -265,10 +265,10 @@ const CONTROL: &[Case] = &[
         command: "why lag well",
         cause: "well is not behind",
     },
-    healthy_case("why not-writable well", "well takes messages of type normal"),
+    healthy_case("why not-writable well", "well accepts messages of type normal"),
     healthy_case("doctor", NO_FINDINGS),
     healthy_case(DOCTOR_WITHOUT_ADMIN, NO_FINDINGS),
-    healthy_case("why slow", "disks, nodes and network answer quickly"),
+    healthy_case("why slow", "disks, nodes and network respond quickly"),
 ];
 
 const fn healthy_case(command: &'static str, cause: &'static str) -> Case {

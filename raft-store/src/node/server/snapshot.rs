@@ -3,22 +3,13 @@
 use crate::node::Member;
 use crate::segments::CHUNK_BYTES;
 use crate::snapshot::SnapshotFiles;
-use crate::types;
-use crate::types::TypeConfig;
-use crate::types::Vote;
-use openraft::alias::SnapshotOf;
-use openraft::errors::StreamingError;
-use openraft::errors::Unreachable;
-use openraft::raft::SnapshotResponse;
 use raftmq_env::fs::File;
 use raftmq_env::fs::FileExt;
 use raftmq_env::task;
-use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
 use std::io;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Code;
 use tonic::Status;
 
 /// The number of messages that a stream buffers. With the chunk size, it bounds the memory of a

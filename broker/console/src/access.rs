@@ -1,0 +1,311 @@
+//! Authenticates HTTP requests and manages browser sessions.
+//!
+//! With access control, a browser signs in once and then sends a session cookie. Programs use HTTP
+//! basic authentication, or sign each request as gRPC clients do.
+//!
+//! Without access control, local users have full access. If other hosts can reach the port,
+//! directly or through a proxy, it serves only statistics.
+//!
+//! The `service` module authorizes the authenticated requests.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::HeaderName;
+use axum::http::Method;
+use axum::http::StatusCode;
+use axum::http::header;
+use axum::http::request::Parts;
+use axum::response::IntoResponse;
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use md5::Digest;
+use md5::Md5;
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::signature::Credentials;
+use raftmq_proto::signature::SignedRequest;
+use raftmq_transport::ConnectionInfo as Connection;
+use raftmq_transport::TRANSFER_TIMEOUT;
+use raftmq_transport::is_loopback;
+use serde::Deserialize;
+use serde_json::json;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use crate::Console;
+use crate::api;
+use raftmq_core::node::Node;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::RequestName;
+use raftmq_core::service::admin_api;
+
+/// The lifetime of a browser session.
+const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
+/// The maximum number of sessions on this node. At the limit, the oldest session is evicted.
+const SESSIONS_MAX: usize = 1000;
+/// The maximum size of a sign-in request. It is small because the request is unauthenticated.
+const SIGN_IN_BYTES_MAX: usize = 4 << 10;
+
+/// The method in the permission table against which session requests are checked.
+const SESSION_PERMISSION: &str = "cluster_status";
+
+const STATISTICS_ONLY: &str = "access control is disabled, so this port serves only statistics; use \
+                            the command line, or set require_auth = true and sign in. If only this \
+                            machine can reach the port, open it as localhost";
+
+/// Browser sessions, keyed by the [`digest`] of the session ID in the cookie.
+#[derive(Default)]
+pub(super) struct Sessions(Mutex<HashMap<[u8; 16], Session>>);
+
+/// Hashes a session ID. Map lookups are not constant-time, but the timing of a digest lookup
+/// reveals nothing about the ID.
+fn digest(id: &str) -> [u8; 16] {
+    Md5::digest(id).into()
+}
+
+struct Session {
+    /// The authentication context of the sign-in request.
+    access: AuthContext,
+    created_at: Instant,
+}
+
+impl Sessions {
+    /// Creates a session and returns its secret ID for the cookie.
+    fn create(&self, access: AuthContext) -> String {
+        let id = format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>());
+        let session = Session { access, created_at: Instant::now() };
+        let mut sessions = self.0.lock();
+        sessions.retain(|_, session| session.created_at.elapsed() < SESSION_TTL);
+        if sessions.len() >= SESSIONS_MAX {
+            let oldest = sessions.iter().min_by_key(|(_, session)| session.created_at);
+            if let Some(key) = oldest.map(|(key, _)| *key) {
+                sessions.remove(&key);
+            }
+        }
+        sessions.insert(digest(&id), session);
+        id
+    }
+
+    fn lookup(&self, node: &Node, id: &str) -> Option<AuthContext> {
+        let sessions = self.0.lock();
+        let session = sessions
+            .get(&digest(id))
+            .filter(|session| session.created_at.elapsed() < SESSION_TTL)?;
+        (!node.has_stale_key(&session.access)).then(|| session.access.clone())
+    }
+}
+
+/// Authenticates a request that requires the same permission as the method `permission`.
+///
+/// # Errors
+/// Returns an error if the credentials are missing or invalid, if the request modifies something
+/// from another site, or if access control is disabled and a non-local request needs more than
+/// statistics.
+pub(super) fn authenticate(
+    console: &Console,
+    parts: &Parts,
+    permission: &'static str,
+) -> Result<AuthContext, Status> {
+    let (node, headers) = (&console.service.node, &parts.headers);
+    if parts.method != Method::GET && is_cross_site(headers) {
+        return Err(Status::permission_denied("cross-site requests are not allowed"));
+    }
+    let request = RequestName::Method(permission);
+    let from = parts
+        .extensions
+        .get::<Connection>()
+        .map(|connection| connection.address.ip().to_canonical());
+    let from = from.unwrap_or(AuthContext::default().from);
+    if !node.config.require_auth {
+        // Check the `Host` header to prevent DNS rebinding, where a foreign name resolves to this
+        // machine.
+        let is_local = is_loopback(&node.config.http_listen)
+            && header_str(headers, header::HOST).is_none_or(is_loopback)
+            && !is_forwarded(headers);
+        return match is_local || request.reads_metadata_only() {
+            true => Ok(AuthContext { from, request, ..AuthContext::default() }),
+            false => Err(Status::permission_denied(STATISTICS_ONLY)),
+        };
+    }
+    let session = cookie(node, headers).and_then(|id| console.sessions.lookup(node, id));
+    if let Some(access) = session {
+        return Ok(AuthContext { from, request, ..access });
+    }
+    let signed = basic_credentials(headers).map(sign);
+    let signed =
+        || SignedRequest::from_headers(signed.as_ref().map_or(headers, |signed| signed.as_ref()));
+    node.authenticate(request, from, signed).map_err(|error| admin_api::auth_status(&error))
+}
+
+fn header_str(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
+    headers.get(name)?.to_str().ok()
+}
+
+/// Returns whether the request has proxy headers. A local proxy may send `Host: localhost` on
+/// behalf of a remote client.
+fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.keys().map(HeaderName::as_str).any(|name| {
+        name.starts_with("x-forwarded-") || ["forwarded", "via", "x-real-ip"].contains(&name)
+    })
+}
+
+/// Returns whether a browser sent the request on behalf of a page from another origin.
+fn is_cross_site(headers: &HeaderMap) -> bool {
+    if let Some(site) = header_str(headers, HeaderName::from_static("sec-fetch-site")) {
+        return !["same-origin", "none"].contains(&site);
+    }
+    // Browsers omit `Sec-Fetch-Site` without TLS, so compare `Origin` with `Host`.
+    let origin = header_str(headers, header::ORIGIN).and_then(|origin| origin.split_once("://"));
+    let is_same_origin =
+        origin.is_some_and(|(_, host)| Some(host) == header_str(headers, header::HOST));
+    headers.contains_key(header::ORIGIN) && !is_same_origin
+}
+
+/// Parses HTTP basic authentication credentials, as sent by `curl --user`.
+fn basic_credentials(headers: &HeaderMap) -> Option<Credentials> {
+    let (scheme, keys) = header_str(headers, header::AUTHORIZATION)?.split_once(' ')?;
+    let keys = STANDARD.decode(keys).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    String::from_utf8(keys).ok()?.parse().ok()
+}
+
+/// Returns the signature headers that a gRPC client would send for these credentials.
+fn sign(keys: Credentials) -> MetadataMap {
+    let mut headers = MetadataMap::new();
+    keys.sign(&mut headers);
+    headers
+}
+
+/// Returns the name of the session cookie. It includes the port, because browsers send a cookie to
+/// all ports of a host.
+fn cookie_name(node: &Node) -> String {
+    let port = node.config.http_listen.rsplit_once(':').map_or("", |(_, port)| port);
+    format!("raftmq-{port}")
+}
+
+fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
+    let name = cookie_name(node);
+    let mut cookies = header_str(headers, header::COOKIE)?.split("; ");
+    cookies.find_map(|cookie| cookie.strip_prefix(&name)?.strip_prefix('='))
+}
+
+/// Returns the signed-in user and the node information that the pages need.
+pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
+    let access = match authenticate(&console, &parts, SESSION_PERMISSION) {
+        Ok(access) => access,
+        Err(status) => return api::error_response(&status),
+    };
+    let node = &console.service.node;
+    // Without access control, a super user permission passes only for local requests.
+    let may_change =
+        node.config.require_auth || authenticate(&console, &parts, "create_user").is_ok();
+    let session = json!({
+        "user": access.user.as_deref(),
+        "may_change": may_change,
+        "cluster": node.config.cluster,
+        "group": node.config.broker_group,
+        "node_id": node.config.node_id,
+        // The pages use the addresses in example commands.
+        "admin": admin_address(&node.config.admin_listen, &node.config.client_advertise),
+        "endpoint": node.config.client_advertise,
+        "version": env!("CARGO_PKG_VERSION"),
+    });
+    ([(header::CONTENT_TYPE, "application/json")], session.to_string()).into_response()
+}
+
+/// Returns a reachable address of the admin port. A wildcard host is replaced with the host
+/// advertised to clients.
+fn admin_address(listen: &str, client_advertise: &str) -> String {
+    match (listen.rsplit_once(':'), client_advertise.rsplit_once(':')) {
+        (Some(("0.0.0.0" | "[::]", port)), Some((host, _))) => format!("{host}:{port}"),
+        _ => listen.to_owned(),
+    }
+}
+
+#[derive(Deserialize)]
+struct SignInRequest {
+    access_key: String,
+    secret_key: String,
+}
+
+/// Verifies the credentials in the request body and sets a session cookie.
+pub(super) async fn sign_in(State(console): State<Console>, request: Request) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let body = tokio::time::timeout(TRANSFER_TIMEOUT, to_bytes(body, SIGN_IN_BYTES_MAX)).await;
+    let keys = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body).ok());
+    let Some(SignInRequest { access_key, secret_key }) = keys else {
+        return api::error_response(&Status::invalid_argument(
+            "access_key and secret_key are required",
+        ));
+    };
+    let keys = STANDARD.encode(format!("{access_key}:{secret_key}"));
+    parts.headers.remove(header::COOKIE);
+    if let Ok(keys) = format!("Basic {keys}").parse() {
+        parts.headers.insert(header::AUTHORIZATION, keys);
+    }
+    let node = &console.service.node;
+    match authenticate(&console, &parts, SESSION_PERMISSION) {
+        Ok(access) if access.user.is_some() => {
+            let (user, from) = (access.user.as_deref(), access.from);
+            tracing::info!(target: "audit", user, %from, "signed in to the console");
+            let id = console.sessions.create(access);
+            cookie_response(&parts, node, &id, SESSION_TTL)
+        }
+        // No sign-in is required, so there is no session to create.
+        Ok(_) => StatusCode::NO_CONTENT.into_response(),
+        Err(status) => api::error_response(&status),
+    }
+}
+
+pub(super) async fn sign_out(State(console): State<Console>, parts: Parts) -> Response {
+    let node = &console.service.node;
+    if let Some(id) = cookie(node, &parts.headers).filter(|_| !is_cross_site(&parts.headers)) {
+        console.sessions.0.lock().remove(&digest(id));
+    }
+    cookie_response(&parts, node, "", Duration::ZERO)
+}
+
+fn cookie_response(parts: &Parts, node: &Node, id: &str, age: Duration) -> Response {
+    let is_secure = header_str(&parts.headers, header::ORIGIN)
+        .is_some_and(|origin| origin.starts_with("https:"));
+    let cookie = format!(
+        "{}={id}; Path=/; HttpOnly; SameSite=Strict; Max-Age={}{}",
+        cookie_name(node),
+        age.as_secs(),
+        if is_secure { "; Secure" } else { "" }
+    );
+    (StatusCode::NO_CONTENT, [(header::SET_COOKIE, cookie)]).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn admin_address_replaces_a_wildcard_host() {
+        assert_eq!(admin_address("0.0.0.0:8083", "broker-1:8081"), "broker-1:8083");
+        assert_eq!(admin_address("127.0.0.1:8083", "broker-1:8081"), "127.0.0.1:8083");
+    }
+
+    #[test]
+    fn cross_site_requests_are_detected() {
+        let request = |pairs: &[(&'static str, &'static str)]| {
+            let headers = pairs.iter().map(|&(name, value)| {
+                (HeaderName::from_static(name), axum::http::HeaderValue::from_str(value).unwrap())
+            });
+            is_cross_site(&headers.collect())
+        };
+        assert!(!request(&[("host", "broker:8084")]), "curl");
+        assert!(!request(&[("host", "broker:8084"), ("origin", "http://broker:8084")]));
+        assert!(request(&[("host", "broker:8084"), ("origin", "http://evil.example")]));
+        assert!(request(&[("host", "broker:8084"), ("origin", "null")]));
+        assert!(request(&[("host", "broker:8084"), ("origin", "http://\u{e9}vil.example")]));
+        assert!(request(&[("sec-fetch-site", "cross-site")]));
+        assert!(!request(&[("sec-fetch-site", "same-origin")]));
+    }
+}

@@ -1,0 +1,559 @@
+//! The JSON API, which transcodes each route to a gRPC method.
+//!
+//! The request message is built from the path, the query and the body, matched by field name.
+//! Responses use the protobuf JSON mapping, with the field names of the `.proto` files and with
+//! 64-bit integers as numbers.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::LazyLock;
+
+use axum::Router;
+use axum::body::Body;
+use axum::body::Bytes;
+use axum::extract::RawPathParams;
+use axum::extract::Request;
+use axum::extract::State;
+use axum::extract::rejection::RawPathParamsRejection;
+use axum::http::HeaderValue;
+use axum::http::StatusCode;
+use axum::http::header;
+use axum::http::uri::PathAndQuery;
+use axum::response::IntoResponse;
+use axum::response::Response;
+use axum::routing::get;
+use axum::routing::on;
+use bytes::Buf;
+use bytes::BufMut;
+use bytes::BytesMut;
+use futures::StreamExt;
+use prost::Message;
+use prost_reflect::DescriptorPool;
+use prost_reflect::DynamicMessage;
+use prost_reflect::Kind;
+use prost_reflect::MessageDescriptor;
+use prost_reflect::MethodDescriptor;
+use prost_reflect::SerializeOptions;
+use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::raftmq::admin_server::AdminServer;
+use raftmq_proto::raftmq::console_server::ConsoleServer;
+use raftmq_proto::route::MISSING_HEADER;
+use raftmq_transport::ConnectionInfo as Connection;
+use raftmq_transport::TRANSFER_TIMEOUT;
+use raftmq_transport::hold_until_sent;
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Code;
+use tonic::Status;
+use tonic::client::Grpc;
+use tonic::codec::Codec;
+use tonic::codec::DecodeBuf;
+use tonic::codec::Decoder;
+use tonic::codec::EncodeBuf;
+use tonic::codec::Encoder;
+use tonic::codegen::Service;
+use tonic::codegen::http;
+
+use crate::Console;
+use crate::access;
+use crate::handlers::ConsoleHandler;
+use crate::handlers::to_status;
+use crate::openapi;
+use raftmq_core::admin::run_blocking;
+use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
+use raftmq_core::admission::memory::RequestPermit;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::admission::memory::response_budget_exceeded;
+use raftmq_core::service::admin_api::AdminOrigin;
+use raftmq_core::service::admin_api::AdminService;
+
+/// The maximum size of a JSON request body. Message bodies have a separate limit.
+const JSON_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of a protobuf-encoded request or response.
+const ENCODED_BYTES_MAX: usize = 8 << 20;
+
+/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
+/// required). See `service::permissions`.
+pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
+    ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
+    ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
+    ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
+    ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
+    ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
+    ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
+    ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
+    ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),
+    ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
+    ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
+    ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),
+    ("GET", "/v1/cluster/losses", "Admin/ListLosses", "list_losses"),
+    ("POST", "/v1/cluster/losses", "Admin/AcceptLoss", "accept_loss"),
+    ("GET", "/v1/topics", "Console/PageTopics", "list_topics"),
+    ("POST", "/v1/topics", "Admin/CreateTopic", "create_topic"),
+    ("GET", "/v1/topics/{name}", "Admin/DescribeTopic", "describe_topic"),
+    ("PATCH", "/v1/topics/{name}", "Admin/UpdateTopic", "update_topic"),
+    ("DELETE", "/v1/topics/{name}", "Admin/DeleteTopic", "delete_topic"),
+    ("POST", "/v1/topics/{name}/undelete", "Admin/UndeleteTopic", "undelete_topic"),
+    ("GET", "/v1/topics/{topic}/lite-topics", "Admin/ListLiteTopics", "list_lite_topics"),
+    ("POST", "/v1/topics/{topic}/messages", "Console/Send", "send_message"),
+    ("GET", "/v1/topics/{topic}/messages", "Admin/PeekMessages", "peek_messages"),
+    ("GET", "/v1/topics/{topic}/messages/find", "Admin/FindMessages", "find_messages"),
+    ("GET", "/v1/topics/{topic}/messages/history", "Admin/MessageHistory", "message_history"),
+    ("POST", "/v1/topics/{topic}/messages/recall", "Console/RecallDelayed", "recall_message"),
+    ("GET", "/v1/delayed", "Console/ListDelayed", "list_transactions"),
+    ("GET", "/v1/transactions", "Admin/ListTransactions", "list_transactions"),
+    ("GET", "/v1/groups", "Console/PageGroups", "list_groups"),
+    ("POST", "/v1/groups", "Admin/CreateGroup", "create_group"),
+    ("GET", "/v1/groups/{name}", "Admin/DescribeGroup", "describe_group"),
+    ("PATCH", "/v1/groups/{name}", "Admin/UpdateGroup", "update_group"),
+    ("DELETE", "/v1/groups/{name}", "Admin/DeleteGroup", "delete_group"),
+    ("GET", "/v1/groups/{group}/lag", "Console/GetLagHistory", "describe_group"),
+    ("POST", "/v1/groups/{group}/offsets", "Admin/ResetOffset", "reset_offset"),
+    ("POST", "/v1/groups/{group}/topics/{topic}/receive", "Console/Receive", "receive_message"),
+    ("POST", "/v1/groups/{group}/topics/{topic}/ack", "Console/Acknowledge", "ack_message"),
+    ("GET", "/v1/dead-letters", "Admin/ListDeadLetters", "list_dead_letters"),
+    (
+        "POST",
+        "/v1/dead-letters/{group}/redrive",
+        "Admin/RedriveDeadLetters",
+        "redrive_dead_letters",
+    ),
+    ("POST", "/v1/dead-letters/{group}/purge", "Admin/PurgeDeadLetters", "purge_dead_letters"),
+    ("GET", "/v1/users", "Admin/ListUsers", "list_users"),
+    ("POST", "/v1/users", "Admin/CreateUser", "create_user"),
+    ("PATCH", "/v1/users/{name}", "Admin/UpdateUser", "update_user"),
+    ("DELETE", "/v1/users/{name}", "Admin/DeleteUser", "delete_user"),
+    ("POST", "/v1/users/{user}/policies", "Admin/UpdatePolicies", "update_policies"),
+];
+
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("the embedded descriptors are valid")
+});
+
+/// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
+pub(super) fn method(name: &str) -> MethodDescriptor {
+    let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
+    let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
+    let found = service.and_then(|service| service.methods().find(|found| found.name() == method));
+    found.expect("every route refers to an existing method")
+}
+
+/// Returns whether the HTTP body is passed through unparsed, as the body of a message.
+pub(super) fn has_raw_body(input: &MessageDescriptor) -> bool {
+    input.get_field_by_name("body").is_some()
+}
+
+pub(super) fn router(console: Console) -> Router {
+    let session = get(access::describe).post(access::sign_in).delete(access::sign_out);
+    let mut router = Router::new()
+        .route("/v1/openapi.json", get(openapi::describe))
+        .route("/v1/session", session);
+    for (verb, path, name, permission) in ROUTES {
+        let route = Arc::new(Route {
+            method: method(name),
+            grpc_path: format!("/raftmq.v1.{name}").parse().expect("the gRPC path is valid"),
+            permission,
+        });
+        let handler = move |State(console): State<Console>, params: Params, request: Request| {
+            handle_request(route, console, params, request)
+        };
+        let verb = verb.parse::<http::Method>().ok().and_then(|verb| verb.try_into().ok());
+        router = router.route(path, on(verb.expect("the HTTP method is valid"), handler));
+    }
+    router
+        .fallback(unknown_path)
+        .method_not_allowed_fallback(method_not_allowed)
+        .with_state(console)
+}
+
+async fn unknown_path() -> Response {
+    error_response(&Status::not_found("unknown path; see /v1/openapi.json for all routes"))
+}
+
+async fn method_not_allowed() -> Response {
+    let text = "method not allowed for this path; see /v1/openapi.json for all routes";
+    error_response(&Status::unimplemented(text))
+}
+
+/// The parameters in a path, or an error if they are not UTF-8.
+type Params = Result<RawPathParams, RawPathParamsRejection>;
+
+struct Route {
+    method: MethodDescriptor,
+    grpc_path: PathAndQuery,
+    permission: &'static str,
+}
+
+async fn handle_request(
+    route: Arc<Route>,
+    console: Console,
+    params: Params,
+    request: Request,
+) -> Response {
+    let params = match params {
+        Ok(params) => params,
+        Err(error) => return error_response(&Status::invalid_argument(error.body_text())),
+    };
+    let connection = request.extensions().get::<Connection>().map(|connection| connection.address);
+    let [host, address] = connection
+        .map_or_else(Default::default, |socket| [socket.ip().to_string(), socket.to_string()]);
+    let response_permit =
+        console.service.node.memory.response_permit(&format!("http@{host}"), &address);
+    match route.execute(&console, &params, request, &response_permit).await {
+        Ok(body) => {
+            response_permit.resize(body.len());
+            let mut response = http::Response::new(tonic::body::Body::new(Body::from(body)));
+            let json = HeaderValue::from_static("application/json");
+            response.headers_mut().insert(header::CONTENT_TYPE, json);
+            response.extensions_mut().insert(response_permit);
+            hold_until_sent::<ResponsePermit>(response).map(Body::new)
+        }
+        Err(status) => error_response(&status),
+    }
+}
+
+impl Route {
+    /// Executes the request and returns the JSON response body.
+    async fn execute(
+        &self,
+        console: &Console,
+        params: &RawPathParams,
+        request: Request,
+        response_permit: &ResponsePermit,
+    ) -> Result<Vec<u8>, Status> {
+        let node = &console.service.node;
+        let (parts, body) = request.into_parts();
+        let access = access::authenticate(console, &parts, self.permission)?;
+        if !response_permit.has_capacity() {
+            return Err(to_status(&response_budget_exceeded()));
+        }
+        let address = parts.extensions.get::<Connection>().map(|connection| connection.address);
+        let request_permit = node.memory.request_permit(address);
+        let body =
+            tokio::time::timeout(TRANSFER_TIMEOUT, self.read_body(body, &request_permit)).await;
+        let body =
+            body.map_err(|_| Status::deadline_exceeded("timed out reading the request"))??;
+        let query = parts.uri.query().unwrap_or_default();
+        // Keep only this copy of the request, because the call may wait a long time for a leader.
+        let message = Bytes::from(self.build_message(params.iter(), query, body)?.encode_to_vec());
+
+        let path = self.grpc_path.clone();
+        let response = match self.method.parent_service().name() {
+            "Admin" => {
+                let service = AdminService::new(node.clone(), AdminOrigin::Client(access));
+                call(AdminServer::new(service), path, message).await?
+            }
+            _ => {
+                let is_from_browser = parts.headers.contains_key(header::ORIGIN);
+                let handler =
+                    ConsoleHandler::new(console.clone(), access, address, is_from_browser);
+                let server =
+                    ConsoleServer::new(handler).max_decoding_message_size(ENCODED_BYTES_MAX);
+                call(server, path, message).await?
+            }
+        };
+        let missing = raftmq_proto::header(response.metadata(), MISSING_HEADER).to_owned();
+        let (output, response) = (self.method.output(), response.into_inner());
+        run_blocking(node, move |_| to_json(output, response, &missing)).await
+    }
+
+    async fn read_body(&self, body: Body, permit: &RequestPermit) -> Result<Bytes, Status> {
+        let is_message = has_raw_body(&self.method.input());
+        let bytes_max = if is_message { BODY_BYTES_MAX } else { JSON_BYTES_MAX };
+        if is_message && !permit.add(MESSAGE_OVERHEAD_BYTES) {
+            return Err(to_status(&request_budget_exceeded()));
+        }
+        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            if buffer.len() + chunk.len() > bytes_max {
+                let text = format!("request body exceeds {bytes_max} bytes");
+                return Err(Status::invalid_argument(text));
+            }
+            if !permit.add(chunk.len()) {
+                return Err(to_status(&request_budget_exceeded()));
+            }
+            buffer.extend_from_slice(&chunk);
+        }
+        Ok(buffer.freeze())
+    }
+
+    fn build_message<'a>(
+        &self,
+        params: impl IntoIterator<Item = (&'a str, &'a str)>,
+        query: &str,
+        body: Bytes,
+    ) -> Result<DynamicMessage, Status> {
+        let input = self.method.input();
+        let is_message = has_raw_body(&input);
+        let mut fields = match is_message || body.is_empty() {
+            true => Map::new(),
+            false => serde_json::from_slice(&body).map_err(|error| invalid_request(&error))?,
+        };
+        for (name, text) in form_urlencoded::parse(query.as_bytes()) {
+            set_field(&input, &mut fields, &name, text.into_owned());
+        }
+        for (name, text) in params {
+            set_field(&input, &mut fields, name, text.to_owned());
+        }
+        let message = DynamicMessage::deserialize(input.clone(), &fields);
+        let mut message = message.map_err(|error| {
+            find_invalid_field(&input, fields).unwrap_or_else(|| invalid_request(&error))
+        })?;
+        if is_message {
+            message.set_field_by_name("body", prost_reflect::Value::Bytes(body));
+        }
+        Ok(message)
+    }
+}
+
+fn invalid_request(error: &dyn std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("invalid request: {error}"))
+}
+
+/// Returns an error that names the invalid field, which the error for the whole message does not.
+/// Returns `None` if each field is valid on its own.
+fn find_invalid_field(input: &MessageDescriptor, mut fields: Map<String, Value>) -> Option<Status> {
+    input.fields().find_map(|field| {
+        let name = field.name();
+        let value = fields.remove(name).or_else(|| fields.remove(field.json_name()))?;
+        let single_field = Map::from_iter([(name.to_owned(), value)]);
+        let error = DynamicMessage::deserialize(input.clone(), single_field).err()?;
+        Some(invalid_request(&format_args!("{name}: {error}")))
+    })
+}
+
+/// Sets the field `name` from a path or query parameter. `stored.from_ms` sets a nested field.
+/// `properties.color` sets a map entry, as does `properties[color]`, which clients generated from
+/// the OpenAPI document use. For a repeated field, each value is appended.
+fn set_field(
+    message: &MessageDescriptor,
+    fields: &mut Map<String, Value>,
+    name: &str,
+    text: String,
+) {
+    let (name, rest) = match name.split_once(['.', '[']) {
+        Some((field, rest)) if name[field.len()..].starts_with('[') => {
+            (field, Some(rest.strip_suffix(']').unwrap_or(rest)))
+        }
+        Some((field, rest)) => (field, Some(rest)),
+        None => (name, None),
+    };
+    // Accept both the protobuf name and the JSON name, as request bodies do.
+    let field = message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name));
+    let Some(field) = field else {
+        // Keep the unknown field, so that deserialization rejects it by name.
+        fields.insert(name.to_owned(), Value::Null);
+        return;
+    };
+    let name = field.name();
+    match (field.kind(), rest) {
+        (Kind::Message(inner), Some(rest)) => {
+            let value = fields.entry(name).or_insert_with(|| Value::Object(Map::new()));
+            let Value::Object(entries) = value else { return };
+            match field.is_map() {
+                true => drop(entries.insert(rest.to_owned(), Value::String(text))),
+                false => set_field(&inner, entries, rest, text),
+            }
+        }
+        (kind, _) => {
+            let value = match text.parse() {
+                Ok(flag) if kind == Kind::Bool => Value::Bool(flag),
+                _ => Value::String(text),
+            };
+            if !field.is_list() {
+                fields.insert(name.to_owned(), value);
+            } else if let Value::Array(list) =
+                fields.entry(name).or_insert_with(|| Value::Array(Vec::new()))
+            {
+                list.push(value);
+            }
+        }
+    }
+}
+
+/// Converts an encoded response to JSON. `missing` is a comma-separated list of the broker groups
+/// that will apply the change later.
+fn to_json(output: MessageDescriptor, response: Bytes, missing: &str) -> Result<Vec<u8>, Status> {
+    let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
+    let message = DynamicMessage::decode(output, response).map_err(|error| internal(&error))?;
+    let options = SerializeOptions::new()
+        .stringify_64_bit_integers(false)
+        .use_proto_field_name(true)
+        .skip_default_fields(false);
+    let mut json = serde_json::Serializer::new(Vec::new());
+    message.serialize_with_options(&mut json, &options).map_err(|error| internal(&error))?;
+    let json = json.into_inner();
+    if missing.is_empty() {
+        return Ok(json);
+    }
+    let mut json: Value = serde_json::from_slice(&json).map_err(|error| internal(&error))?;
+    json["missing_broker_groups"] = missing.split(',').collect();
+    Ok(json.to_string().into_bytes())
+}
+
+/// Calls a gRPC service in process.
+async fn call<S>(
+    service: S,
+    path: PathAndQuery,
+    message: Bytes,
+) -> Result<tonic::Response<Bytes>, Status>
+where
+    S: Service<
+            http::Request<tonic::body::Body>,
+            Response = http::Response<tonic::body::Body>,
+            Error = Infallible,
+        >,
+{
+    let mut service = Grpc::new(service).max_decoding_message_size(usize::MAX);
+    let Ok(()) = service.ready().await;
+    let response = service.unary(tonic::Request::new(message), path, PassthroughCodec).await?;
+    if response.get_ref().len() > ENCODED_BYTES_MAX {
+        let text = format!("response exceeds {ENCODED_BYTES_MAX} bytes; request less data");
+        return Err(Status::resource_exhausted(text));
+    }
+    Ok(response)
+}
+
+/// A codec that passes encoded messages through unchanged.
+struct PassthroughCodec;
+
+impl Codec for PassthroughCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for PassthroughCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for PassthroughCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}
+
+/// Converts a gRPC status into a JSON error response.
+pub(super) fn error_response(status: &Status) -> Response {
+    let (code, name) = match status.code() {
+        Code::InvalidArgument => (StatusCode::BAD_REQUEST, "INVALID_ARGUMENT"),
+        Code::OutOfRange => (StatusCode::BAD_REQUEST, "OUT_OF_RANGE"),
+        Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHENTICATED"),
+        Code::PermissionDenied => (StatusCode::FORBIDDEN, "PERMISSION_DENIED"),
+        Code::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND"),
+        Code::AlreadyExists => (StatusCode::CONFLICT, "ALREADY_EXISTS"),
+        Code::FailedPrecondition => (StatusCode::CONFLICT, "FAILED_PRECONDITION"),
+        Code::Aborted => (StatusCode::CONFLICT, "ABORTED"),
+        Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED"),
+        Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
+        Code::Unimplemented => (StatusCode::METHOD_NOT_ALLOWED, "UNIMPLEMENTED"),
+        Code::DeadlineExceeded => (StatusCode::REQUEST_TIMEOUT, "DEADLINE_EXCEEDED"),
+        // The request may or may not have taken effect.
+        Code::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL"),
+    };
+    let body = json!({ "error": { "code": name, "message": status.message() } });
+    (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+}
+
+/// See `raftmq_broker::fuzzing::console_request`.
+#[cfg(feature = "fuzzing")]
+pub fn fuzz(query: &str, body: &Bytes) {
+    for (_, _, name, permission) in ROUTES {
+        let grpc_path = PathAndQuery::from_static("/");
+        let route = Route { method: method(name), grpc_path, permission };
+        let _ = route.build_message([], query, body.clone()).map(|message| message.encode_to_vec());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use raftmq_core::request::RequestName;
+
+    #[test]
+    fn every_admin_method_except_backups_has_a_route() {
+        // Paginated routes replace the full lists of topics and consumer groups.
+        let excluded = ["ListTopics", "ListGroups", "NoteBackup"];
+        for admin_method in method("Admin/ListUsers").parent_service().methods() {
+            let name = format!("Admin/{}", admin_method.name());
+            let is_excluded =
+                admin_method.is_server_streaming() || excluded.contains(&admin_method.name());
+            assert!(
+                is_excluded || ROUTES.iter().any(|route| route.2 == name),
+                "{name} has no route"
+            );
+        }
+        for (_, path, name, permission) in ROUTES {
+            assert!(
+                RequestName::Method(permission).lookup_permission().is_some(),
+                "{path} needs {permission}"
+            );
+            let input = method(name).input();
+            let mut params = path.split(['{', '}']).skip(1).step_by(2);
+            assert!(params.all(|param| input.get_field_by_name(param).is_some()), "{path}");
+        }
+    }
+
+    #[test]
+    fn fields_come_from_the_query() {
+        let fields = |name: &str, query: &str| {
+            let (input, mut fields) = (method(name).input(), Map::new());
+            for (name, text) in form_urlencoded::parse(query.as_bytes()) {
+                set_field(&input, &mut fields, &name, text.into_owned());
+            }
+            let message = DynamicMessage::deserialize(input.clone(), Value::Object(fields));
+            let message = message.map_err(|error| error.to_string())?;
+            let json = to_json(input, message.encode_to_vec().into(), "").unwrap();
+            Ok::<Value, String>(serde_json::from_slice(&json).unwrap())
+        };
+        let query = "tag=a+b&keys=1&keys=2&properties.color=red&properties%5Ba.b%5D=%5B&delay_ms=5";
+        let send = fields("Console/Send", query).unwrap();
+        assert_eq!(
+            (&send["tag"], &send["keys"], &send["properties"], &send["delay_ms"]),
+            (&json!("a b"), &json!(["1", "2"]), &json!({ "color": "red", "a.b": "[" }), &json!(5))
+        );
+        let find = fields("Admin/FindMessages", "stored.from_ms=7&this_node=true").unwrap();
+        assert_eq!((&find["stored"]["from_ms"], &find["this_node"]), (&json!(7), &json!(true)));
+        assert_eq!(fields("Console/Send", "delayMs=5").unwrap()["delay_ms"], 5);
+        let error = fields("Admin/ListUsers", "nonsense=1").unwrap_err();
+        assert!(error.contains("nonsense"), "{error}");
+    }
+
+    #[test]
+    fn response_lists_broker_groups_that_missed_the_change() {
+        let json = |missing| {
+            let topic = wire::Topic { name: "orders".to_owned(), ..Default::default() };
+            let output = method("Admin/CreateTopic").output();
+            let json = to_json(output, topic.encode_to_vec().into(), missing).unwrap();
+            serde_json::from_slice::<Value>(&json).unwrap()
+        };
+        let response = json("b,c");
+        assert_eq!(response["name"], "orders");
+        assert_eq!(response["missing_broker_groups"], json!(["b", "c"]));
+        assert_eq!(json("").get("missing_broker_groups"), None);
+    }
+}

@@ -1,0 +1,404 @@
+//! Implements the `Console` service, which the HTTP port offers in addition to the admin API.
+//! `raftmq/v1/console.proto` documents its methods.
+
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+
+use crate::Console;
+use crate::plot;
+use crate::stats;
+use crate::stats::StatsSnapshot;
+use raftmq_core::admin;
+use raftmq_core::admin::run_blocking;
+use raftmq_core::admin::validate_limit;
+use raftmq_core::consume::Ack;
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::node::Node;
+use raftmq_core::produce::Recall;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::request::handle;
+use raftmq_core::service::admin_api;
+use raftmq_core::service::admin_api::AdminOrigin;
+use raftmq_core::service::admin_api::AdminResult;
+use raftmq_core::service::admin_api::AdminService;
+use raftmq_core::service::throughput::GetSendLatency;
+use raftmq_core::service::throughput::GetThroughput;
+use raftmq_grpc as grpc;
+use raftmq_state as state;
+
+/// The default number of items in a page.
+const COUNT_DEFAULT: u32 = 50;
+const COUNT_MAX: u32 = 100;
+/// The maximum number of lagging consumer groups in the overview.
+const LAGGING_MAX: usize = 5;
+/// The maximum number of timers to scan for one page of delayed messages.
+const TIMERS_MAX: usize = 10_000;
+/// The time for which the overview waits for the leader. It is short, because the overview is also
+/// useful without a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(800);
+/// The timeout of all other requests. It must exceed the 20 s for which a receive may long poll.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+/// The minimum age of the log for a meaningful estimate of its growth rate.
+const LOG_AGE_MIN_MS: u64 = 600_000;
+
+/// The `Console` service for one authenticated HTTP request.
+pub(super) struct ConsoleHandler {
+    console: Console,
+    access: AuthContext,
+    address: String,
+    /// Whether the request comes from a browser rather than a program.
+    is_from_browser: bool,
+}
+
+impl ConsoleHandler {
+    pub(super) fn new(
+        console: Console,
+        access: AuthContext,
+        address: Option<SocketAddr>,
+        is_from_browser: bool,
+    ) -> Self {
+        let address = address.map_or_else(String::new, |address| address.to_string());
+        Self { console, access, address, is_from_browser }
+    }
+
+    fn node(&self) -> &Node {
+        &self.console.service.node
+    }
+
+    fn authorize(&self, resources: Resources<'_>) -> Result<(), Status> {
+        self.node()
+            .authorize(&self.access, resources)
+            .map_err(|error| admin_api::auth_status(&error))
+    }
+
+    fn request_context(&self, timeout: Duration) -> RequestContext {
+        let client_id = format!("http@{}", self.access.from);
+        RequestContext {
+            response_permit: self.node().memory.response_permit(&client_id, &self.address),
+            client_id,
+            language: "OTHER".to_owned(),
+            namespace: String::new(),
+            address: self.address.clone(),
+            deadline: Instant::now() + timeout,
+            access: self.access.clone(),
+        }
+    }
+
+    async fn listing(&self) -> Result<Arc<StatsSnapshot>, Status> {
+        let listing = self.console.stats.snapshot(self.node()).await;
+        listing.ok_or_else(shutting_down)
+    }
+}
+
+#[tonic::async_trait]
+impl wire::console_server::Console for ConsoleHandler {
+    async fn get_overview(
+        &self,
+        _: Request<wire::GetOverviewRequest>,
+    ) -> AdminResult<wire::Overview> {
+        self.authorize(Resources::default())?;
+        let (node, service) = (self.node(), &self.console.service);
+        let context = self.request_context(LEADER_TIMEOUT);
+        let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
+        let (cluster, traffic, send_ms, listing) = tokio::join!(
+            admin_service.cluster_status(Request::new(wire::ClusterStatusRequest {})),
+            service.call(&context, &GetThroughput),
+            service.call(&context, &GetSendLatency),
+            self.console.stats.snapshot_or_stale(node),
+        );
+        let (cluster, listing) = (cluster?.into_inner(), listing.ok_or_else(shutting_down)?);
+        let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
+        let mut lagging: Vec<_> = listing.groups.iter().map(|row| &row.stats).collect();
+        lagging.retain(|group| group.lag_ms > 0);
+        lagging.sort_by_key(|group| Reverse(group.lag_ms));
+        let (oldest_ms, topic_count, group_count) = {
+            let state = node.state.read();
+            (state.oldest_message_ms(), state.topics.len() as u64, state.groups.len() as u64)
+        };
+        let log_age_ms = if oldest_ms == 0 { 0 } else { now_ms().saturating_sub(oldest_ms) };
+        let retention = (node.config.retention.as_millis() as u64, node.config.retention_bytes);
+        let time_to_full = |member: &wire::MemberStatus| {
+            let full_after_ms = disk_full_after_ms(member, log_age_ms, retention)?;
+            Some((full_after_ms, member.node_id))
+        };
+        let first_full = cluster.members.iter().filter_map(time_to_full).min();
+        Ok(Response::new(wire::Overview {
+            leader_since_ms: self.console.stats.leader_since_ms(),
+            sent_per_second: traffic.map(|[sent, _]| sent),
+            received_per_second: traffic.map(|[_, received]| received),
+            send_ms: send_ms.ok(),
+            topic_count,
+            group_count,
+            lagging: lagging.into_iter().take(LAGGING_MAX).cloned().collect(),
+            dead_letter_count: self.console.stats.new_dead_letters(&listing),
+            disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
+            disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
+            cluster: Some(cluster),
+        }))
+    }
+
+    async fn get_traffic_history(
+        &self,
+        _: Request<wire::GetTrafficHistoryRequest>,
+    ) -> AdminResult<wire::TrafficHistory> {
+        self.authorize(Resources::default())?;
+        let samples = self.console.stats.traffic(stats::Totals::from_node(self.node()));
+        let drawn = run_blocking(self.node(), move |_| {
+            let sent = samples.iter().map(|sample| (sample.time_ms, sample.sent_per_second));
+            let received =
+                samples.iter().map(|sample| (sample.time_ms, sample.received_per_second));
+            let sent_svg = plot::draw(sent, &plot::COUNT, now_ms())?;
+            let received_svg = plot::draw(received, &plot::COUNT, now_ms())?;
+            Ok(wire::TrafficHistory { samples, sent_svg, received_svg })
+        });
+        drawn.await.map(Response::new)
+    }
+
+    async fn page_topics(
+        &self,
+        request: Request<wire::PageRequest>,
+    ) -> AdminResult<wire::PageTopicsResponse> {
+        self.authorize(Resources::default())?;
+        let (listing, request) = (self.listing().await?, request.into_inner());
+        let page = run_blocking(self.node(), move |_| {
+            let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
+            let (topics, total_count) = stats::page(&listing.topics, &request, count, |topic| {
+                (topic.name.as_str(), topic.message_count, topic.sent_per_second)
+            });
+            Ok(wire::PageTopicsResponse { topics, total_count })
+        });
+        page.await.map(Response::new)
+    }
+
+    async fn page_groups(
+        &self,
+        request: Request<wire::PageRequest>,
+    ) -> AdminResult<wire::PageGroupsResponse> {
+        self.authorize(Resources::default())?;
+        let (listing, request) = (self.listing().await?, request.into_inner());
+        let page = run_blocking(self.node(), move |_| {
+            let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
+            let (groups, total_count) = stats::page(&listing.groups, &request, count, |group| {
+                (group.name.as_str(), group.lag_count, group.received_per_second)
+            });
+            Ok(wire::PageGroupsResponse { groups, total_count })
+        });
+        page.await.map(Response::new)
+    }
+
+    async fn get_lag_history(
+        &self,
+        request: Request<wire::GetLagHistoryRequest>,
+    ) -> AdminResult<wire::LagHistory> {
+        let name = &request.get_ref().group;
+        self.authorize(Resources::group(name))?;
+        let group_id = self.node().state.read().group(name).map(|group| group.id);
+        let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
+        let samples = self.console.stats.lags(group_id);
+        let drawn = run_blocking(self.node(), move |_| {
+            let counts = samples.iter().map(|sample| (sample.time_ms, sample.lag_count as f64));
+            let ages = samples.iter().map(|sample| (sample.time_ms, sample.lag_ms as f64));
+            let count_svg = plot::draw(counts, &plot::COUNT, now_ms())?;
+            let age_svg = plot::draw(ages, &plot::TIME, now_ms())?;
+            Ok(wire::LagHistory { samples, count_svg, age_svg })
+        });
+        drawn.await.map(Response::new)
+    }
+
+    async fn list_delayed(
+        &self,
+        request: Request<wire::ListDelayedRequest>,
+    ) -> AdminResult<wire::ListDelayedResponse> {
+        let wire::ListDelayedRequest { topic, count, after } = request.into_inner();
+        // An empty name lists all topics, which requires a policy for all topics.
+        self.authorize(Resources::topic(&topic))?;
+        let count = validate_limit("count", count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+        let (topic_id, next_due_ms) = {
+            let state = self.node().state.read();
+            let topic_id = match topic.as_str() {
+                "" => None,
+                name => {
+                    Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id)
+                }
+            };
+            (topic_id, state.next_due_ms)
+        };
+        let from = first_timer(&after, next_due_ms)?;
+        let listed = run_blocking(self.node(), move |node| {
+            let (mut found, mut scanned, mut stopped_at) = (Vec::new(), 0, None);
+            state::timers_starting_at(node.raft.store(), &from, |timer, record, entry| {
+                // Skip transaction checks, and the timers of compacted topics, whose messages are
+                // already in their queues.
+                let is_delayed = !record.check && record.newest.is_none();
+                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id) {
+                    found.push((timer, record, entry.stored_ms));
+                }
+                scanned += 1;
+                let should_continue = found.len() < count && scanned < TIMERS_MAX;
+                stopped_at = (!should_continue).then_some(timer);
+                should_continue
+            });
+            let messages =
+                node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
+                    Some(wire::DelayedMessage {
+                        topic: state.topics.get(&record.topic_id)?.record.name.clone(),
+                        message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
+                        stored_ms: *stored_ms,
+                        due_ms: timer.due_ms,
+                        recall_handle: handle::encode_recall(record.topic_id, timer),
+                    })
+                });
+            let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
+            let next = stopped_at.map(|timer| handle::encode_recall(0, &timer)).unwrap_or_default();
+            Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next })
+        });
+        listed.await.map(Response::new)
+    }
+
+    async fn recall_delayed(
+        &self,
+        request: Request<wire::RecallDelayedRequest>,
+    ) -> AdminResult<wire::RecallDelayedResponse> {
+        self.authorize(Resources::topic(&request.get_ref().topic))?;
+        let details = format!("{:?}", request.get_ref());
+        let wire::RecallDelayedRequest { topic, recall_handle } = request.into_inner();
+        let recall = Recall { topic, recall_handle };
+        let recalled =
+            self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &recall).await;
+        let recalled = recalled.map_err(|error| to_status(&error));
+        admin_api::audit_change(
+            &self.access,
+            &details,
+            recalled.as_ref().err().map(Status::message),
+        );
+        Ok(Response::new(wire::RecallDelayedResponse { message_id: recalled? }))
+    }
+
+    async fn send(&self, request: Request<wire::SendRequest>) -> AdminResult<wire::SendResponse> {
+        let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
+        let topic = request.get_ref().topic.clone();
+        let sent = grpc::json_api::send(service, &context, request.into_inner()).await;
+        let sent = sent.map_err(|error| to_status(&error));
+        // Audit only sends from browsers, because programs would flood the audit log.
+        if self.is_from_browser {
+            let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
+            let details = format!("topic: {topic:.127}, message_id: {id}");
+            admin_api::audit_change(
+                &self.access,
+                &details,
+                sent.as_ref().err().map(Status::message),
+            );
+        }
+        sent.map(Response::new)
+    }
+
+    async fn receive(
+        &self,
+        request: Request<wire::ReceiveRequest>,
+    ) -> AdminResult<wire::ReceiveResponse> {
+        let (service, context) = (&self.console.service, self.request_context(REQUEST_TIMEOUT));
+        let received = grpc::json_api::receive(service, &context, request.into_inner()).await;
+        received.map(Response::new).map_err(|error| to_status(&error))
+    }
+
+    async fn acknowledge(
+        &self,
+        request: Request<wire::AcknowledgeRequest>,
+    ) -> AdminResult<wire::AcknowledgeResponse> {
+        let wire::AcknowledgeRequest { topic, group, receipt_handles } = request.into_inner();
+        let ack = Ack { topic, group, receipt_handles };
+        let outcomes =
+            self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &ack).await;
+        let outcomes = outcomes.map_err(|error| to_status(&error))?.into_iter();
+        let error = |outcome: Result<(), RequestError>| {
+            outcome.err().map_or_else(String::new, |error| error.to_string())
+        };
+        Ok(Response::new(wire::AcknowledgeResponse { errors: outcomes.map(error).collect() }))
+    }
+}
+
+/// Returns the timer at which a page of delayed messages starts. No timer is due before
+/// `next_due_ms`.
+fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
+    let first = wire::Timer { due_ms: next_due_ms, ..Default::default() };
+    if after.is_empty() {
+        return Ok(first);
+    }
+    let Some((_, last)) =
+        handle::decode_recall(after).filter(|decoded| decoded.1.due_ms < u64::MAX)
+    else {
+        return Err(Status::invalid_argument("`after` must be the `next` of the previous page"));
+    };
+    let next = wire::Timer { offset: last.offset.saturating_add(1), ..last };
+    Ok(if next.due_ms < next_due_ms { first } else { next })
+}
+
+fn shutting_down() -> Status {
+    Status::unavailable("this node is shutting down")
+}
+
+/// Converts a client API error into an admin API status.
+pub(super) fn to_status(error: &RequestError) -> Status {
+    let text = error.to_string();
+    // The first three digits of a client API code are an HTTP status code.
+    match i32::from(grpc::code(error)) / 100 {
+        401 => admin_api::auth_status(error),
+        404 => Status::not_found(text),
+        403 | 429 => Status::resource_exhausted(text),
+        400..500 => Status::invalid_argument(text),
+        _ => Status::unavailable(text),
+    }
+}
+
+/// Estimates the time until a node's disk is full, assuming that the log keeps growing at its
+/// average rate. Returns `None` if retention limits the log first, or if there is too little data.
+fn disk_full_after_ms(
+    member: &wire::MemberStatus,
+    log_age_ms: u64,
+    (retention_ms, retention_bytes): (u64, u64),
+) -> Option<u64> {
+    let status = member.status.as_ref().filter(|status| status.log_bytes > 0)?;
+    let (log_bytes, age_ms) = (status.log_bytes as f64, log_age_ms as f64);
+    let bound = |limit: u64, bytes: f64| if limit > 0 { bytes } else { f64::INFINITY };
+    let max_log_bytes = bound(retention_ms, log_bytes * retention_ms as f64 / age_ms)
+        .min(bound(retention_bytes, retention_bytes as f64));
+    let free_bytes = status.disk_free_bytes.saturating_sub(member.disk_reserve_bytes) as f64;
+    let is_filling = log_age_ms >= LOG_AGE_MIN_MS && max_log_bytes - log_bytes > free_bytes;
+    is_filling.then(|| (free_bytes * age_ms / log_bytes) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_predicted_to_fill_unless_retention_limits_the_log() {
+        const HOUR_MS: u64 = 3_600_000;
+        let status =
+            wire::NodeStatusResponse { log_bytes: 100, disk_free_bytes: 250, ..Default::default() };
+        let member = wire::MemberStatus {
+            status: Some(status),
+            disk_reserve_bytes: 50,
+            ..Default::default()
+        };
+        let after_ms = |retention_ms, retention_bytes| {
+            disk_full_after_ms(&member, HOUR_MS, (retention_ms, retention_bytes))
+        };
+        assert_eq!(after_ms(0, 0), Some(2 * HOUR_MS));
+        assert_eq!(after_ms(4 * HOUR_MS, 0), Some(2 * HOUR_MS));
+        assert_eq!(after_ms(3 * HOUR_MS, 0), None);
+        assert_eq!(after_ms(0, 300), None);
+        assert_eq!(disk_full_after_ms(&member, 0, (0, 0)), None);
+    }
+}

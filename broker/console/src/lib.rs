@@ -1,0 +1,173 @@
+//! The web console and its JSON API, served on the HTTP port.
+//!
+//! ```text
+//! HTTP request -> access (authentication) -> api (JSON <-> protobuf) -> Admin service
+//!                                                                    -> Console service
+//! ```
+//!
+//! [`Console`] holds the shared state and builds the router. Each API route maps to a gRPC method
+//! that is called in process, so the HTTP and admin ports share validation, authorization and audit
+//! logging.
+//!
+//! - `access` authenticates requests and manages browser sessions.
+//! - `api` defines the routes and transcodes between JSON and protobuf.
+//! - `handlers` implements the `Console` service, which exists only on the HTTP port.
+//! - `stats` caches statistics about topics and consumer groups, and `plot` draws them.
+//! - `openapi` generates the OpenAPI document from the routes.
+//!
+//! The pages are static files in `broker/console`, embedded in the binary without a build step (see
+//! `docs/decisions/0020-console.md`). The `http` module serves metrics and probes on the same port.
+//!
+//! Sessions and statistics are kept in the memory of each node, and are lost on restart. Handlers
+//! run on the Tokio runtime, and move state scans, plotting and JSON encoding to the blocking
+//! thread pool.
+
+mod access;
+mod api;
+mod handlers;
+mod openapi;
+mod plot;
+mod stats;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::HeaderValue;
+use axum::http::header;
+use axum::middleware::Next;
+use axum::middleware::from_fn;
+use axum::middleware::map_response;
+use axum::response::Response;
+use axum::routing::get;
+use raftmq_transport::ConnectionInfo;
+use raftmq_transport::Plaintext;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use self::access::Sessions;
+#[cfg(feature = "fuzzing")]
+pub use self::api::fuzz;
+use self::stats::Stats;
+use raftmq_core::service::Service;
+
+const HTML: &str = "text/html; charset=utf-8";
+const CSS: &str = "text/css; charset=utf-8";
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+
+/// The static files, as (path, content type, content).
+const FILES: [(&str, &str, &str); 13] = [
+    ("/", HTML, include_str!("../assets/index.html")),
+    ("/console/style.css", CSS, include_str!("../assets/style.css")),
+    ("/console/main.js", SCRIPT, include_str!("../assets/main.js")),
+    ("/console/api.js", SCRIPT, include_str!("../assets/api.js")),
+    ("/console/view.js", SCRIPT, include_str!("../assets/view.js")),
+    ("/console/words.js", SCRIPT, include_str!("../assets/words.js")),
+    ("/console/overview.js", SCRIPT, include_str!("../assets/overview.js")),
+    ("/console/topics.js", SCRIPT, include_str!("../assets/topics.js")),
+    ("/console/groups.js", SCRIPT, include_str!("../assets/groups.js")),
+    ("/console/messages.js", SCRIPT, include_str!("../assets/messages.js")),
+    ("/console/waiting.js", SCRIPT, include_str!("../assets/waiting.js")),
+    ("/console/cluster.js", SCRIPT, include_str!("../assets/cluster.js")),
+    ("/console/reference.js", SCRIPT, include_str!("../assets/reference.js")),
+];
+
+/// The content security policy. It forbids third-party resources, inline scripts and framing.
+const SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+                      connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
+
+/// The state shared by all console requests. Cheap to clone.
+#[derive(Clone)]
+pub struct Console {
+    service: Service,
+    stats: Arc<Stats>,
+    sessions: Arc<Sessions>,
+}
+
+impl Console {
+    pub fn new(service: Service) -> Self {
+        Self { service, stats: Arc::default(), sessions: Arc::default() }
+    }
+
+    /// Samples statistics for rates and history plots until `stop` is cancelled.
+    pub async fn run_sampler(self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.stats.run_sampler(&self.service.node)).await;
+    }
+
+    /// Returns the router for the pages and the API.
+    pub fn router(self) -> Router {
+        let needs_tls = self.service.node.config.plaintext == Some(Plaintext::Nobody);
+        let mut router = api::router(self);
+        for (path, kind, content) in FILES {
+            router = router.route(path, get(([(header::CONTENT_TYPE, kind)], content)));
+        }
+        if needs_tls {
+            router = router.layer(from_fn(require_tls));
+        }
+        router.layer(map_response(add_security_headers))
+    }
+}
+
+/// Rejects plaintext requests. This includes pages, so that a browser never prompts for a secret
+/// key that it would send unencrypted.
+async fn require_tls(request: Request, next: Next) -> Response {
+    let is_encrypted =
+        request.extensions().get::<ConnectionInfo>().is_some_and(|caller| caller.is_encrypted);
+    if !is_encrypted {
+        let text = "use HTTPS; without TLS, this port serves only metrics and probes";
+        return api::error_response(&Status::permission_denied(text));
+    }
+    next.run(request).await
+}
+
+async fn add_security_headers(mut response: Response) -> Response {
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // Disable caching, because an upgrade changes the content at the same URL.
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    for (name, value) in headers {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_sentence_of_the_pages_has_a_translation() {
+        let words = include_str!("../assets/words.js");
+        let mut count = 0;
+        for (path, _, script) in FILES {
+            for (at, begin) in script.match_indices("t('") {
+                // Skip other function names that end in `t`.
+                if script[..at].ends_with(|before: char| before.is_alphanumeric()) {
+                    continue;
+                }
+                let sentence = script[at + begin.len()..].split('\'').next().unwrap();
+                assert!(words.contains(&format!("'{sentence}': '")), "{path}: {sentence}");
+                count += 1;
+            }
+        }
+        assert!(count > 200, "only {count} sentences");
+    }
+
+    #[test]
+    fn pages_are_small() {
+        let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
+        assert!(bytes < 200 << 10, "{bytes} bytes, uncompressed");
+    }
+
+    #[test]
+    fn index_page_preloads_all_scripts() {
+        let (_, _, index) = FILES[0];
+        for (path, kind, _) in FILES {
+            let is_preloaded = index.contains(&format!("href=\"{}\"", &path[1..]));
+            assert!(kind != SCRIPT || is_preloaded || path == "/console/main.js", "{path}");
+        }
+    }
+}

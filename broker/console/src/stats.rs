@@ -1,0 +1,453 @@
+//! Statistics about topics and consumer groups for the console.
+//!
+//! Requests search and sort a snapshot of the state, so that they do not block sends. A snapshot is
+//! built in steps, on demand if the cached one is stale, and once a minute for rates and the lag
+//! history of the last hour. It reflects what this node has applied, even if it is not the leader.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::page_request::Order;
+use raftmq_raft_store::Leadership;
+
+use raftmq_core::gauges::Lag;
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::node::Node;
+
+/// The maximum age of a cached snapshot.
+const SNAPSHOT_TTL: Duration = Duration::from_secs(2);
+/// The time for which the overview waits for a new snapshot before it uses an older one.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
+/// The minimum time window for computing a rate.
+const RATE_WINDOW_MIN: Duration = Duration::from_secs(10);
+const MINUTE: Duration = Duration::from_secs(60);
+/// The number of samples to keep: one per minute for an hour.
+const SAMPLES_MAX: usize = 60;
+/// The maximum number of consumer groups in one sample. The groups with the largest lag are kept.
+const LAGGING_MAX: usize = 1000;
+
+/// The cached snapshot and the sample history.
+#[derive(Default)]
+pub(super) struct Stats {
+    /// The latest snapshot. The lock is held until a new snapshot is complete, even if its request
+    /// is cancelled, so other requests wait instead of building another.
+    latest: Arc<tokio::sync::Mutex<Option<Arc<StatsSnapshot>>>>,
+    history: Mutex<History>,
+}
+
+#[derive(Default)]
+struct History {
+    /// The last two per-minute snapshots, oldest first.
+    snapshots: VecDeque<Arc<StatsSnapshot>>,
+    samples: VecDeque<Sample>,
+    /// The Unix time in milliseconds at which this node learned of the current leader, or 0 if
+    /// there is no leader.
+    leader_since_ms: u64,
+}
+
+/// The statistics recorded once a minute.
+struct Sample {
+    totals: Totals,
+    /// The cumulative number of dead letters.
+    dead_letters: u64,
+    /// The lag by consumer group ID, as (unconsumed messages, age of the oldest in milliseconds).
+    lags: HashMap<u32, (u64, u64)>,
+}
+
+/// The cumulative numbers of messages that the broker group had accepted and delivered at
+/// `time_ms`.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Totals {
+    time_ms: u64,
+    sent: u64,
+    received: u64,
+}
+
+impl Totals {
+    pub(super) fn from_node(node: &Node) -> Self {
+        let state = node.state.read();
+        let [sent, received] = state.totals(state.time_ms).map(|total| total.current);
+        Self { time_ms: now_ms(), sent, received }
+    }
+}
+
+/// A snapshot of the statistics of all topics and consumer groups, sorted by name.
+pub(super) struct StatsSnapshot {
+    taken_at: Instant,
+    pub(super) topics: Vec<Row<wire::TopicFigures>>,
+    pub(super) groups: Vec<Row<wire::GroupFigures>>,
+    dead_letters: u64,
+    passed: PassedCounts,
+}
+
+/// The number of messages that the cursors have passed, by (consumer group ID, topic ID).
+type PassedCounts = HashMap<(u32, u32), u64>;
+
+/// The statistics of one topic or consumer group.
+pub(super) struct Row<T> {
+    id: u32,
+    /// The cumulative number of messages stored in the topic. Zero for a consumer group.
+    total: u64,
+    pub(super) stats: T,
+}
+
+impl Stats {
+    /// Records a sample every minute and tracks leader changes, until Raft shuts down.
+    pub(super) async fn run_sampler(&self, node: &Node) {
+        let mut leadership = node.leadership.clone();
+        let mut minutes = tokio::time::interval(MINUTE);
+        loop {
+            let has_leader = *leadership.borrow_and_update() != Leadership::None;
+            self.history.lock().leader_since_ms = if has_leader { now_ms() } else { 0 };
+            loop {
+                tokio::select! {
+                    changed = leadership.changed() => match changed {
+                        Ok(()) => break,
+                        // Raft has stopped, so the process is exiting.
+                        Err(_) => return,
+                    },
+                    _ = minutes.tick() => match node.raft.status().not_ready.is_empty() {
+                        true => self.record_sample(node).await,
+                        // Do not sample while catching up: replayed entries would count as current
+                        // traffic.
+                        false => minutes.reset_after(Duration::from_secs(1)),
+                    },
+                }
+            }
+        }
+    }
+
+    async fn record_sample(&self, node: &Node) {
+        let Some(snapshot) = self.snapshot(node).await else { return };
+        let lagging = snapshot.groups.iter().filter(|row| row.stats.lag_count > 0);
+        let mut lagging = Vec::from_iter(lagging);
+        lagging.sort_by_key(|row| Reverse(row.stats.lag_count));
+        let lag =
+            |row: &&Row<wire::GroupFigures>| (row.id, (row.stats.lag_count, row.stats.lag_ms));
+        let sample = Sample {
+            totals: Totals::from_node(node),
+            dead_letters: snapshot.dead_letters,
+            lags: lagging.iter().take(LAGGING_MAX).map(lag).collect(),
+        };
+        let mut history = self.history.lock();
+        push_bounded(&mut history.samples, sample, SAMPLES_MAX);
+        push_bounded(&mut history.snapshots, snapshot, 2);
+    }
+
+    /// Returns a snapshot no older than [`SNAPSHOT_TTL`], or `None` if the node is shutting down.
+    pub(super) async fn snapshot(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
+        let mut latest = self.latest.clone().lock_owned().await;
+        if let Some(snapshot) =
+            latest.as_ref().filter(|snapshot| snapshot.taken_at.elapsed() < SNAPSHOT_TTL)
+        {
+            return Some(snapshot.clone());
+        }
+        let baseline = {
+            let history = self.history.lock();
+            let old_enough = history
+                .snapshots
+                .iter()
+                .rfind(|snapshot| snapshot.taken_at.elapsed() >= RATE_WINDOW_MIN);
+            old_enough.cloned()
+        };
+        let build = move |node: &Node| {
+            let snapshot = Arc::new(StatsSnapshot::build(node, baseline.as_deref()));
+            *latest = Some(snapshot.clone());
+            snapshot
+        };
+        node.spawn_blocking(build).await
+    }
+
+    /// Returns a fresh snapshot, or the last per-minute snapshot if building one takes longer than
+    /// [`REFRESH_TIMEOUT`]. The build continues, and a later request uses its result.
+    pub(super) async fn snapshot_or_stale(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
+        let mut refresh = std::pin::pin!(self.snapshot(node));
+        if let Ok(snapshot) = tokio::time::timeout(REFRESH_TIMEOUT, &mut refresh).await {
+            return snapshot;
+        }
+        let last = self.history.lock().snapshots.back().cloned();
+        match last {
+            Some(last) => Some(last),
+            None => refresh.await,
+        }
+    }
+
+    pub(super) fn leader_since_ms(&self) -> u64 {
+        self.history.lock().leader_since_ms
+    }
+
+    /// Returns the number of messages dead-lettered since the oldest sample.
+    pub(super) fn new_dead_letters(&self, snapshot: &StatsSnapshot) -> u64 {
+        let history = self.history.lock();
+        history
+            .samples
+            .front()
+            .map_or(0, |oldest| snapshot.dead_letters.saturating_sub(oldest.dead_letters))
+    }
+
+    /// Returns the message rates between consecutive samples, and between the last sample and
+    /// `now`.
+    pub(super) fn traffic(&self, now: Totals) -> Vec<wire::TrafficSample> {
+        let mut totals =
+            Vec::from_iter(self.history.lock().samples.iter().map(|sample| sample.totals));
+        totals.push(now);
+        let sample = |(previous, now): (&Totals, &Totals)| {
+            let elapsed = Duration::from_millis(now.time_ms.saturating_sub(previous.time_ms));
+            let rate = |count: u64| count as f64 / elapsed.as_secs_f64();
+            (elapsed >= RATE_WINDOW_MIN).then(|| wire::TrafficSample {
+                time_ms: now.time_ms,
+                sent_per_second: rate(now.sent.saturating_sub(previous.sent)),
+                received_per_second: rate(now.received.saturating_sub(previous.received)),
+            })
+        };
+        totals.iter().zip(&totals[1..]).filter_map(sample).collect()
+    }
+
+    /// Returns the lag history of a consumer group, oldest sample first.
+    pub(super) fn lags(&self, group_id: u32) -> Vec<wire::LagSample> {
+        let history = self.history.lock();
+        let sample = |sample: &Sample| {
+            let (lag_count, lag_ms) = match sample.lags.get(&group_id) {
+                Some(lag) => *lag,
+                None if sample.lags.len() < LAGGING_MAX => (0, 0),
+                // The sample is full of groups with a larger lag, so this group's lag is unknown.
+                None => return None,
+            };
+            Some(wire::LagSample { time_ms: sample.totals.time_ms, lag_count, lag_ms })
+        };
+        history.samples.iter().filter_map(sample).collect()
+    }
+}
+
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
+    if queue.len() == len_max {
+        queue.pop_front();
+    }
+    queue.push_back(item);
+}
+
+impl StatsSnapshot {
+    /// Builds a snapshot, with rates relative to `before`. Blocks on the state store.
+    fn build(node: &Node, baseline: Option<&Self>) -> Self {
+        let at = Instant::now();
+        // Without a baseline, an infinite interval makes all rates zero.
+        let seconds =
+            baseline.map_or(f64::INFINITY, |baseline| (at - baseline.taken_at).as_secs_f64());
+        let (groups, passed) = group_rows(node, baseline, seconds);
+        let (topics, dead_letters) = topic_rows(node, baseline, seconds, &passed);
+        Self { taken_at: at, topics, groups, dead_letters, passed }
+    }
+}
+
+/// Returns a row for each consumer group, and the number of messages passed in each of its topics.
+fn group_rows(
+    node: &Node,
+    baseline: Option<&StatsSnapshot>,
+    seconds: f64,
+) -> (Vec<Row<wire::GroupFigures>>, PassedCounts) {
+    let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
+        let stats = wire::GroupFigures { name: group.name.clone(), ..Default::default() };
+        (group.id, Row { id: group.id, total: 0, stats })
+    }));
+    let (now_ms, mut passed) = (now_ms(), HashMap::new());
+    for ids in node.state.consumer_state_ids() {
+        let Some(lag) = Lag::compute(node, ids) else { continue };
+        passed.insert(ids, lag.passed);
+        let Some(row) = groups.get_mut(&ids.0) else { continue };
+        // Count nothing without a baseline: the group may have just started at the end of a topic
+        // with millions of messages.
+        let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
+        let new = previous.map_or(0, |previous| lag.passed.saturating_sub(*previous));
+        row.stats.received_per_second += new as f64 / seconds;
+        row.stats.topic_count += 1;
+        row.stats.lag_count += lag.ready + lag.inflight;
+        row.stats.inflight_count += lag.inflight;
+        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.1, now_ms));
+    }
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
+    (groups, passed)
+}
+
+/// Returns a row for each topic, and the cumulative number of dead letters.
+fn topic_rows(
+    node: &Node,
+    baseline: Option<&StatsSnapshot>,
+    seconds: f64,
+    passed: &PassedCounts,
+) -> (Vec<Row<wire::TopicFigures>>, u64) {
+    let mut consumers = HashMap::<u32, u32>::new();
+    for (_, topic_id) in passed.keys() {
+        *consumers.entry(*topic_id).or_default() += 1;
+    }
+    let rows = baseline.into_iter().flat_map(|baseline| &baseline.topics);
+    let totals = HashMap::<u32, u64>::from_iter(rows.map(|row| (row.id, row.total)));
+    let mut dead_letters = 0;
+    let mut topics = node.state.filter_map_topics(|topic| {
+        let (record, queues) = (&topic.record, &topic.queues);
+        let total = queues.iter().map(|queue| queue.max).sum::<u64>();
+        if topic.is_dead_letter_topic() {
+            dead_letters += total;
+        }
+        if !topic.is_local() {
+            return None;
+        }
+        let message_count: u64 = queues.iter().map(|queue| queue.count_from(queue.min)).sum();
+        // If the topic is not in the baseline, all its messages are new.
+        let new = totals
+            .get(&record.id)
+            .map_or(message_count, |previous| total.saturating_sub(*previous));
+        let stats = wire::TopicFigures {
+            name: record.name.clone(),
+            message_types: record.message_types.clone(),
+            queue_count: record.queue_count,
+            message_count,
+            sent_per_second: new as f64 / seconds,
+            group_count: consumers.get(&record.id).copied().unwrap_or_default(),
+            lite_topic_count: topic.lite.len() as u64,
+        };
+        Some(Row { id: record.id, total, stats })
+    });
+    topics.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
+    (topics, dead_letters)
+}
+
+/// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
+/// total number of matches. `key` returns a row's (name, count, rate).
+pub(super) fn page<T: Clone>(
+    rows: &[Row<T>],
+    request: &wire::PageRequest,
+    count: u32,
+    key: impl Fn(&T) -> (&str, u64, f64),
+) -> (Vec<T>, u64) {
+    let search = request.search.to_lowercase();
+    let all = rows.iter().map(|row| &row.stats);
+    let mut found: Vec<&T> =
+        all.filter(|row| key(row).0.to_lowercase().contains(&search)).collect();
+    match request.order() {
+        Order::Name => (),
+        Order::Count => found.sort_by_key(|row| Reverse(key(row).1)),
+        Order::Rate => found.sort_by(|left, right| key(right).2.total_cmp(&key(left).2)),
+    }
+    let total = found.len() as u64;
+    let after = found.into_iter().filter(|row| key(row).0 > request.after.as_str());
+    let wanted = after.skip(request.from as usize).take(count as usize);
+    (wanted.cloned().collect(), total)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use raftmq_core::node::test_util::single_node_fixture;
+    use raftmq_state::command::Command;
+
+    /// Otherwise each page reload would start another concurrent build.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn snapshot_build_completes_after_its_request_is_cancelled() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let stats = Stats::default();
+        let is_locked = {
+            // Hold the state lock to block the build.
+            let _state = node.state.write();
+            assert!(stats.snapshot(&node).now_or_never().is_none());
+            stats.latest.try_lock().is_err()
+        };
+        assert!(is_locked);
+        assert!(stats.latest.lock().await.is_some());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn messages_before_a_groups_start_do_not_count_as_received() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic { name: "t".into(), queue_count: 1, ..Default::default() };
+        let group = wire::CreateGroup { name: "g".into(), max_attempts: 1, ..Default::default() };
+        for command in [Command::CreateTopic(topic), Command::CreateGroup(group)] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        let mut before = StatsSnapshot::build(&node, None);
+        // The first pop starts the group's consumption of the topic.
+        for (offset, is_received) in [(0, false), (1, true)] {
+            let part = wire::QueuePop {
+                from_offset: offset,
+                next_offset: offset + 1,
+                taken: vec![offset],
+                ..Default::default()
+            };
+            let pop =
+                wire::Pop { group_id: 1, topic_id: 1, queues: vec![part], ..Default::default() };
+            node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+            let now = StatsSnapshot::build(&node, Some(&before));
+            assert_eq!(now.groups[0].stats.received_per_second > 0.0, is_received);
+            before = now;
+        }
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn unrecorded_lag_is_not_reported_as_zero() {
+        let stats = Stats::default();
+        for (time_ms, groups) in [(1, 1), (2, LAGGING_MAX as u32)] {
+            let lags = (0..groups).map(|group_id| (group_id, (7, 70))).collect();
+            let totals = Totals { time_ms, ..Default::default() };
+            stats.history.lock().samples.push_back(Sample { totals, dead_letters: 0, lags });
+        }
+        let lags = |group_id| {
+            let samples = stats.lags(group_id).into_iter();
+            Vec::from_iter(samples.map(|sample| (sample.time_ms, sample.lag_count)))
+        };
+        assert_eq!(lags(0), [(1, 7), (2, 7)]);
+        assert_eq!(lags(u32::MAX), [(1, 0)]);
+    }
+
+    #[test]
+    fn traffic_is_the_average_between_samples() {
+        let stats = Stats::default();
+        let at = |seconds: u64, sent| Totals { time_ms: 1000 * seconds, sent, received: 0 };
+        for totals in [at(0, 1000), at(60, 1120)] {
+            let sample = Sample { totals, dead_letters: 0, lags: HashMap::new() };
+            stats.history.lock().samples.push_back(sample);
+        }
+        let rates =
+            |now| Vec::from_iter(stats.traffic(now).iter().map(|sample| sample.sent_per_second));
+        assert_eq!(rates(at(61, 1170)), [2.0], "one second is too short for a rate");
+        assert_eq!(rates(at(70, 1170)), [2.0, 5.0]);
+    }
+
+    #[test]
+    fn pages_are_searched_and_sorted() {
+        let row = |name: &str, message_count, sent_per_second| {
+            let name = name.to_owned();
+            let stats =
+                wire::TopicFigures { name, message_count, sent_per_second, ..Default::default() };
+            Row { id: 0, total: 0, stats }
+        };
+        let rows = [row("Orders", 1, 3.0), row("orders-eu", 5, 2.0), row("payments", 9, 1.0)];
+        let names = |search: &str, order: Order, from, count| {
+            let mut request =
+                wire::PageRequest { search: search.into(), from, ..Default::default() };
+            request.set_order(order);
+            let (page, total) = page(&rows, &request, count, |topic| {
+                (topic.name.as_str(), topic.message_count, topic.sent_per_second)
+            });
+            (page.into_iter().map(|topic| topic.name).collect::<Vec<_>>().join(" "), total)
+        };
+        assert_eq!(names("", Order::Name, 1, 1), ("orders-eu".into(), 3));
+        assert_eq!(names("ORDERS", Order::Count, 0, 9), ("orders-eu Orders".into(), 2));
+        assert_eq!(names("", Order::Rate, 0, 2), ("Orders orders-eu".into(), 3));
+        assert_eq!(names("none", Order::Name, 0, 9), (String::new(), 0));
+        let next = wire::PageRequest { after: "Orders".to_owned(), ..Default::default() };
+        let (next, total) = page(&rows, &next, 1, |topic| (topic.name.as_str(), 0, 0.0));
+        assert_eq!((next[0].name.as_str(), total), ("orders-eu", 3));
+    }
+}

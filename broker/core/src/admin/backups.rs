@@ -1,0 +1,50 @@
+//! Streams snapshot files and the log to `raftmq backup`, and records completed backups.
+
+use raftmq_proto::raftmq as wire;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::propose;
+use crate::node::Node;
+use raftmq_state::command::Command;
+
+/// A streaming response.
+pub type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
+
+pub async fn begin(
+    node: &Node,
+    request: wire::BeginBackupRequest,
+) -> Result<ResponseStream<wire::BackupSource>, Status> {
+    if !request.at_leader && node.leading_term().is_some() {
+        return Err(Status::unavailable(
+            "this node is the leader; back up from a follower instead",
+        ));
+    }
+    node.raft.begin_backup().await.map_err(Status::unavailable)
+}
+
+pub(crate) async fn read_file(
+    node: &Node,
+    request: wire::ReadSnapshotFileRequest,
+) -> Result<ResponseStream<wire::SnapshotFileChunk>, Status> {
+    node.raft.read_backup_file(&request)
+}
+
+pub async fn read_log(
+    node: &Node,
+    request: wire::ReadLogRequest,
+) -> Result<ResponseStream<wire::LogChunk>, Status> {
+    node.raft.read_backup_log(request)
+}
+
+pub async fn record(
+    node: &Node,
+    request: wire::NoteBackupRequest,
+) -> Result<wire::NoteBackupResponse, Status> {
+    let backup = wire::RecordBackup {
+        broker_group_id: node.raft.broker_group_id(),
+        begun_ms: request.begun_ms,
+    };
+    propose(node, &Command::RecordBackup(backup)).await?;
+    Ok(wire::NoteBackupResponse {})
+}

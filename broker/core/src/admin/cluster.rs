@@ -1,0 +1,194 @@
+//! Cluster administration: status, membership, leadership transfer, node settings and snapshots.
+
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::AddNodeProgress;
+use raftmq_raft_store::ChangeError;
+use raftmq_raft_store::MemberInfo;
+use tonic::Status;
+
+use super::run_blocking;
+use crate::admission::disk;
+use crate::node::Node;
+
+/// The timeout of a status request to a member.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shorter timeout for a member that the leader considers unreachable. Console pages wait for
+/// it to elapse.
+const UNREACHABLE_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Collects the status of all members of the broker group concurrently.
+pub async fn status(
+    node: &Node,
+    _: wire::ClusterStatusRequest,
+) -> Result<wire::ClusterStatusResponse, Status> {
+    let mut members = node.raft.members();
+    let voter_count = members.iter().filter(|member| member.voter).count() as u32;
+    let local_id = node.config.node_id;
+    if !members.iter().any(|member| member.node_id == local_id) {
+        // Include this node anyway: its status explains why it is not a member.
+        members.push(MemberInfo { node_id: local_id, ..MemberInfo::default() });
+    }
+    let requests = members.into_iter().map(async |member| {
+        let timeout = if member.unreachable { UNREACHABLE_STATUS_TIMEOUT } else { STATUS_TIMEOUT };
+        let status = if member.node_id == local_id {
+            Ok(node.raft.status())
+        } else {
+            node.peers.peer_status(&member.peer_address, timeout).await
+        };
+        let (status, unreachable) = match status {
+            Ok(status) => (Some(status), String::new()),
+            Err(error) => (None, error),
+        };
+        let disk_bytes = status.as_ref().map_or(0, |status| status.disk_total_bytes);
+        wire::MemberStatus {
+            node_id: member.node_id,
+            broker_name: format!("{}-{}", node.config.broker_group, member.node_id),
+            peer_address: member.peer_address,
+            unreachable,
+            status,
+            lag_entries: 0,
+            leaving: member.leaving,
+            replaces: member.replaces,
+            disk_reserve_bytes: disk::reserve_bytes(disk_bytes),
+        }
+    });
+    let mut members = futures::future::join_all(requests).await;
+    fill_replication_lag(&mut members);
+    Ok(wire::ClusterStatusResponse {
+        cluster: node.config.cluster.clone(),
+        group: node.config.broker_group.clone(),
+        members,
+        voter_count,
+        group_id: node.raft.broker_group_id(),
+        feature_level: node.raft.feature_level(),
+    })
+}
+
+/// Lists the local broker group, followed by the other groups registered with the name servers.
+pub async fn broker_groups(
+    node: &Node,
+    _: wire::ListBrokerGroupsRequest,
+) -> Result<wire::ListClusterResponse, Status> {
+    let route = node.route_without_topics();
+    let cluster_id = route.cluster_id;
+    let local = wire::BrokerGroup {
+        cluster_id,
+        name: route.group,
+        group_id: route.group_id,
+        leader_peer_address: route.leader_peer_address,
+        definitions: route.definitions,
+        is_draining: route.is_draining,
+    };
+    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
+    Ok(wire::ListClusterResponse {
+        groups: std::iter::once(local).chain(others).collect(),
+        cluster_id,
+    })
+}
+
+/// Sets the replication lag of each follower from the leader's matched indexes.
+fn fill_replication_lag(members: &mut [wire::MemberStatus]) {
+    let leader = members
+        .iter()
+        .filter_map(|member| member.status.clone())
+        .filter(|status| status.role == "leader")
+        .max_by_key(|status| status.term);
+    let Some(leader) = leader else { return };
+    for member in members.iter_mut().filter(|member| member.node_id != leader.node_id) {
+        let matched = leader.matched_index.get(&member.node_id).copied().unwrap_or(0);
+        member.lag_entries = leader.last_log_index.saturating_sub(matched);
+    }
+}
+
+/// Lists the settings of this node.
+pub async fn settings(
+    node: &Node,
+    _: wire::ListSettingsRequest,
+) -> Result<wire::ListSettingsResponse, Status> {
+    run_blocking(node, |node| {
+        let settings = node.config.settings.as_ref();
+        Ok(settings.map(|settings| settings.list()).unwrap_or_default())
+    })
+    .await
+}
+
+/// Changes a setting of this node until it restarts.
+pub(crate) async fn change_setting(
+    node: &Node,
+    request: wire::ChangeSettingRequest,
+) -> Result<wire::Setting, Status> {
+    run_blocking(node, move |node| {
+        let settings = node.config.settings.as_ref();
+        let settings =
+            settings.ok_or_else(|| Status::failed_precondition("settings are read-only"))?;
+        settings.change(&request.key, &request.value).map_err(Status::invalid_argument)
+    })
+    .await
+}
+
+pub async fn transfer_leader(
+    node: &Node,
+    request: wire::TransferLeaderCommand,
+) -> Result<wire::TransferLeaderResult, Status> {
+    let wire::TransferLeaderCommand { to_node_id, from_node_id, is_stopping } = request;
+    if is_stopping {
+        node.raft.approve_stop(from_node_id).map_err(Status::failed_precondition)?;
+    }
+    if from_node_id == 0 || from_node_id == node.config.node_id {
+        let to = Some(to_node_id).filter(|to| *to != 0);
+        node.raft.transfer_leader(to).await.map_err(Status::failed_precondition)?;
+    }
+    Ok(wire::TransferLeaderResult { leader_id: node.raft.status().leader_id })
+}
+
+pub async fn add_node(
+    node: &Node,
+    request: wire::AddNodeRequest,
+) -> Result<wire::AddNodeResponse, Status> {
+    let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
+    let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
+    let added = added.map_err(|error| match error {
+        // The new node is busy or restarting. The membership change continues, so a retry is safe.
+        ChangeError::Unreachable { .. } if request.has_begun => {
+            Status::unavailable(error.to_string())
+        }
+        error => membership_error_status(&error),
+    });
+    let AddNodeProgress { node_id, done, lag_entries, log_entries } = added?;
+    Ok(wire::AddNodeResponse { node_id, done, lag_entries, log_entries })
+}
+
+pub(crate) async fn remove_node(
+    node: &Node,
+    request: wire::RemoveNodeRequest,
+) -> Result<wire::RemoveNodeResponse, Status> {
+    node.raft
+        .remove_node(request.node_id)
+        .await
+        .map_err(|error| membership_error_status(&error))?;
+    Ok(wire::RemoveNodeResponse {})
+}
+
+fn membership_error_status(error: &ChangeError) -> Status {
+    let text = error.to_string();
+    match error {
+        ChangeError::NotLeader | ChangeError::Busy | ChangeError::Raft(_) => {
+            Status::unavailable(text)
+        }
+        ChangeError::Unknown(_) => Status::not_found(text),
+        ChangeError::InProgress(_)
+        | ChangeError::Unreachable { .. }
+        | ChangeError::Unusable { .. }
+        | ChangeError::NoQuorum { .. } => Status::failed_precondition(text),
+    }
+}
+
+pub async fn snapshot(
+    node: &Node,
+    _: wire::TriggerSnapshotRequest,
+) -> Result<wire::TriggerSnapshotResponse, Status> {
+    let snapshot_index = node.raft.snapshot().await.map_err(Status::unavailable)?;
+    Ok(wire::TriggerSnapshotResponse { snapshot_index })
+}

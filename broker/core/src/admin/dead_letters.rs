@@ -1,0 +1,349 @@
+//! Lists dead letters, redrives them to their original topics, and purges them.
+//!
+//! Redrive and purge are paginated, so that a request finishes within its timeout and does not
+//! flood the log. One page may need several commands. Retrying a page is safe, because processed
+//! messages are no longer in the dead-letter queue.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::group_not_found;
+use super::propose;
+use super::read_if_present;
+use super::run_blocking;
+use super::validate_limit;
+use crate::api_types;
+use crate::consume::lite_topics;
+use crate::node::Node;
+use crate::produce;
+use crate::request::HandleError;
+use raftmq_filter::Filter;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::IndexEntry;
+use raftmq_state::Queue;
+use raftmq_state::Topic;
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::command::Command;
+
+/// The default number of dead letters to scan for one page.
+const PAGE_DEFAULT: u32 = 100;
+const PAGE_MAX: u32 = 1000;
+
+pub async fn list(
+    node: &Node,
+    _: wire::ListDeadLettersRequest,
+) -> Result<wire::ListDeadLettersResponse, Status> {
+    let topics =
+        node.state.filter_map_topics(|topic| topic.is_dead_letter_topic().then(|| topic.clone()));
+    run_blocking(node, move |node| {
+        let statuses = topics.iter().map(|topic| status(node, topic));
+        let mut queues: Vec<_> = statuses.filter(|status| status.count > 0).collect();
+        queues.sort_by(|left, right| left.group.cmp(&right.group));
+        Ok(wire::ListDeadLettersResponse { queues })
+    })
+    .await
+}
+
+/// Summarizes a dead-letter topic. Redriven and purged messages leave gaps, so the offset range
+/// alone does not always give the count.
+fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
+    let mut status = wire::DeadLetterQueueStatus {
+        group: topic.record.dead_letters_of.clone(),
+        topic: topic.record.name.clone(),
+        oldest_stored_ms: u64::MAX,
+        ..Default::default()
+    };
+    for (queue_id, queue) in (0..).zip(&topic.queues) {
+        let (store, topic_id) = (node.raft.store(), topic.record.id);
+        let Queue { min, max, .. } = *queue;
+        let mut add = |count: u64, entry: IndexEntry| {
+            status.count += count;
+            status.oldest_stored_ms = status.oldest_stored_ms.min(entry.stored_ms);
+            status.newest_stored_ms = status.newest_stored_ms.max(entry.stored_ms);
+        };
+        if !queue.is_contiguous() {
+            state::index_entries(store, topic_id, queue_id, min, max, |_, entry| {
+                add(1, entry);
+                true
+            });
+        } else if let Some((first, entry)) =
+            state::first_index_entry(store, topic_id, queue_id, min, max)
+        {
+            // The queue has no gaps, so avoid scanning what may be millions of entries.
+            add(max - first, entry);
+            let last = state::index_entry(store, topic_id, queue_id, max - 1);
+            add(0, last.unwrap_or(entry));
+        }
+    }
+    status
+}
+
+pub async fn redrive(
+    node: &Node,
+    request: wire::DeadLettersRequest,
+) -> Result<wire::DeadLettersResponse, Status> {
+    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
+    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
+    let lite = match request.dry_run {
+        true => None,
+        false => Some(lite_queues(node, &page.matches).await?),
+    };
+    let to_redriven = |found: &MatchedDeadLetter| {
+        let (to_topic_id, to_queue_id) = redrive_target(node, found, lite.as_ref())?;
+        let (queue_id, offset) = (DEAD_LETTER_QUEUE, found.offset);
+        Some(wire::RedrivenMessage { queue_id, offset, to_topic_id, to_queue_id })
+    };
+    let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
+    let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
+    page.execute(node, topic_id, &messages, &request, command).await
+}
+
+pub(crate) async fn purge(
+    node: &Node,
+    request: wire::DeadLettersRequest,
+) -> Result<wire::DeadLettersResponse, Status> {
+    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
+    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
+    let position = |found: &MatchedDeadLetter| wire::QueueOffset {
+        queue_id: DEAD_LETTER_QUEUE,
+        offset: found.offset,
+    };
+    let messages: Vec<_> = page.matches.iter().map(position).collect();
+    let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
+    page.execute(node, topic_id, &messages, &request, command).await
+}
+
+/// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
+/// cursor.
+const DEAD_LETTER_QUEUE: u32 = 0;
+
+struct DeadLetterQueue {
+    topic_id: u32,
+    queue: Queue,
+}
+
+/// Returns the dead-letter queue of the requested consumer group, or `None` if the group exists but
+/// has no dead-letter topic.
+fn dead_letter_queue(
+    node: &Node,
+    request: &wire::DeadLettersRequest,
+) -> Result<Option<DeadLetterQueue>, Status> {
+    let state = node.state.read();
+    let name = names::dead_letter_topic(&request.group);
+    match (state.topic(&name), state.group(&request.group)) {
+        // Dead letters outlive their consumer group.
+        (Some(topic), _) => {
+            let queue = topic.queues.first().copied().unwrap_or_default();
+            Ok(Some(DeadLetterQueue { topic_id: topic.record.id, queue }))
+        }
+        (None, Some(_)) => Ok(None),
+        (None, None) => Err(group_not_found(&request.group)),
+    }
+}
+
+fn empty_response() -> wire::DeadLettersResponse {
+    wire::DeadLettersResponse::default()
+}
+
+/// Returns the (topic ID, queue ID) to redrive a dead letter to: the topic that currently has the
+/// original name, and the queue that a new send would choose. In a dry run `lite` is `None`; the
+/// queue of a lite topic is then unknown and may not exist.
+fn redrive_target(
+    node: &Node,
+    found: &MatchedDeadLetter,
+    lite: Option<&LiteQueues>,
+) -> Option<(u32, u32)> {
+    let state = node.state.read();
+    // Skip compacted topics, which may have a newer message for the key, and topics that have moved
+    // to another broker group.
+    let is_eligible = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
+    let topic = state.topic(&found.origin).filter(is_eligible)?;
+    if topic.is_lite() {
+        let (topic_id, name) = (topic.record.id, found.lite_topic.as_ref()?);
+        let Some(lite) = lite else { return Some((topic_id, 0)) };
+        return Some((topic_id, *lite.get(&topic_id)?.get(name)?));
+    }
+    let priority = topic.is_priority_topic().then_some(found.priority);
+    Some((
+        topic.record.id,
+        produce::choose_queue(&topic.record, found.message_group_hash, priority),
+    ))
+}
+
+/// Queue IDs of lite topics, by parent topic ID and lite topic name.
+type LiteQueues = BTreeMap<u32, BTreeMap<String, u32>>;
+
+/// Returns the queues of the lite topics that the dead letters came from, and recreates missing
+/// ones.
+async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQueues, Status> {
+    let mut names: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
+    {
+        let state = node.state.read();
+        for (letter, lite_topic) in
+            found.iter().filter_map(|letter| Some((letter, letter.lite_topic.as_ref()?)))
+        {
+            if let Some(topic) = state.topic(&letter.origin).filter(|topic| topic.is_lite()) {
+                names.entry(topic.record.id).or_default().insert(lite_topic.clone());
+            }
+        }
+    }
+    let mut queues = LiteQueues::new();
+    for (topic_id, names) in names {
+        let queue_ids = lite_topics::queue_ids(node, topic_id, &names).await;
+        let queue_ids = queue_ids.map_err(|error| match error {
+            HandleError::Rejected(error) => Status::failed_precondition(error.to_string()),
+            HandleError::RetryOnLeader(error) => Status::unavailable(error.to_string()),
+        });
+        queues.insert(topic_id, queue_ids?);
+    }
+    Ok(queues)
+}
+
+/// One scanned page of a dead-letter queue.
+struct Page {
+    matches: Vec<MatchedDeadLetter>,
+    scanned_count: u64,
+    next_offset: Option<u64>,
+}
+
+/// A dead letter that matches the request.
+struct MatchedDeadLetter {
+    offset: u64,
+    /// The topic that the message was originally sent to.
+    origin: String,
+    /// The hash of the message group, or 0 if the message has none.
+    message_group_hash: u64,
+    priority: u32,
+    lite_topic: Option<String>,
+}
+
+async fn scan_page(
+    node: &Node,
+    dead_queue: DeadLetterQueue,
+    request: &wire::DeadLettersRequest,
+) -> Result<Page, Status> {
+    let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
+    let filter = request.filter.as_ref().map_or(Ok(Filter::All), api_types::parse_filter);
+    let filter = filter.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let (from, topic) = (request.from_offset.max(dead_queue.queue.min), request.topic.clone());
+    let to = request.to_offset.unwrap_or(u64::MAX).min(dead_queue.queue.max).max(from);
+    run_blocking(node, move |node| {
+        let mut entries = Vec::new();
+        let store = node.raft.store();
+        state::index_entries(
+            store,
+            dead_queue.topic_id,
+            DEAD_LETTER_QUEUE,
+            from,
+            to,
+            |offset, entry| {
+                entries.push((offset, entry));
+                entries.len() <= count
+            },
+        );
+        let next_offset = match entries.len() > count {
+            true => entries.pop().map(|(offset, _)| offset),
+            false => None,
+        };
+        let mut found = Vec::new();
+        for (offset, entry) in &entries {
+            found.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
+        }
+        Ok(Page { matches: found, scanned_count: entries.len() as u64, next_offset })
+    })
+    .await
+}
+
+/// Reads a dead letter. Returns `None` if it is missing or does not match `topic` and `filter`.
+fn read_if_matching(
+    node: &Node,
+    offset: u64,
+    entry: &IndexEntry,
+    topic: &str,
+    filter: &Filter,
+) -> Result<Option<MatchedDeadLetter>, Status> {
+    if !filter.may_match(entry.tag_hash) {
+        return Ok(None);
+    }
+    let Some(message) = read_if_present(node, entry)? else { return Ok(None) };
+    let is_other_topic = !topic.is_empty() && message.topic != topic;
+    if is_other_topic || !filter.matches_message(&message, entry.dead_letter) {
+        return Ok(None);
+    }
+    let message = message.into_message();
+    Ok(Some(MatchedDeadLetter {
+        offset,
+        origin: message.topic,
+        message_group_hash: entry.message_group_hash,
+        priority: message.priority.unwrap_or(0),
+        lite_topic: message.lite_topic,
+    }))
+}
+
+impl Page {
+    /// Proposes `command` for `messages` in batches. A dry run only counts the messages.
+    async fn execute<T: Clone>(
+        &self,
+        node: &Node,
+        topic_id: u32,
+        messages: &[T],
+        request: &wire::DeadLettersRequest,
+        command: impl Fn(Vec<T>) -> Command,
+    ) -> Result<wire::DeadLettersResponse, Status> {
+        // Each message is removed from its queue, may be added to another, and is removed from
+        // every consumer group that reads the dead-letter topic.
+        let changes = 2 + node.state.read().consumer_states.for_topic(topic_id).count();
+        let mut done_count: u64 = 0;
+        for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {
+            done_count += match request.dry_run {
+                true => batch.len() as u64,
+                false => match propose(node, &command(batch.to_vec())).await? {
+                    CommandReply::Processed { count } => count,
+                    other => panic!("unexpected reply to a redrive or purge: {other:?}"),
+                },
+            };
+        }
+        Ok(wire::DeadLettersResponse {
+            done_count,
+            skipped_count: self.scanned_count.saturating_sub(done_count),
+            next_offset: self.next_offset,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::Send;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn large_page_is_split_across_log_entries() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
+        propose(&node, &Command::CreateTopic(topic)).await.unwrap();
+        let message = |number: u32| {
+            let message_id = number.to_be_bytes().to_vec().into();
+            NewMessage { message_id, ..Default::default() }
+        };
+        let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
+        propose(&node, &Command::Send(send)).await.unwrap();
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        let page = Page { matches: Vec::new(), scanned_count: 600, next_offset: None };
+        let all = Vec::from_iter((0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }));
+        let request = wire::DeadLettersRequest::default();
+        let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
+        let response = page.execute(&node, 1, &all, &request, command).await.unwrap();
+        assert_eq!(response.done_count, 600);
+        assert!(applied() - before >= 3);
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,466 @@
+//! Drains a broker group so that it can be removed from the cluster.
+//!
+//! Routes direct producers to other broker groups; messages that still arrive are stored as usual.
+//! A FIFO topic exists in only one broker group, and moves to another group once all its messages
+//! are consumed. New sends wait for the move and are then forwarded, so order is preserved and no
+//! send fails. Compacted topics do not move, because new consumers need all their messages.
+//!
+//! A move has three steps: the source group closes the topic ([`MOVING`]), the target group takes
+//! it over, and the source group records the target. Sends wait until all three are done, even
+//! across a leader change. The next `drain-group` finishes an interrupted move, even with
+//! `--cancel`.
+
+use std::cell::LazyCell;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raftmq_proto::raftmq as wire;
+use tokio::time::Instant;
+use tonic::Status;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::propose;
+use super::run_blocking;
+use crate::gauges::Lag;
+use crate::node::Node;
+use crate::node::cluster_view::TopicMoveGuard;
+use crate::tasks::metadata_sync;
+use raftmq_state as state;
+use raftmq_state::MOVING;
+use raftmq_state::Topic;
+use raftmq_state::command::Command;
+use raftmq_state::metadata::Kind;
+
+/// The maximum number of topics that one request tries to move.
+const MOVE_BATCH_MAX: usize = 64;
+/// The maximum time for which sends to a topic are paused while its consumers catch up. Clients
+/// time out after 3 s.
+const SEND_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The largest backlog, in messages, with which a move is attempted.
+const MOVE_BACKLOG_MAX: u64 = 1000;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The maximum number of timers (delayed messages and transactions) to scan for their topics. While
+/// there are more, no new move starts.
+const TIMER_SCAN_MAX: usize = 100_000;
+/// The maximum length of each list in a response.
+const LISTED_MAX: usize = 10;
+
+pub async fn drain(
+    node: &Node,
+    request: wire::DrainBrokerGroupRequest,
+) -> Result<wire::DrainBrokerGroupResponse, Status> {
+    let is_cancelled = request.cancel;
+    if is_cancelled {
+        propose(node, &Command::Drain(wire::Drain::default())).await?;
+    }
+    let topics = run_blocking(node, move |node| Ok(movable_topics(node, is_cancelled))).await?;
+    if !is_cancelled || !topics.is_empty() {
+        let others = node.metadata_sync_targets().await;
+        let others = others.map_err(Status::failed_precondition)?.into_iter();
+        let others = Vec::from_iter(others.filter(|other| !other.is_draining));
+        // Read the flag only now, because the name server request may have been slow.
+        let is_draining = node.state.read().is_draining;
+        if request.has_begun && !is_draining {
+            let text = "the drain of this broker group was cancelled with `--cancel`";
+            return Err(Status::aborted(text));
+        }
+        if others.is_empty() {
+            let text = "no other broker group is registered to take over the producers; add one, \
+                        or cancel the drain of another group with `--cancel`";
+            // A drain in progress had a target, so the error is transient: name servers that have
+            // just restarted will list the target soon.
+            return Err(match is_draining {
+                true => Status::unavailable(text),
+                false => Status::failed_precondition(text),
+            });
+        }
+        move_topics(node, &topics, &others, !is_cancelled).await?;
+    }
+    run_blocking(node, |node| Ok(drain_status(node))).await
+}
+
+/// Returns the FIFO topics that belong to this broker group.
+fn fifo_topics(node: &Node) -> Vec<Arc<wire::TopicRecord>> {
+    let is_local_fifo =
+        |topic: &Topic| topic.is_ordered() && !topic.record.compacted && topic.is_local();
+    node.state.filter_map_topics(|topic| is_local_fifo(topic).then(|| topic.record.clone()))
+}
+
+/// Returns whether the topic's move has started: this broker group no longer accepts messages for
+/// it, and the target group may already do so.
+fn is_closed(node: &Node, topic_id: u32) -> bool {
+    node.state.read().topics.get(&topic_id).is_some_and(|topic| topic.moved_to == MOVING)
+}
+
+/// Returns the IDs of topics with delayed messages or pending transactions, which remoting
+/// producers can send to any topic. These messages are enqueued in this broker group, so they would
+/// never be consumed after a move. Returns `None` if there are too many timers to scan.
+fn topics_with_timers(node: &Node) -> Option<HashSet<u32>> {
+    let next_due_ms = node.state.read().next_due_ms;
+    let (mut topic_ids, mut count) = (HashSet::new(), 0);
+    state::timers_from(node.raft.store(), next_due_ms, |_, timer, _| {
+        topic_ids.insert(timer.topic_id);
+        count += 1;
+        count < TIMER_SCAN_MAX
+    });
+    (count < TIMER_SCAN_MAX).then_some(topic_ids)
+}
+
+/// Selects the topics to move in one request. Smaller backlogs go first, so that topics whose
+/// consumers have left do not block the others.
+fn movable_topics(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>> {
+    // Scan the timers only if a topic needs the result.
+    let with_timers = LazyCell::new(|| topics_with_timers(node));
+    let with_count = fifo_topics(node).into_iter().filter_map(|topic| {
+        let count = match is_closed(node, topic.id) {
+            true => 0,
+            false if only_closed => return None,
+            false if with_timers.as_ref().is_none_or(|ids| ids.contains(&topic.id)) => return None,
+            false => node.state.read().unconsumed_count(topic.id),
+        };
+        (count <= MOVE_BACKLOG_MAX).then_some((count, topic))
+    });
+    let mut topics = Vec::from_iter(with_count);
+    topics.sort_by_key(|(count, _)| *count);
+    topics.into_iter().take(MOVE_BATCH_MAX).map(|(_, topic)| topic).collect()
+}
+
+async fn move_topics(
+    node: &Node,
+    topics: &[Arc<wire::TopicRecord>],
+    others: &[wire::BrokerGroup],
+    draining: bool,
+) -> Result<(), Status> {
+    let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id);
+    let moving = Vec::from_iter(topics.iter().map(begin));
+    // This command is also a barrier: sends that started before the pause are ordered before it.
+    propose(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
+    // Select the topics again, because an earlier send may have added a delayed message.
+    let movable = run_blocking(node, move |node| Ok(movable_topics(node, !draining))).await?;
+    let movable_ids: HashSet<u32> = movable.iter().map(|topic| topic.id).collect();
+    let moving = topics.iter().zip(moving).filter(|(topic, _)| movable_ids.contains(&topic.id));
+    let moved = moving.map(|(topic, moving)| move_topic(node, topic, moving, others));
+    join_all(moved).await.into_iter().collect()
+}
+
+/// Moves a topic, unless its consumers do not catch up within [`SEND_PAUSE_MAX`].
+async fn move_topic(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    _move_guard: TopicMoveGuard<'_>,
+    others: &[wire::BrokerGroup],
+) -> Result<(), Status> {
+    if !is_closed(node, topic.id) {
+        let deadline = Instant::now() + SEND_PAUSE_MAX;
+        while node.state.read().unconsumed_count(topic.id) > 0 {
+            if Instant::now() >= deadline {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        record_topic_owner(node, topic.id, MOVING).await?;
+        if !is_closed(node, topic.id) {
+            // The close had no effect, because the topic has unconsumed messages again.
+            return Ok(());
+        }
+    }
+    let Some(target) = choose_target(node, &topic.name, others).await? else { return Ok(()) };
+    let definition = wire::MetadataEntry {
+        kind: Kind::Topic.into(),
+        name: topic.name.clone(),
+        topic: Some(topic.clone()),
+        consumers: node.state.read().consumers(topic.id),
+        ..Default::default()
+    };
+    metadata_sync::push(node, &target, definition).await.map_err(Status::unavailable)?;
+    record_topic_owner(node, topic.id, target.group_id).await
+}
+
+/// Records which broker group stores the topic.
+async fn record_topic_owner(
+    node: &Node,
+    topic_id: u32,
+    to_broker_group_id: u64,
+) -> Result<(), Status> {
+    // Preserve the current flag: the drain may have been cancelled concurrently.
+    let draining = node.state.read().is_draining;
+    let drain = Command::Drain(wire::Drain { draining, topic_id, to_broker_group_id });
+    propose(node, &drain).await.map(drop)
+}
+
+/// Chooses the target broker group for a topic. A previous leader may already have handed the topic
+/// over. Name servers report that shortly afterwards; until then, rendezvous hashing picks the same
+/// group.
+async fn choose_target(
+    node: &Node,
+    topic: &str,
+    others: &[wire::BrokerGroup],
+) -> Result<Option<wire::BrokerGroup>, Status> {
+    let request =
+        wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+    let owners = node.other_broker_groups(request).await.map_err(Status::failed_precondition)?;
+    let rank = |other: &&wire::BrokerGroup| xxh3_64_with_seed(topic.as_bytes(), other.group_id);
+    Ok(owners.into_iter().next().or_else(|| others.iter().max_by_key(rank).cloned()))
+}
+
+/// Counts the messages in all queues and lite topics of a topic that the consumer group has not
+/// started to read. Without a group, counts all messages. Releases the state lock between steps,
+/// because there may be millions of lite topics.
+fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
+    let (mut count, mut from) = (0, 0);
+    loop {
+        let state = node.state.read();
+        let Some(topic) = state.topics.get(&topic_id) else { return count };
+        let consumer_state = group_id.and_then(|id| state.consumer_states.get(&(id, topic_id)));
+        let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
+            from = queue_id.saturating_add(1);
+            if consumer_state.is_none_or(|consumer| consumer.cursor(queue_id).is_none()) {
+                count += queue.count_from(queue.min);
+            }
+        });
+        if is_done {
+            return count;
+        }
+    }
+}
+
+/// Returns the due time of the next delayed message or transaction check, or 0 if there is none.
+/// Timers of deleted topics do not delay a drain, unless there are too many to scan.
+fn first_due_ms(node: &Node) -> u64 {
+    let from_ms = node.state.read().next_due_ms;
+    let (mut due_ms, mut count) = (0, 0);
+    state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
+        count += 1;
+        let is_relevant =
+            count >= TIMER_SCAN_MAX || node.state.read().topics.contains_key(&record.topic_id);
+        if is_relevant {
+            due_ms = timer.due_ms;
+        }
+        !is_relevant
+    });
+    due_ms
+}
+
+/// Reports the work that remains before the broker group is drained.
+fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
+    // Read the timers first, so that a message whose timer fires concurrently is counted in its
+    // queue.
+    let next_due_ms = first_due_ms(node);
+    let ids = node.state.consumer_state_ids();
+    let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
+    let lags = ids.into_iter().filter_map(|ids| {
+        // Count unread queues before the lag. A queue that the group starts to read concurrently is
+        // then counted twice instead of being missed.
+        let unread = unread_count(node, ids.1, Some(ids.0));
+        let lag = Lag::compute(node, ids)?;
+        let count = unread + lag.ready + lag.inflight;
+        Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
+    });
+    let mut backlogs = Vec::from_iter(lags);
+    let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
+    let without_consumers = node.state.filter_map_topics(|topic| {
+        let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();
+        if topic.is_dead_letter_topic() {
+            dead_letter_count += count;
+            return None;
+        }
+        if topic.record.compacted {
+            compacted_topics.extend((count > 0).then(|| topic.record.name.clone()));
+            return None;
+        }
+        let is_unread = !consumed.contains(&topic.record.id) && topic.moved_to == 0;
+        is_unread.then(|| topic.record.clone())
+    });
+    backlogs.extend(without_consumers.iter().map(|topic| wire::Backlog {
+        count: unread_count(node, topic.id, None),
+        topic: topic.name.clone(),
+        consumer_group: String::new(),
+    }));
+    backlogs.retain(|backlog| backlog.count > 0);
+    backlogs.sort_by_key(|backlog| Reverse(backlog.count));
+    let unconsumed_count = backlogs.iter().map(|backlog| backlog.count).sum();
+    backlogs.truncate(LISTED_MAX);
+    compacted_topics.truncate(LISTED_MAX);
+    let fifo_topic_count = fifo_topics(node).len() as u64;
+    let state = node.state.read();
+    wire::DrainBrokerGroupResponse {
+        unconsumed_count,
+        backlogs,
+        fifo_topic_count,
+        next_due_ms,
+        dead_letter_count,
+        compacted_topics,
+        sent_count: state.totals(state.time_ms)[0].current,
+    }
+}
+
+#[cfg(all(test, not(feature = "simulation")))]
+mod tests {
+    use raftmq_env::net;
+    use raftmq_proto::raftmq::MessageType;
+
+    use super::*;
+    use crate::log::clock;
+    use crate::node::test_util::single_node_fixture;
+    use crate::service::peer_routes;
+    use raftmq_state::ApplyError;
+    use raftmq_state::CommandReply;
+    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::Send;
+    use raftmq_state::command::Visibility;
+
+    fn fifo_topic(name: &str) -> Command {
+        Command::CreateTopic(wire::CreateTopic {
+            name: name.to_owned(),
+            queue_count: 1,
+            message_types: vec![MessageType::Fifo.into()],
+            ..Default::default()
+        })
+    }
+
+    fn send(topic_id: u32) -> Command {
+        Command::Send(Send { topic_id, messages: vec![NewMessage::default()] })
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn interrupted_move_keeps_topic_closed_and_resumes_later() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        propose(&node, &fifo_topic("t")).await.unwrap();
+        let unreachable = wire::BrokerGroup {
+            group_id: 7,
+            leader_peer_address: "127.0.0.1:1".to_owned(),
+            ..Default::default()
+        };
+        move_topics(&node, &movable_topics(&node, false), &[unreachable], true).await.unwrap_err();
+        // The target group may have taken over the topic even though its response was lost.
+        let reply = node.proposer.propose(&send(1)).await.unwrap();
+        assert_eq!(reply, CommandReply::Rejected(ApplyError::TopicMoved));
+        assert_eq!(
+            (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
+            (1, 1)
+        );
+
+        let (target, target_raft, _other_directory) = single_node_fixture().await;
+        target.wait_for_leadership().await;
+        let peers = net::Listener::bind("127.0.0.1:0").unwrap();
+        let other = wire::BrokerGroup {
+            group_id: target.raft.broker_group_id(),
+            leader_peer_address: peers.local_addr().unwrap().to_string(),
+            ..Default::default()
+        };
+        target_raft.serve_peers(peers, 100, peer_routes(&target)).unwrap();
+        // The move completes even if the drain is cancelled.
+        let topics = movable_topics(&node, true);
+        move_topics(&node, &topics, std::slice::from_ref(&other), false).await.unwrap();
+        assert_eq!(node.state.read().topic("t").unwrap().moved_to, other.group_id);
+        assert_eq!(
+            (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
+            (0, 0)
+        );
+        target.proposer.propose(&send(1)).await.unwrap();
+        assert_eq!(target.state.read().unconsumed_count(1), 1);
+        raft.shutdown().await;
+        target_raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn name_server_restart_does_not_abort_a_drain() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let error_code = async || {
+            let drained = drain(&node, wire::DrainBrokerGroupRequest::default()).await;
+            drained.unwrap_err().code()
+        };
+        assert_eq!(error_code().await, tonic::Code::FailedPrecondition);
+        let begin = wire::Drain { draining: true, ..Default::default() };
+        propose(&node, &Command::Drain(begin)).await.unwrap();
+        // `raftmq cluster drain-group` retries on this code.
+        assert_eq!(error_code().await, tonic::Code::Unavailable);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn cancelled_drain_is_not_resumed() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let again = wire::DrainBrokerGroupRequest { has_begun: true, ..Default::default() };
+        assert_eq!(drain(&node, again).await.unwrap_err().code(), tonic::Code::Aborted);
+        assert!(!node.state.read().is_draining);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_topic_stays_until_its_delayed_messages_are_delivered() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        propose(&node, &fifo_topic("t")).await.unwrap();
+        let topics = movable_topics(&node, false);
+        assert_eq!(topics.len(), 1);
+        let release = Visibility::Delayed(clock::now_ms() + 3_600_000);
+        let messages = vec![NewMessage { visibility: release, ..NewMessage::default() }];
+        propose(&node, &Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        // The delayed message arrived after the topic was selected.
+        move_topics(&node, &topics, &[], true).await.unwrap();
+        assert!(!is_closed(&node, 1));
+        assert!(movable_topics(&node, false).is_empty());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn topics_without_consumers_do_not_block_other_moves() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let names = Vec::from_iter((0..=MOVE_BATCH_MAX).map(|number| number.to_string()));
+        let create =
+            names.iter().map(async |name| propose(&node, &fifo_topic(name)).await.unwrap());
+        join_all(create).await;
+        let fill =
+            (1..=MOVE_BATCH_MAX as u32).map(async |id| propose(&node, &send(id)).await.unwrap());
+        join_all(fill).await;
+        let ids = Vec::from_iter(movable_topics(&node, false).iter().map(|topic| topic.id));
+        assert_eq!((ids[0], ids.len()), (MOVE_BATCH_MAX as u32 + 1, MOVE_BATCH_MAX));
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unread_lite_topics_count_with_and_without_subscribers() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let parent = wire::CreateTopic {
+            name: "chats".to_owned(),
+            message_types: vec![MessageType::Lite.into()],
+            ..Default::default()
+        };
+        let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
+        let lite = wire::CreateLiteTopics { topic_id: 1, names: vec!["a".into(), "b".into()] };
+        let messages = [0_u32, 1].map(|number| NewMessage {
+            queue_id: state::FIRST_LITE_QUEUE_ID + number,
+            message_id: number.to_string().into(),
+            ..NewMessage::default()
+        });
+        for command in [
+            Command::CreateTopic(parent),
+            Command::CreateGroup(group),
+            Command::CreateLiteTopics(lite),
+            Command::Send(Send { topic_id: 1, messages: messages.to_vec() }),
+        ] {
+            propose(&node, &command).await.unwrap();
+        }
+        assert_eq!(drain_status(&node).unconsumed_count, 2);
+        let subscribe = wire::SubscribeLite {
+            group_id: 1,
+            topic_id: 1,
+            client_id: "c".to_owned(),
+            added: vec!["a".to_owned()],
+            ..Default::default()
+        };
+        propose(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
+        assert_eq!(drain_status(&node).unconsumed_count, 2, "lite topic b has no subscriber");
+        assert_eq!(node.state.read().unconsumed_count(1), 2);
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,414 @@
+//! Queries messages by message ID, key or store time.
+//!
+//! Message IDs and keys are indexed by hour, and can be found for as long as the hour in which the
+//! message was stored is retained. Dead letters and redriven messages are reported as copies of the
+//! original message.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::find_messages_request::By;
+use raftmq_proto::raftmq::found_message::Whereabouts;
+use raftmq_proto::raftmq::group_state;
+use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+use tonic::Status;
+
+use super::check_lost;
+use super::check_response_size;
+use super::lite;
+use super::read_if_present;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
+use crate::api_types;
+use crate::consume::QueuedMessage;
+use crate::log::Record;
+use crate::log::history::QueuePosition;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::Delivery;
+use raftmq_state::IndexEntry;
+use raftmq_state::Queue;
+use raftmq_state::command::key_hash;
+use raftmq_state::key_index;
+use raftmq_state::key_index::DedupEntry;
+
+const COUNT_MAX: u32 = 100;
+/// The maximum number of messages to scan for one key in each hour of the key index.
+const KEY_SCAN_MAX: usize = 10_000;
+
+pub async fn find(
+    node: &Node,
+    request: wire::FindMessagesRequest,
+) -> Result<wire::FindMessagesResponse, Status> {
+    let (record, queues) = {
+        let state = node.state.read();
+        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
+        let queues = match needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
+            // A query by ID or key searches all lite topics.
+            true => Vec::new(),
+            false => lite::select_queues(topic, &request.lite_topic, request.queue_id)?,
+        };
+        (topic.record.clone(), queues)
+    };
+    let work =
+        move |node: &Node| Search::new(node, &record, &queues, &request)?.run(request.by.as_ref());
+    run_blocking(node, work).await
+}
+
+struct Search<'a> {
+    node: &'a Node,
+    topic: &'a wire::TopicRecord,
+    /// The queues to search. Empty means all queues.
+    queues: &'a [(u32, Queue)],
+    count: usize,
+    queue_id: Option<u32>,
+    /// The total size of the messages read so far.
+    bytes: Cell<usize>,
+}
+
+impl<'a> Search<'a> {
+    fn new(
+        node: &'a Node,
+        topic: &'a wire::TopicRecord,
+        queues: &'a [(u32, Queue)],
+        request: &wire::FindMessagesRequest,
+    ) -> Result<Self, Status> {
+        let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
+        let (queue_id, bytes) = (request.queue_id, Cell::new(0));
+        Ok(Self { node, topic, queues, count, queue_id, bytes })
+    }
+
+    fn run(&self, by: Option<&By>) -> Result<wire::FindMessagesResponse, Status> {
+        let (messages, truncated) = match by {
+            Some(By::MessageId(id)) => (self.by_id(id)?, false),
+            Some(By::Key(key)) => self.by_key(key)?,
+            Some(By::Stored(range)) => (self.by_time(range)?, false),
+            None => {
+                return Err(Status::invalid_argument("specify a message ID, key or time range"));
+            }
+        };
+        Ok(wire::FindMessagesResponse { messages, cut: truncated })
+    }
+
+    fn topic_id(&self) -> u32 {
+        self.topic.id
+    }
+
+    fn includes_queue(&self, queue_id: u32) -> bool {
+        let selected = |(selected, _): &(u32, Queue)| *selected == queue_id;
+        (self.queues.is_empty() || self.queues.iter().any(selected))
+            && self.queue_id.is_none_or(|wanted| wanted == queue_id)
+    }
+
+    fn index_entry(&self, queue_id: u32, offset: u64) -> Option<IndexEntry> {
+        state::index_entry(self.node.raft.store(), self.topic_id(), queue_id, offset)
+    }
+
+    fn by_id(&self, message_id: &str) -> Result<Vec<wire::FoundMessage>, Status> {
+        let store = self.node.raft.store();
+        let id = message_id.as_bytes();
+        let mut found = Vec::new();
+        for dedup_entry in key_index::by_message_id(store, self.topic_id(), id) {
+            if found.len() >= self.count {
+                break;
+            }
+            let message = match dedup_entry.position {
+                Some((queue_id, _)) if !self.includes_queue(queue_id) => continue,
+                Some((queue_id, offset)) => {
+                    let entry = self.index_entry(queue_id, offset);
+                    let found = entry.map(|entry| self.describe_queued(queue_id, offset, &entry));
+                    let found = found.transpose()?.flatten();
+                    found.unwrap_or_else(|| deleted_message(queue_id, offset, dedup_entry.time_ms))
+                }
+                None if self.queue_id.is_some() => continue,
+                // A newer index entry has already provided the message's queue position.
+                None if !found.is_empty() => continue,
+                None => self.describe_unqueued(id, &dedup_entry)?,
+            };
+            found.push(message);
+        }
+        Ok(found)
+    }
+
+    /// Describes a message that was not in a queue when its ID was indexed: a delayed message or a
+    /// half message.
+    fn describe_unqueued(
+        &self,
+        message_id: &[u8],
+        dedup_entry: &DedupEntry,
+    ) -> Result<wire::FoundMessage, Status> {
+        let store = self.node.raft.store();
+        let mut found = wire::FoundMessage { since_ms: dedup_entry.time_ms, ..Default::default() };
+        if let Some(timer) = &dedup_entry.timer {
+            match state::timer(store, timer) {
+                Some((_, entry)) => {
+                    found.set_whereabouts(Whereabouts::Delayed);
+                    found.next_ms = timer.due_ms;
+                    self.attach_pending(&mut found, &entry)?;
+                }
+                None if key_index::is_recalled(store, timer) => {
+                    found.set_whereabouts(Whereabouts::Recalled);
+                }
+                None => found.set_whereabouts(Whereabouts::Gone),
+            }
+        } else if let Some(half) = key_index::half_message(store, self.topic_id(), message_id) {
+            found.set_whereabouts(Whereabouts::Half);
+            found.checks = half.checks;
+            found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
+            let timer = half.timer.and_then(|timer| state::timer(store, &timer));
+            // The timer is missing if the transaction has just ended.
+            if let Some((_, entry)) = timer {
+                self.attach_pending(&mut found, &entry)?;
+            }
+        } else {
+            let ended = key_index::transaction_outcome(store, self.topic_id(), message_id);
+            found.set_whereabouts(match ended.as_ref().map(wire::TransactionOutcomeRecord::how) {
+                Some(Outcome::RolledBack) => Whereabouts::RolledBack,
+                Some(Outcome::GivenUp) => Whereabouts::GivenUp,
+                Some(Outcome::Committed | Outcome::Unknown) | None => Whereabouts::Gone,
+            });
+            found.since_ms = ended.map_or(found.since_ms, |ended| ended.ended_ms);
+        }
+        Ok(found)
+    }
+
+    /// Returns the latest message for `key` in a compacted topic. Holds the state lock so that a
+    /// newer message cannot replace it between the two reads of the state store.
+    fn latest_for_key(&self, key: &str) -> Option<(u32, u64, IndexEntry)> {
+        let _state = self.node.state.read();
+        let (queue_id, offset) =
+            key_index::latest_by_key(self.node.raft.store(), self.topic_id(), key)?;
+        Some((queue_id, offset, self.index_entry(queue_id, offset)?))
+    }
+
+    fn by_key(&self, key: &str) -> Result<(Vec<wire::FoundMessage>, bool), Status> {
+        if self.topic.compacted {
+            let newest =
+                self.latest_for_key(key).filter(|(queue_id, ..)| self.includes_queue(*queue_id));
+            let found = newest
+                .map(|(queue_id, offset, entry)| self.describe_queued(queue_id, offset, &entry));
+            return Ok((found.transpose()?.flatten().into_iter().collect(), false));
+        }
+        let store = self.node.raft.store();
+        let (mut found, mut truncated, mut failure) = (Vec::new(), false, None);
+        key_index::by_key(store, self.topic_id(), key_hash(key), KEY_SCAN_MAX, |positions| {
+            truncated |= positions.len() >= KEY_SCAN_MAX;
+            let mut entries: Vec<(u32, u64, IndexEntry)> = positions
+                .into_iter()
+                .filter(|(queue_id, _)| self.includes_queue(*queue_id))
+                .filter_map(|(queue_id, offset)| {
+                    Some((queue_id, offset, self.index_entry(queue_id, offset)?))
+                })
+                .collect();
+            entries.sort_by_key(|(queue_id, offset, entry)| {
+                std::cmp::Reverse((entry.enqueued_index(), *queue_id, *offset))
+            });
+            for (queue_id, offset, entry) in entries {
+                if found.len() >= self.count {
+                    return ControlFlow::Break(());
+                }
+                match self.describe_queued(queue_id, offset, &entry) {
+                    Ok(Some(message)) if has_key(&message, key) => found.push(message),
+                    // The key hash collides with another key, or the message was deleted.
+                    Ok(_) => (),
+                    Err(status) => {
+                        failure = Some(status);
+                        return ControlFlow::Break(());
+                    }
+                }
+            }
+            match found.len() >= self.count {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        });
+        match failure {
+            Some(status) => Err(status),
+            None => Ok((found, truncated)),
+        }
+    }
+
+    fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<wire::FoundMessage>, Status> {
+        let store = self.node.raft.store();
+        let from = |&(queue_id, queue): &(u32, Queue)| {
+            let min = state::offset_at(store, self.topic_id(), queue_id, queue, range.from_ms);
+            (queue_id, Queue { min, ..queue })
+        };
+        let mut remaining: BTreeMap<u32, Queue> = self.queues.iter().map(from).collect();
+        let (mut found, mut lost) = (Vec::new(), 0);
+        // Keep scanning past lost messages until enough messages are found.
+        loop {
+            let entries = self.oldest_entries(&remaining, range.to_ms);
+            if entries.is_empty() {
+                return Ok(found);
+            }
+            for (queue_id, offset, entry) in entries {
+                match self.describe_queued(queue_id, offset, &entry)? {
+                    Some(message) => found.push(message),
+                    None => lost += 1,
+                }
+                if found.len() >= self.count {
+                    return Ok(found);
+                }
+                check_lost(lost)?;
+                if let Some(queue) = remaining.get_mut(&queue_id) {
+                    queue.min = queue.min.max(offset + 1);
+                }
+            }
+        }
+    }
+
+    /// Returns the oldest [`COUNT_MAX`] index entries of `queues` that were stored before `to_ms`.
+    /// A `to_ms` of 0 means no limit.
+    fn oldest_entries(
+        &self,
+        queues: &BTreeMap<u32, Queue>,
+        to_ms: u64,
+    ) -> Vec<(u32, u64, IndexEntry)> {
+        let (store, count) = (self.node.raft.store(), COUNT_MAX as usize);
+        let mut entries = Vec::new();
+        for (&queue_id, &Queue { min, max, .. }) in queues {
+            let mut taken = 0;
+            state::index_entries(store, self.topic_id(), queue_id, min, max, |offset, entry| {
+                let wanted = (to_ms == 0 || entry.stored_ms < to_ms) && taken < count;
+                if wanted {
+                    taken += 1;
+                    entries.push((queue_id, offset, entry));
+                }
+                wanted
+            });
+        }
+        entries.sort_by_key(|(queue_id, offset, entry)| {
+            (entry.stored_ms, entry.enqueued_index(), *queue_id, *offset)
+        });
+        entries.truncate(count);
+        entries
+    }
+
+    /// Describes a message in a queue. Returns `None` if the message was deleted or lost.
+    fn describe_queued(
+        &self,
+        queue_id: u32,
+        offset: u64,
+        entry: &IndexEntry,
+    ) -> Result<Option<wire::FoundMessage>, Status> {
+        let Some(message) = self.read(entry)? else { return Ok(None) };
+        let queued = QueuedMessage::new(message, queue_id, offset, entry);
+        let message = api_types::queued(queued, &api_types::resource(&self.topic.name));
+        let copies = copies(self.node, (self.topic_id(), queue_id, offset), entry);
+        Ok(Some(wire::FoundMessage {
+            whereabouts: Whereabouts::InQueue.into(),
+            message: Some(message),
+            queue_id: Some(queue_id),
+            offset: Some(offset),
+            since_ms: entry.stored_ms,
+            groups: self.group_states(queue_id, offset, entry.message_group_hash),
+            copies: copies.iter().map(|copy| self.position(copy)).collect(),
+            ..Default::default()
+        }))
+    }
+
+    /// Attaches a delayed or half message to `found`, unless the message was deleted or lost.
+    fn attach_pending(
+        &self,
+        found: &mut wire::FoundMessage,
+        entry: &IndexEntry,
+    ) -> Result<(), Status> {
+        let message = self.read(entry)?;
+        let (topic, stored_ms) = (self.topic.name.as_str(), entry.stored_ms);
+        found.message = message.map(|message| api_types::pending(message, topic, stored_ms));
+        Ok(())
+    }
+
+    fn read(&self, entry: &IndexEntry) -> Result<Option<Record>, Status> {
+        let Some(message) = read_if_present(self.node, entry)? else { return Ok(None) };
+        self.bytes.update(|bytes| bytes + entry.length as usize);
+        check_response_size(self.bytes.get())?;
+        Ok(Some(message))
+    }
+
+    fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
+        let state = self.node.state.read();
+        let topic = state.topics.get(&position.topic_id);
+        wire::MessagePlace {
+            topic: topic.map_or_else(String::new, |topic| topic.record.name.clone()),
+            queue_id: position.queue_id,
+            offset: position.offset,
+        }
+    }
+
+    /// Returns the delivery state of a message in each consumer group of the topic. Holds the state
+    /// lock while it reads the store for a group; otherwise a message delivered concurrently would
+    /// be found neither in the store nor in memory.
+    fn group_states(
+        &self,
+        queue_id: u32,
+        offset: u64,
+        message_group_hash: u64,
+    ) -> Vec<wire::GroupState> {
+        let (state, store) = (&self.node.state, self.node.raft.store());
+        let consumed = Vec::from_iter(state.read().consumer_states.ids_for_topic(self.topic_id()));
+        state.flat_map_in_steps(&consumed, |state, ids| {
+            let group = state.groups.get(&ids.0)?.name.clone();
+            let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
+            let is_blocked = || {
+                cursor.blocked_count > 0
+                    && state::blocked_offsets(store, *ids, queue_id, message_group_hash, offset, 1)
+                        == [offset]
+            };
+            let mut reported = wire::GroupState { group, ..Default::default() };
+            match cursor.inflight.get(&offset) {
+                Some(Delivery::Inflight(record)) => {
+                    reported.set_state(group_state::State::InFlight);
+                    (reported.attempt, reported.until_ms) = (record.attempt, record.visible_at_ms);
+                }
+                Some(Delivery::Deferred { .. }) => reported.set_state(group_state::State::HeldBack),
+                None if is_blocked() => reported.set_state(group_state::State::HeldBack),
+                None if offset < cursor.next_offset => {
+                    reported.set_state(group_state::State::Consumed);
+                }
+                None => reported.set_state(group_state::State::NotReached),
+            }
+            Some(reported)
+        })
+    }
+}
+
+fn deleted_message(queue_id: u32, offset: u64, since_ms: u64) -> wire::FoundMessage {
+    wire::FoundMessage {
+        whereabouts: Whereabouts::Gone.into(),
+        queue_id: Some(queue_id),
+        offset: Some(offset),
+        since_ms,
+        ..Default::default()
+    }
+}
+
+fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
+    let message = found.message.as_ref();
+    let properties = message.and_then(|message| message.system_properties.as_ref());
+    properties.is_some_and(|properties| properties.keys.iter().any(|candidate| candidate == key))
+}
+
+/// Returns the other index entries that point to the same record as `entry`, such as dead letters
+/// and redriven messages. Only requeued entries are found, not an entry created by the send itself.
+pub(super) fn copies(
+    node: &Node,
+    own_position: (u32, u32, u64),
+    entry: &IndexEntry,
+) -> Vec<QueuePosition> {
+    let store = node.raft.store();
+    let positions = key_index::requeued_from(store, entry.log_index).into_iter();
+    positions
+        .filter(|position| *position != own_position)
+        .filter_map(|(topic_id, queue_id, offset)| {
+            let entry = state::index_entry(store, topic_id, queue_id, offset)?;
+            Some(QueuePosition { topic_id, queue_id, offset, entry })
+        })
+        .filter(|copy| copy.entry.offset == entry.offset)
+        .collect()
+}

@@ -1,0 +1,383 @@
+//! Manages consumer groups and reports their progress.
+
+use raftmq_proto::limits::LITE_TOPICS_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::start::Kind;
+use tonic::Status;
+
+use super::group_not_found;
+use super::log_time_ms;
+use super::propose_metadata_change;
+use super::run_blocking;
+use super::validate_limit;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
+use raftmq_state::Queue;
+use raftmq_state::QueueCursor;
+use raftmq_state::command::Command;
+
+/// The default maximum number of delivery attempts.
+pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;
+const ATTEMPTS_MAX: u32 = 1000;
+/// The maximum number of delays in a custom backoff list.
+const DELAYS_MAX: usize = 64;
+/// The maximum delay between two attempts, which equals the maximum invisible duration.
+const DELAY_MAX_MS: u64 = 12 * 3_600_000;
+
+pub async fn create(
+    node: &Node,
+    request: wire::CreateGroupRequest,
+) -> Result<wire::ConsumerGroup, Status> {
+    names::validate_new_consumer_group(&request.name)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    check_start(request.start.as_ref())?;
+    check_backoff(request.backoff.as_ref())?;
+    let attempts = request.max_attempts;
+    let command = Command::CreateGroup(wire::CreateGroup {
+        max_attempts: validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?,
+        name: request.name,
+        fifo: request.fifo,
+        start: request.start,
+        backoff: request.backoff,
+        receive_rate_max: request.receive_rate_max,
+        lite_subscriptions_max: lite_subscriptions(request.lite_subscriptions_max)?,
+        lite_exclusive: request.lite_exclusive,
+    });
+    match propose_metadata_change(node, &command).await? {
+        CommandReply::Group(group) => Ok(to_wire(&group)),
+        other => panic!("unexpected reply to CreateGroup: {other:?}"),
+    }
+}
+
+pub async fn update(
+    node: &Node,
+    request: wire::UpdateGroupRequest,
+) -> Result<wire::ConsumerGroup, Status> {
+    let wire::UpdateGroupRequest {
+        name,
+        receive_rate_max,
+        max_attempts,
+        backoff,
+        lite_subscriptions_max,
+    } = request;
+    if max_attempts == Some(0) {
+        return Err(Status::invalid_argument("the number of attempts must be at least 1"));
+    }
+    if let Some(attempts) = max_attempts {
+        validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?;
+    }
+    // An empty backoff selects the default.
+    check_backoff(backoff.as_ref().filter(|backoff| **backoff != wire::Backoff::default()))?;
+    let update = wire::UpdateGroup {
+        name,
+        receive_rate_max,
+        max_attempts,
+        backoff,
+        lite_subscriptions_max: lite_subscriptions_max.map(lite_subscriptions).transpose()?,
+    };
+    match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
+        CommandReply::Group(group) => Ok(to_wire(&group)),
+        other => panic!("unexpected reply to UpdateGroup: {other:?}"),
+    }
+}
+
+fn lite_subscriptions(max: u32) -> Result<u32, Status> {
+    validate_limit(
+        "lite_subscriptions_max",
+        max,
+        LITE_SUBSCRIPTIONS_DEFAULT,
+        LITE_TOPICS_MAX as u32,
+    )
+}
+
+fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
+    let Some(start) = start else { return Ok(()) };
+    match (Kind::try_from(start.kind), start.timestamp_ms) {
+        (Ok(Kind::Timestamp), 1..) | (Ok(Kind::First | Kind::Last), 0) => Ok(()),
+        _ => Err(Status::invalid_argument(
+            "invalid start position: expected first, last or a positive Unix timestamp",
+        )),
+    }
+}
+
+fn check_backoff(backoff: Option<&wire::Backoff>) -> Result<(), Status> {
+    let Some(backoff) = backoff else { return Ok(()) };
+    let wire::Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;
+    let reject = |text: String| Err(Status::invalid_argument(text));
+    let longest_ms = delays_ms.iter().copied().max().unwrap_or(0).max(*max_ms);
+    if longest_ms > DELAY_MAX_MS {
+        return reject(format!("backoff of {longest_ms} ms exceeds the maximum {DELAY_MAX_MS} ms"));
+    }
+    if delays_ms.is_empty() {
+        // Test for validity rather than invalidity, so that NaN is rejected.
+        let grows = *multiplier >= 1.0 && multiplier.is_finite();
+        return match (1..=*max_ms).contains(initial_ms) && grows {
+            true => Ok(()),
+            false => reject(format!(
+                "invalid exponential backoff (initial {initial_ms} ms, maximum {max_ms} ms, \
+                 multiplier {multiplier}): expected 1 ms <= initial <= maximum and a finite \
+                 multiplier >= 1"
+            )),
+        };
+    }
+    if delays_ms.len() > DELAYS_MAX {
+        return reject(format!(
+            "{} backoff delays exceed the maximum {DELAYS_MAX}",
+            delays_ms.len()
+        ));
+    }
+    match (initial_ms, max_ms, *multiplier == 0.0) {
+        (0, 0, true) => Ok(()),
+        _ => reject("a backoff must be either a list of delays or exponential".to_owned()),
+    }
+}
+
+pub async fn delete(
+    node: &Node,
+    request: wire::DeleteGroupRequest,
+) -> Result<wire::DeleteGroupResponse, Status> {
+    propose_metadata_change(node, &Command::DeleteGroup(wire::DeleteGroup { name: request.name }))
+        .await?;
+    Ok(wire::DeleteGroupResponse {})
+}
+
+pub async fn list(
+    node: &Node,
+    _: wire::ListGroupsRequest,
+) -> Result<wire::ListGroupsResponse, Status> {
+    run_blocking(node, |node| {
+        let mut groups = node.state.map_groups(to_wire);
+        groups.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(wire::ListGroupsResponse { groups })
+    })
+    .await
+}
+
+pub async fn describe(
+    node: &Node,
+    request: wire::DescribeGroupRequest,
+) -> Result<wire::DescribeGroupResponse, Status> {
+    let name = request.name.as_str();
+    let (group_id, group, consumed) = {
+        let state = node.state.read();
+        let group = state.group(name).ok_or_else(|| group_not_found(name))?;
+        (group.id, to_wire(group), Vec::from_iter(state.consumer_states.ids_for_group(group.id)))
+    };
+    let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
+        Some(wire::TopicFilters {
+            topic: state.topics.get(&ids.1)?.record.name.clone(),
+            expressions: subscriptions
+                .iter()
+                .map(|subscription| subscription.expression.clone())
+                .collect(),
+        })
+    });
+    let now_ms = log_time_ms(node);
+    let term = node.leading_term().unwrap_or_default();
+    let expired = node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let consumer_state = state.consumer_states.get(ids)?;
+        let count = consumer_state.expired_count(term);
+        let last_ms_ago = now_ms.saturating_sub(consumer_state.last_expired_ms());
+        let topic = state.topics.get(&ids.1).filter(|_| count > 0)?.record.name.clone();
+        Some(wire::ExpiredMessages { topic, count, last_ms_ago })
+    });
+    let progress = run_blocking(node, move |node| {
+        let progress = consumed.into_iter().flat_map(|ids| topic_progress(node, ids));
+        Ok(with_lag(node, now_ms, progress.collect()))
+    });
+    let (progress, has_remote_backlog) = progress.await?;
+    let clients = node.clients.clients_in_group(name);
+    let clients = node.state.flat_map_in_steps(&clients, |state, (client_id, client)| {
+        Some(wire::GroupClient {
+            client_id: client_id.clone(),
+            language: client.profile.language.clone(),
+            client_type: client.profile.kind.name().to_owned(),
+            last_seen_ms_ago: client.last_seen.elapsed().as_millis() as u64,
+            alive: client.is_alive(),
+            kept_count: state.consumer_states.owned_count(group_id, client_id) as u64,
+            address: client.profile.address.clone(),
+            version: client.profile.release.clone(),
+        })
+    });
+    let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
+    let blocked_reason =
+        node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
+    let group = Some(group);
+    Ok(wire::DescribeGroupResponse {
+        group,
+        progress,
+        clients,
+        refused: blocked_reason,
+        filters,
+        expired,
+    })
+}
+
+/// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
+/// topics are summed into one item, because there may be millions.
+fn topic_progress(node: &Node, ids: (u32, u32)) -> Vec<(u32, wire::QueueProgress)> {
+    let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), 0);
+    loop {
+        let state = node.state.read();
+        let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.1));
+        let Some((consumer_state, topic)) = found else { return Vec::new() };
+        let is_done = state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
+            from = queue_id.saturating_add(1);
+            let Some(queue) = topic.queue(queue_id) else { return };
+            let progress = queue_progress(&topic.record.name, queue_id, *queue, cursor);
+            match state::is_lite(queue_id) {
+                true => add_lite(&mut lite, &progress),
+                false => queues.push((ids.1, progress)),
+            }
+        });
+        if is_done {
+            if topic.is_lite() {
+                queues.push((
+                    ids.1,
+                    wire::QueueProgress { topic: topic.record.name.clone(), ..lite },
+                ));
+            }
+            return queues;
+        }
+    }
+}
+
+fn queue_progress(
+    topic: &str,
+    queue_id: u32,
+    queue: Queue,
+    cursor: &QueueCursor,
+) -> wire::QueueProgress {
+    wire::QueueProgress {
+        topic: topic.to_owned(),
+        queue_id,
+        min_offset: queue.min,
+        max_offset: queue.max,
+        next_offset: cursor.next_offset,
+        commit_offset: cursor.commit_offset(),
+        inflight_count: (cursor.inflight.len() - cursor.deferred_count) as u64,
+        ready_count: queue.count_from(cursor.next_offset),
+        retry_count: cursor.retried_count as u64,
+        held_count: cursor.deferred_count as u64 + cursor.blocked_count,
+        lag_ms: 0,
+        lite_topic_count: 0,
+    }
+}
+
+fn add_lite(total: &mut wire::QueueProgress, progress: &wire::QueueProgress) {
+    total.lite_topic_count += 1;
+    total.ready_count += progress.ready_count;
+    total.inflight_count += progress.inflight_count;
+    total.retry_count += progress.retry_count;
+    total.held_count += progress.held_count;
+}
+
+/// Fills in the age of the oldest unconsumed message of each queue, with one state store lookup per
+/// queue. Skips lite topics. Also returns whether any of these messages is in the object store.
+fn with_lag(
+    node: &Node,
+    now_ms: u64,
+    progress: Vec<(u32, wire::QueueProgress)>,
+) -> (Vec<wire::QueueProgress>, bool) {
+    let (first_local_index, mut has_remote_backlog) = (node.raft.log().log_start_index(), false);
+    let with_lag = |(topic_id, mut queue): (u32, wire::QueueProgress)| {
+        if queue.lite_topic_count > 0 {
+            return queue;
+        }
+        let (from, to) = (queue.commit_offset, queue.max_offset);
+        let oldest =
+            state::first_index_entry(node.raft.store(), topic_id, queue.queue_id, from, to);
+        has_remote_backlog |=
+            oldest.as_ref().is_some_and(|(_, entry)| entry.log_index < first_local_index);
+        queue.lag_ms = oldest.map_or(0, |(_, entry)| now_ms.saturating_sub(entry.stored_ms));
+        queue
+    };
+    let progress = progress.into_iter().map(with_lag).collect();
+    (progress, has_remote_backlog)
+}
+
+fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
+    wire::ConsumerGroup {
+        name: group.name.clone(),
+        max_attempts: group.max_attempts,
+        fifo: group.fifo,
+        created_ms: group.created_ms,
+        start: group.start,
+        backoff: group.backoff.clone(),
+        receive_rate_max: group.receive_rate_max,
+        lite_subscriptions_max: group.lite_subscriptions_max,
+        lite_exclusive: group.lite_exclusive,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftmq_state::ConsumerStates;
+
+    fn exponential(initial_ms: u64, max_ms: u64, multiplier: f32) -> wire::Backoff {
+        wire::Backoff { initial_ms, max_ms, multiplier, ..Default::default() }
+    }
+
+    fn delays(delays_ms: Vec<u64>) -> wire::Backoff {
+        wire::Backoff { delays_ms, ..Default::default() }
+    }
+
+    #[test]
+    fn backoffs_are_checked() {
+        let good = [
+            exponential(1, 1, 1.0),
+            exponential(5_000, DELAY_MAX_MS, 2.0),
+            delays(vec![0]),
+            delays(vec![DELAY_MAX_MS; DELAYS_MAX]),
+        ];
+        for backoff in good {
+            assert!(check_backoff(Some(&backoff)).is_ok(), "{backoff:?}");
+        }
+        let bad = [
+            wire::Backoff::default(),
+            exponential(0, 1, 1.0),
+            exponential(2, 1, 1.0),
+            exponential(1, 1, 0.5),
+            exponential(1, 1, f32::NAN),
+            exponential(1, 1, f32::INFINITY),
+            exponential(1, DELAY_MAX_MS + 1, 1.0),
+            delays(vec![DELAY_MAX_MS + 1]),
+            delays(vec![1; DELAYS_MAX + 1]),
+            wire::Backoff { delays_ms: vec![1], ..exponential(1, 1, 1.0) },
+        ];
+        for backoff in bad {
+            assert!(check_backoff(Some(&backoff)).is_err(), "{backoff:?}");
+        }
+        assert!(check_backoff(None).is_ok());
+    }
+
+    #[test]
+    fn only_timestamp_start_positions_have_a_timestamp() {
+        let check = |kind: Kind, timestamp_ms| {
+            check_start(Some(&wire::Start { kind: kind.into(), timestamp_ms })).is_ok()
+        };
+        assert!(check(Kind::First, 0) && check(Kind::Last, 0) && check(Kind::Timestamp, 1));
+        assert!(!check(Kind::Last, 1) && !check(Kind::Timestamp, 0));
+        assert!(check_start(Some(&wire::Start { kind: 9, timestamp_ms: 0 })).is_err());
+    }
+
+    #[test]
+    fn progress_separates_inflight_retried_and_deferred_messages() {
+        let (ids, mut states) = ((1, 1), ConsumerStates::default());
+        states.get_or_insert(ids).cursor_or_insert(0).next_offset = 7;
+        for (offset, attempt) in [(3, 0), (4, 1), (5, 1), (6, 4), (2, 2)] {
+            let record = wire::InflightRecord { attempt, ..Default::default() };
+            states.insert_delivery(ids, 0, offset, record.into());
+        }
+        states.remove_delivery(ids, 0, 2);
+        let cursor = states.get(&ids).unwrap().cursor(0).unwrap();
+        let queue = queue_progress("t", 0, Queue { min: 0, max: 10, ..Queue::default() }, cursor);
+        assert_eq!((queue.commit_offset, queue.ready_count), (3, 3));
+        assert_eq!((queue.inflight_count, queue.retry_count, queue.held_count), (3, 1, 1));
+    }
+}

@@ -1,0 +1,275 @@
+//! Reconstructs the history of one message from the commit log.
+//!
+//! The broker writes no separate trace while messages flow. A query therefore scans the log from
+//! the entry that enqueued the message to the last applied entry, subject to size and time limits.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_raft_store::commit_log::ReadError;
+use raftmq_raft_store::commit_log::format::FrameKind;
+use tokio::sync::Semaphore;
+use tonic::Status;
+
+use super::find;
+use super::run_blocking;
+use super::topic_not_found;
+use crate::log::history::History;
+use crate::log::history::Names;
+use crate::log::history::QueuePosition;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::IndexEntry;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::SEND;
+use raftmq_state::command::Visibility;
+
+/// The maximum number of log entries to scan for one history.
+const ENTRIES_MAX: u64 = 2_000_000;
+/// The maximum number of log bytes to scan for one history.
+const BYTES_MAX: u64 = 2 << 30;
+/// The maximum duration of a scan. The admin request times out two seconds later.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(8);
+/// The number of bytes to read from the log at a time.
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// Limits concurrent scans, because each keeps a CPU core and the disk busy.
+static SCAN_PERMITS: Semaphore = Semaphore::const_new(2);
+
+pub async fn history(
+    node: &Node,
+    request: wire::MessageHistoryRequest,
+) -> Result<wire::MessageHistoryResponse, Status> {
+    let topic_id = {
+        let state = node.state.read();
+        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        topic.record.id
+    };
+    let names = Names::from_state(&node.state);
+    let Ok(permit) = SCAN_PERMITS.try_acquire() else {
+        let text = "too many concurrent message history queries on this node; retry later";
+        return Err(Status::resource_exhausted(text));
+    };
+    let read = move |node: &Node| {
+        // Hold the permit until the scan ends, even if the request is cancelled.
+        let _permit = permit;
+        read(node, topic_id, names, &request)
+    };
+    run_blocking(node, read).await
+}
+
+fn read(
+    node: &Node,
+    topic_id: u32,
+    names: Names,
+    request: &wire::MessageHistoryRequest,
+) -> Result<wire::MessageHistoryResponse, Status> {
+    let (queue_id, offset) = (request.queue_id, request.offset);
+    let entry =
+        state::index_entry(node.raft.store(), topic_id, queue_id, offset).ok_or_else(|| {
+            let topic = &request.topic;
+            Status::not_found(format!(
+                "no message at offset {offset} in queue {queue_id} of {topic}"
+            ))
+        })?;
+    let position = QueuePosition { topic_id, queue_id, offset, entry };
+    let message_id =
+        node.read(&entry).map_err(|error| data_loss(&error))?.into_message().message_id;
+    let send_info = find_send(node, &names, &position)?;
+    let mut positions = find::copies(node, (topic_id, queue_id, offset), &entry);
+    positions.push(position);
+    if let Some(position) = &send_info.position
+        && !positions.iter().any(|known| known.is_same_position(position))
+    {
+        positions.push(*position);
+    }
+    let from =
+        positions.iter().map(|position| position.entry.enqueued_index()).min().unwrap_or_default();
+    let mut history = History::new(names, message_id.as_bytes(), positions);
+    history.push_initial_event(send_info.event);
+    scan(node, from, history)
+}
+
+/// The original send of a message.
+struct SendInfo {
+    event: wire::HistoryEvent,
+    /// The queue position that the send created, if it created one and it still exists.
+    position: Option<QueuePosition>,
+}
+
+/// Finds the send command that stored a message, following relocations of its record backwards.
+fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
+    let mut location = (position.entry.log_index, position.entry.offset);
+    let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
+    loop {
+        let Some((time_ms, commands)) = commands_at(node, location.0)? else {
+            let event = wire::HistoryEvent { log_index: location.0, ..event(Kind::Stored) };
+            return Ok(SendInfo { event, position: None });
+        };
+        let mut relocated_from = None;
+        for command in commands {
+            match command {
+                Command::Send(send) => {
+                    let Some(message) =
+                        send.messages.iter().find(|message| message.record_offset == location.1)
+                    else {
+                        continue;
+                    };
+                    let position = original_position(node, send.topic_id, location, position);
+                    let mut stored = wire::HistoryEvent {
+                        log_index: location.0,
+                        time_ms,
+                        ..event(Kind::Stored)
+                    };
+                    stored.place = Some(match &position {
+                        Some(position) => names.position(position),
+                        None => wire::MessagePlace {
+                            topic: names.topic(send.topic_id),
+                            queue_id: message.queue_id,
+                            offset: state::NO_OFFSET,
+                        },
+                    });
+                    match message.visibility {
+                        Visibility::Immediate | Visibility::Compacted { .. } => (),
+                        Visibility::Delayed(due_ms) => stored.until_ms = due_ms,
+                        Visibility::OnCommit(_) => stored.half = true,
+                    }
+                    return Ok(SendInfo { event: stored, position });
+                }
+                Command::Relocate(relocate) => {
+                    let relocated =
+                        relocate.records.iter().find(|record| record.record_offset == location.1);
+                    relocated_from = relocated_from.or(relocated.map(|record| record.timer));
+                }
+                _ => (),
+            }
+        }
+        let Some(timer) = relocated_from.filter(|timer| timer.log_index < location.0) else {
+            return Err(Status::internal(format!("message not found in log entry {}", location.0)));
+        };
+        location = (timer.log_index, timer.offset);
+    }
+}
+
+/// Returns the queue position that the send created: `known` itself, or the original position if
+/// `known` was requeued.
+fn original_position(
+    node: &Node,
+    topic_id: u32,
+    (log_index, record_offset): (u64, u32),
+    known: &QueuePosition,
+) -> Option<QueuePosition> {
+    if known.entry.requeued_index.is_none() {
+        return Some(*known);
+    }
+    let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
+    let store = node.raft.store();
+    let is_reached = |entry: &IndexEntry| entry.enqueued_index() >= log_index;
+    (0..).zip(queues).find_map(|(queue_id, queue)| {
+        let first = |from, to| state::first_index_entry(store, topic_id, queue_id, from, to);
+        let from = state::search_queue(queue, first, is_reached);
+        let mut found = None;
+        state::index_entries(store, topic_id, queue_id, from, queue.max, |offset, entry| {
+            if entry.enqueued_index() > log_index {
+                return false;
+            }
+            if entry.requeued_index.is_none() && entry.offset == record_offset {
+                found = Some(QueuePosition { topic_id, queue_id, offset, entry });
+            }
+            found.is_none()
+        });
+        found
+    })
+}
+
+/// Returns the timestamp and the commands of a log entry, or `None` if the entry is no longer in
+/// the log.
+fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)>, Status> {
+    let frames = match node.raft.read_entries(log_index..log_index + 1, 1) {
+        Ok(frames) => frames,
+        Err(ReadError::Absent { .. }) => return Ok(None),
+        Err(error) => return Err(data_loss(&error)),
+    };
+    let decoded = frames.first().map(|(frame, _)| command::decode_entry(&frame.body));
+    decoded.transpose().map_err(|error| data_loss(&error))
+}
+
+/// Feeds the log entries from `from` to the last applied entry into `history`. Marks the response
+/// as truncated if the scan stops early.
+fn scan(
+    node: &Node,
+    from: u64,
+    mut history: History,
+) -> Result<wire::MessageHistoryResponse, Status> {
+    let started = Instant::now();
+    let end = node.raft.applied().position.map_or(0, |position| position.index + 1);
+    let mut response = wire::MessageHistoryResponse::default();
+    let mut next = from;
+    while next < end {
+        response.cut = response.read_entries >= ENTRIES_MAX
+            || response.read_bytes >= BYTES_MAX
+            || started.elapsed() >= SCAN_TIMEOUT
+            || history.is_full();
+        if response.cut {
+            break;
+        }
+        let frames =
+            node.raft.read_entries(next..end, CHUNK_BYTES).map_err(|error| data_loss(&error))?;
+        if frames.is_empty() {
+            // A snapshot installation or retention has removed the entries during the scan.
+            response.cut = true;
+            break;
+        }
+        for (frame, raw) in frames {
+            next = frame.index + 1;
+            response.read_entries += 1;
+            response.read_bytes += raw.len() as u64;
+            if frame.kind != FrameKind::Normal {
+                continue;
+            }
+            let (time_ms, commands) =
+                command::decode_entry_filtered(&frame.body, |kind| kind != SEND)
+                    .map_err(|error| data_loss(&error))?;
+            response.read_until_ms = response.read_until_ms.max(time_ms);
+            history.replay_entry(frame.index, time_ms, &commands);
+        }
+    }
+    response.events = history.into_events();
+    Ok(response)
+}
+
+fn data_loss(error: &dyn std::error::Error) -> Status {
+    Status::data_loss(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::node::test_util::occupy_blocking_thread;
+    use crate::node::test_util::single_node_fixture;
+    use crate::node::test_util::with_one_blocking_thread;
+
+    /// Otherwise cancelling and retrying a request would start ever more concurrent scans.
+    #[test]
+    fn cancelled_request_holds_its_permit_until_the_scan_ends() {
+        with_one_blocking_thread(async {
+            let (node, raft, _directory) = single_node_fixture().await;
+            node.wait_for_leadership().await;
+            let topic =
+                wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+            node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+            let busy = occupy_blocking_thread();
+            let request =
+                wire::MessageHistoryRequest { topic: "t".to_owned(), ..Default::default() };
+            assert!(history(&node, request).now_or_never().is_none());
+            assert_eq!(SCAN_PERMITS.available_permits(), 1);
+            busy.release().await;
+            raft.shutdown().await;
+        });
+    }
+}

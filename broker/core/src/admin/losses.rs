@@ -1,0 +1,57 @@
+//! Lists log entries that no replica has, and lets an admin accept their loss.
+
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::propose;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::command::Command;
+
+/// The maximum number of loss records in a response.
+const RECORDS_MAX: usize = 10_000;
+/// The maximum number of messages that one command removes. Bounds how long it blocks the applier.
+const REMOVED_MAX: u32 = 5_000;
+
+pub async fn list(
+    node: &Node,
+    _: wire::ListLossesRequest,
+) -> Result<wire::ListLossesResponse, Status> {
+    let unavailable = node.raft.unavailable_entries().await.into_iter();
+    let unavailable = unavailable
+        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end })
+        .collect();
+    let accepted = node.raft.query_state(|store| state::losses(store, 0, RECORDS_MAX)).await;
+    Ok(wire::ListLossesResponse {
+        unavailable,
+        accepted,
+        lost_messages: node.state.read().lost_messages,
+    })
+}
+
+pub async fn accept(
+    node: &Node,
+    request: wire::AcceptLossRequest,
+) -> Result<wire::ListLossesResponse, Status> {
+    let unavailable = node.raft.unavailable_entries().await;
+    let is_unavailable =
+        |range: &wire::IndexRange| unavailable.contains(&(range.first_index..range.next_index));
+    if let Some(range) = request.ranges.iter().find(|range| !is_unavailable(range)) {
+        return Err(Status::failed_precondition(format!(
+            "log entries from {} up to but excluding {} are not listed as unavailable, so a copy \
+             may exist; run `raftmq cluster losses` again",
+            range.first_index, range.next_index
+        )));
+    }
+    let ranges = unavailable
+        .into_iter()
+        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
+    let ranges = Vec::from_iter(ranges.filter(|range| request.ranges.contains(range)));
+    if !ranges.is_empty() {
+        tracing::warn!(?ranges, "an admin accepted the loss of log entries");
+        let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
+        while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
+    }
+    list(node, wire::ListLossesRequest {}).await
+}

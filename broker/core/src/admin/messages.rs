@@ -1,0 +1,145 @@
+//! Reads messages from queues without consuming them.
+
+use std::collections::VecDeque;
+
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::check_lost;
+use super::check_response_size;
+use super::lite;
+use super::read_if_present;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
+use crate::api_types;
+use crate::consume::QueuedMessage;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::IndexEntry;
+use raftmq_state::Queue;
+
+const PEEK_MAX: u32 = 100;
+
+pub async fn peek(
+    node: &Node,
+    request: wire::PeekMessagesRequest,
+) -> Result<wire::PeekMessagesResponse, Status> {
+    let (topic_id, queues) = {
+        let state = node.state.read();
+        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        (topic.record.id, lite::select_queues(topic, &request.lite_topic, request.queue_id)?)
+    };
+    run_blocking(node, move |node| read(node, topic_id, &queues, &request)).await
+}
+
+fn read(
+    node: &Node,
+    topic_id: u32,
+    queues: &[(u32, Queue)],
+    request: &wire::PeekMessagesRequest,
+) -> Result<wire::PeekMessagesResponse, Status> {
+    let count = validate_limit("count", request.count, 1, PEEK_MAX)? as usize;
+    let (mut messages, mut bytes, mut lost) = (Vec::new(), 0, 0);
+    for (queue_id, queue) in queues.iter().copied() {
+        let entries_from =
+            |offset, keep| read_index_entries(node, topic_id, queue_id, (offset, queue.max), keep);
+        let (mut next, mut remaining) = (request.offset, count);
+        loop {
+            let entries = match next {
+                Some(offset) => entries_from(offset.max(queue.min), Keep::First(remaining)),
+                None => last_entries(remaining, (queue.min, queue.max), |offset| {
+                    entries_from(offset, Keep::Last(remaining))
+                }),
+            };
+            next = next.and(entries.back().map(|(offset, _)| offset + 1));
+            for (offset, entry) in entries {
+                let Some(message) = read_if_present(node, &entry)? else {
+                    lost += 1;
+                    check_lost(lost)?;
+                    continue;
+                };
+                bytes += entry.length as usize;
+                check_response_size(bytes)?;
+                remaining -= 1;
+                let queued = QueuedMessage::new(message, queue_id, offset, &entry);
+                messages.push(api_types::queued(queued, &api_types::resource(&request.topic)));
+            }
+            // Keep scanning past lost messages until enough messages are found.
+            if next.is_none() || remaining == 0 {
+                break;
+            }
+        }
+    }
+    Ok(wire::PeekMessagesResponse { messages })
+}
+
+/// Selects the first or the last index entries of an offset range.
+#[derive(Clone, Copy)]
+enum Keep {
+    First(usize),
+    Last(usize),
+}
+
+fn read_index_entries(
+    node: &Node,
+    topic_id: u32,
+    queue_id: u32,
+    (from, to): (u64, u64),
+    keep: Keep,
+) -> VecDeque<(u64, IndexEntry)> {
+    let mut entries = VecDeque::new();
+    state::index_entries(node.raft.store(), topic_id, queue_id, from, to, |offset, entry| {
+        entries.push_back((offset, entry));
+        match keep {
+            Keep::First(count) => entries.len() < count,
+            Keep::Last(count) => {
+                if entries.len() > count {
+                    entries.pop_front();
+                }
+                true
+            }
+        }
+    });
+    entries
+}
+
+/// Returns the last `count` index entries of a queue. Offsets may have gaps, so the search window
+/// grows backwards until it has enough. `last_from` returns the last entries from an offset on.
+fn last_entries<T>(
+    count: usize,
+    (min, max): (u64, u64),
+    last_from: impl Fn(u64) -> VecDeque<T>,
+) -> VecDeque<T> {
+    let mut window = count as u64;
+    loop {
+        let from = max.saturating_sub(window).max(min);
+        let found = last_from(from);
+        if found.len() >= count || from == min {
+            return found;
+        }
+        window = window.saturating_mul(4);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_entries_are_found_across_offset_gaps() {
+        let stored = [1_u64, 2, 50, 99];
+        let last = |count: usize, min| {
+            last_entries(count, (min, 100), |from| {
+                let tail: VecDeque<u64> =
+                    stored.iter().copied().filter(|offset| *offset >= from).collect();
+                tail.iter().copied().skip(tail.len().saturating_sub(count)).collect()
+            })
+        };
+        assert_eq!(last(1, 0), [99]);
+        assert_eq!(last(3, 0), [2, 50, 99]);
+        assert_eq!(last(9, 0), stored);
+        assert_eq!(last(9, 2), [2, 50, 99]);
+        assert!(super::last_entries(3, (0, 0), |_| VecDeque::<u64>::new()).is_empty());
+    }
+}

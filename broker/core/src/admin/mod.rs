@@ -1,0 +1,152 @@
+//! Handlers for admin requests, with one module for each kind of resource.
+//!
+//! A handler takes the [`Node`] and a protobuf request, and returns a protobuf response or a gRPC
+//! [`Status`]. Most writes validate the request, propose commands on the leader and wait for them
+//! to be applied. Reads use the state of the local node. Long reads run on the blocking thread pool
+//! through [`reading`], and release the state lock between steps.
+//!
+//! `service::operator` authorizes each request and routes it to the right node before it calls a
+//! handler. `state::apply` defines the effect of each command.
+
+pub(crate) mod backups;
+pub(crate) mod cluster;
+pub(crate) mod dead_letters;
+pub(crate) mod drain;
+pub(crate) mod find;
+pub(crate) mod groups;
+pub(crate) mod history;
+pub(crate) mod lite;
+pub mod losses;
+pub(crate) mod messages;
+pub(crate) mod offsets;
+pub(crate) mod topics;
+pub(crate) mod transactions;
+pub(crate) mod users;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::commit_log::ReadError;
+use tonic::Status;
+
+use crate::log::Record;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::RequestError;
+use crate::tasks::metadata_sync::new_id;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::IndexEntry;
+use raftmq_state::command::Command;
+
+/// The maximum total size of the messages in one response.
+const MESSAGE_BYTES_MAX: usize = 60 << 20;
+/// The maximum number of lost messages that one request skips. Each may cost a disk access.
+const LOST_MAX: usize = 100_000;
+
+/// Proposes `command` on this node, which must be the leader, and waits for it to be applied.
+async fn propose(node: &Node, command: &Command) -> Result<CommandReply, Status> {
+    match node.proposer.propose(command).await.map_err(propose_error_status)? {
+        CommandReply::Rejected(rejection) => Err(apply_error_status(rejection)),
+        reply => Ok(reply),
+    }
+}
+
+/// Proposes a command that creates, updates or deletes a topic, consumer group or user. The change
+/// is versioned with the current time, and with a new ID for the resource that it may create.
+async fn propose_metadata_change(node: &Node, command: &Command) -> Result<CommandReply, Status> {
+    let version = wire::MetadataVersion { id: new_id(), ..Default::default() };
+    propose(node, &Command::Versioned(Box::new(command.clone()), version)).await
+}
+
+fn propose_error_status(error: ProposeError) -> Status {
+    let text = error.to_string();
+    match error {
+        ProposeError::NotLeader | ProposeError::Stopped(_) => Status::unavailable(text),
+        ProposeError::OutcomeUnknown => {
+            Status::unknown("leadership was lost during the request; check whether it took effect")
+        }
+        ProposeError::TooLarge { .. } => Status::invalid_argument(text),
+        ProposeError::UnsupportedFeatureLevel { .. } => Status::failed_precondition(text),
+    }
+}
+
+fn apply_error_status(error: ApplyError) -> Status {
+    let text = error.to_string();
+    match error {
+        ApplyError::TopicNotFound | ApplyError::GroupNotFound | ApplyError::UserNotFound(_) => {
+            Status::not_found(text)
+        }
+        ApplyError::UserChanged(_) => Status::aborted(text),
+        ApplyError::Exists(_) => Status::already_exists(text),
+        ApplyError::TooManyLiteTopics { .. }
+        | ApplyError::TooManyLiteSubscriptions { .. }
+        | ApplyError::TooManyUsers(_) => Status::resource_exhausted(text),
+        ApplyError::ReceiptExpired
+        | ApplyError::NotPending(_)
+        | ApplyError::TransactionNotFound(_)
+        | ApplyError::NotLite(_)
+        | ApplyError::LiteTopicGone
+        | ApplyError::TopicMoved
+        | ApplyError::TooManyFilters(_) => Status::failed_precondition(text),
+    }
+}
+
+/// Runs `work`, which may read the state store or the log, on the blocking thread pool.
+pub async fn run_blocking<T: Send + 'static>(
+    node: &Node,
+    work: impl FnOnce(&Node) -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    let result = node.spawn_blocking(work).await;
+    result.unwrap_or_else(|| Err(Status::internal("this node is shutting down")))
+}
+
+/// Reads a message. Returns `None` if retention has just deleted it or if its log entry is
+/// permanently lost, so that one missing message does not fail the whole request.
+fn read_if_present(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, Status> {
+    match node.read(entry) {
+        Ok(message) => Ok(Some(message)),
+        Err(ReadError::Absent { .. }) => Ok(None),
+        Err(error) => Err(Status::data_loss(error.to_string())),
+    }
+}
+
+/// Returns an error if `bytes`, which includes the next message, exceeds the response size limit.
+fn check_response_size(bytes: usize) -> Result<(), Status> {
+    if bytes <= MESSAGE_BYTES_MAX {
+        return Ok(());
+    }
+    let text = format!("response exceeds {MESSAGE_BYTES_MAX} bytes; request fewer messages");
+    Err(Status::resource_exhausted(text))
+}
+
+/// Returns an error if the request has skipped more than [`LOST_MAX`] lost messages.
+fn check_lost(lost: usize) -> Result<(), Status> {
+    if lost <= LOST_MAX {
+        return Ok(());
+    }
+    let text = format!("more than {LOST_MAX} messages in this range are lost; start later");
+    Err(Status::data_loss(text))
+}
+
+/// Returns the timestamp that a log entry would get if it were proposed now.
+fn log_time_ms(node: &Node) -> u64 {
+    let applied_ms = node.state.read().time_ms;
+    clock::not_before(applied_ms)
+}
+
+/// Validates the numeric request field `name` against `max`. A value of 0 selects `default`.
+pub fn validate_limit(name: &str, value: u32, default: u32, max: u32) -> Result<u32, Status> {
+    match value {
+        0 => Ok(default),
+        value if value <= max => Ok(value),
+        value => Err(Status::invalid_argument(format!("{name} {value} exceeds the maximum {max}"))),
+    }
+}
+
+pub fn topic_not_found(name: &str) -> Status {
+    Status::not_found(RequestError::TopicNotFound(name.to_owned()).to_string())
+}
+
+pub fn group_not_found(name: &str) -> Status {
+    Status::not_found(RequestError::GroupNotFound(name.to_owned()).to_string())
+}

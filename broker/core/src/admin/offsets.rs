@@ -1,0 +1,191 @@
+//! Resets the offsets of a consumer group, or previews the reset in a dry run.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::reset_offset_request::To;
+use raftmq_proto::raftmq::start::Kind;
+use tonic::Status;
+
+use super::group_not_found;
+use super::lite;
+use super::propose;
+use super::run_blocking;
+use super::topic_not_found;
+use crate::clients::notification::Notification;
+use crate::clients::notification::Recipient;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::Queue;
+use raftmq_state::QueueCursor;
+use raftmq_state::command::Command;
+
+/// A consumer group's position in one queue before the reset.
+struct Cursor {
+    queue_id: u32,
+    queue: Queue,
+    from_offset: u64,
+    inflight_count: u64,
+}
+
+pub async fn reset(
+    node: &Node,
+    request: wire::ResetOffsetRequest,
+) -> Result<wire::ResetOffsetResponse, Status> {
+    let Some(to) = request.to else {
+        return Err(Status::invalid_argument(
+            "no reset target; specify an offset, a time, or the beginning or end of the queue",
+        ));
+    };
+    let (group_id, topic_id, cursors) = current_cursors(node, &request)?;
+    let queues = run_blocking(node, move |node| {
+        cursors.into_iter().map(|cursor| resolve_target(node, topic_id, &cursor, &to)).collect()
+    });
+    let queues: Vec<wire::ResetQueue> = queues.await?;
+    if !request.dry_run {
+        let target = |queue: &wire::ResetQueue| wire::QueueOffset {
+            queue_id: queue.queue_id,
+            offset: queue.to_offset,
+        };
+        let targets = queues.iter().map(target).collect();
+        let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
+        // Discard offset commits buffered from pulls, which would be applied after the reset.
+        node.pull_commits.take((group_id, topic_id));
+        propose(node, &Command::SetOffsets(reset)).await?;
+        notify_members(node, &request, &queues).await;
+    }
+    Ok(wire::ResetOffsetResponse { queues })
+}
+
+/// Notifies remoting consumers of the reset. They track offsets locally and would otherwise commit
+/// the old ones again. They are notified even if no cursor moved, because they may have read ahead
+/// without committing.
+async fn notify_members(
+    node: &Node,
+    request: &wire::ResetOffsetRequest,
+    queues: &[wire::ResetQueue],
+) {
+    // An error means that leadership has changed. Still notify the members known to this node.
+    let _ = node.wait_for_client_lists().await;
+    // Pop consumers need no notification, because the broker tracks their position.
+    if !node.clients.uses_client_rebalance(&request.group) {
+        return;
+    }
+    let notification = &Notification::OffsetsReset {
+        group: request.group.clone(),
+        topic: request.topic.clone(),
+        offsets: queues.iter().map(|queue| (queue.queue_id, queue.to_offset)).collect(),
+    };
+    let members = node.clients.rebalancing_members(&request.group).into_iter();
+    let notifications = members.map(|client_id| async move {
+        node.notify(&Recipient::Client(client_id), notification).await;
+    });
+    futures::future::join_all(notifications).await;
+}
+
+/// Returns the consumer group ID, the topic ID and the cursors of the selected queues.
+fn current_cursors(
+    node: &Node,
+    request: &wire::ResetOffsetRequest,
+) -> Result<(u32, u32, Vec<Cursor>), Status> {
+    let state = node.state.read();
+    let group = state.group(&request.group).ok_or_else(|| group_not_found(&request.group))?;
+    // Reject a topic that has moved to another broker group: the messages left here would never be
+    // redelivered.
+    let topic = state.topic(&request.topic).filter(|topic| topic.is_local());
+    let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
+    let ids = (group.id, topic.record.id);
+    let consumer_state = state.consumer_states.get(&ids);
+    let cursor = |(queue_id, queue): (u32, Queue)| {
+        let existing = consumer_state.and_then(|existing| existing.cursor(queue_id));
+        Cursor {
+            queue_id,
+            queue,
+            // A group that never received from the topic has no cursor there yet.
+            from_offset: existing.map_or(queue.min, |existing| existing.next_offset),
+            inflight_count: existing.map_or(0, QueueCursor::unconsumed_count),
+        }
+    };
+    let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id)?;
+    Ok((ids.0, ids.1, queues.into_iter().map(cursor).collect()))
+}
+
+fn resolve_target(
+    node: &Node,
+    topic_id: u32,
+    cursor: &Cursor,
+    to: &To,
+) -> Result<wire::ResetQueue, Status> {
+    let Cursor { queue_id, queue, from_offset, inflight_count } = *cursor;
+    let to_offset = match to {
+        To::Offset(offset) => validate_offset(*offset, queue_id, queue)?,
+        To::Position(start) => match Kind::try_from(start.kind) {
+            Ok(Kind::First) => queue.min,
+            Ok(Kind::Last) => queue.max,
+            Ok(Kind::Timestamp) => {
+                state::offset_at(node.raft.store(), topic_id, queue_id, queue, start.timestamp_ms)
+            }
+            Err(_) => {
+                let text = format!("invalid position kind {}", start.kind);
+                return Err(Status::invalid_argument(text));
+            }
+        },
+    };
+    Ok(wire::ResetQueue { queue_id, from_offset, to_offset, inflight_count })
+}
+
+fn validate_offset(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
+    match (queue.min..=queue.max).contains(&offset) {
+        true => Ok(offset),
+        false => Err(Status::out_of_range(format!(
+            "offset {offset} is out of range: queue {queue_id} has offsets {} to {}; select one \
+             queue with --queue, or specify a time",
+            queue.min, queue.max
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn reset_is_rejected_after_the_topic_has_moved() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            queue_count: 1,
+            message_types: vec![wire::MessageType::Fifo.into()],
+            ..Default::default()
+        };
+        for command in [Command::CreateGroup(group), Command::CreateTopic(topic)] {
+            propose(&node, &command).await.unwrap();
+        }
+        let request = wire::ResetOffsetRequest {
+            group: "g".to_owned(),
+            topic: "t".to_owned(),
+            to: Some(To::Offset(0)),
+            dry_run: true,
+            ..Default::default()
+        };
+        reset(&node, request.clone()).await.unwrap();
+        let moved = wire::Drain { topic_id: 1, to_broker_group_id: 7, ..Default::default() };
+        propose(&node, &Command::Drain(moved)).await.unwrap();
+        let error = reset(&node, request).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::NotFound);
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn offset_must_be_within_the_queue_or_at_its_end() {
+        let queue = Queue { min: 3, max: 7, ..Queue::default() };
+        assert_eq!(validate_offset(3, 0, queue).unwrap(), 3);
+        assert_eq!(validate_offset(7, 0, queue).unwrap(), 7);
+        for offset in [2, 8] {
+            let status = validate_offset(offset, 5, queue).unwrap_err();
+            assert_eq!(status.code(), tonic::Code::OutOfRange);
+            assert!(status.message().contains("queue 5 has offsets 3 to 7"), "{status}");
+        }
+    }
+}

@@ -1,0 +1,435 @@
+//! Creates, updates, deletes, restores and describes topics.
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::route;
+use raftmq_proto::route::QUEUES_DEFAULT;
+use tonic::Code;
+use tonic::Status;
+
+use super::propose;
+use super::propose_metadata_change;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
+use crate::node::Node;
+use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
+use crate::peers::request_with_timeout;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::Topic;
+use raftmq_state::command::Command;
+
+const QUEUES_MAX: u32 = 1024;
+/// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.
+const LITE_TOPICS_MAX: u32 = 10_000_000;
+
+pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
+    names::validate_new_topic(&request.name)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let message_types = normalize_message_types(&request.message_types)?;
+    if request.compacted && message_types != [i32::from(MessageType::Normal)] {
+        let text = "a compacted topic accepts only NORMAL messages; remove the other types";
+        return Err(Status::invalid_argument(text));
+    }
+    check_retention(node, &message_types, request.compacted, request.retention_ms)?;
+    check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
+    check_name_available(node, &request.name).await?;
+    let is_ordered = route::is_ordered(&message_types, request.compacted);
+    let command = Command::CreateTopic(wire::CreateTopic {
+        queue_count: validate_limit(
+            "queue_count",
+            request.queue_count,
+            QUEUES_DEFAULT,
+            QUEUES_MAX,
+        )?,
+        message_types,
+        name: request.name,
+        retention_ms: request.retention_ms,
+        send_rate_max: request.send_rate_max,
+        compacted: request.compacted,
+        lite_topics_max: validate_limit(
+            "lite_topics_max",
+            request.lite_topics_max,
+            0,
+            LITE_TOPICS_MAX,
+        )?,
+        lite_expiration_ms: request.lite_expiration_ms,
+    });
+    match propose_metadata_change(node, &command).await? {
+        CommandReply::Topic(topic) => {
+            if is_ordered {
+                node.wait_for_topic_listed(&topic.name).await;
+            }
+            Ok(to_wire(&topic, 0))
+        }
+        other => panic!("unexpected reply to CreateTopic: {other:?}"),
+    }
+}
+
+/// Rejects a name that is in use by a FIFO or compacted topic in another broker group.
+async fn check_name_available(node: &Node, topic: &str) -> Result<(), Status> {
+    let request =
+        wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
+    if let Some(other) = node.other_broker_groups(request).await.unwrap_or_default().first() {
+        let leader = match other.leader_peer_address.is_empty() {
+            true => ", which has no leader; start its nodes",
+            false => "",
+        };
+        let broker_group = &other.name;
+        let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
+        return Err(Status::already_exists(text));
+    }
+    Box::pin(delete_stale_moved_topic(node, topic)).await
+}
+
+/// Deletes the local record of a topic that moved to another broker group and no longer exists
+/// there. The local group may have been down during the deletion.
+async fn delete_stale_moved_topic(node: &Node, name: &str) -> Result<(), Status> {
+    let moved_to = node.state.read().topic(name).map_or(0, |topic| topic.moved_to);
+    if moved_to == 0 {
+        return Ok(());
+    }
+    let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
+    let other = others.iter().find(|other| other.group_id == moved_to);
+    let Some(leader) = other.and_then(|other| node.peers.leader_channel(other)) else {
+        return Ok(());
+    };
+    let name = name.to_owned();
+    let describe = wire::DescribeTopicRequest { name: name.clone(), this_node: false };
+    let described = AdminClient::new(leader)
+        .describe_topic(request_with_timeout(NAME_SERVER_TIMEOUT, describe))
+        .await;
+    if described.is_err_and(|error| error.code() == Code::NotFound) {
+        propose(node, &Command::DeleteTopic(wire::DeleteTopic { name })).await?;
+    }
+    Ok(())
+}
+
+pub async fn update(node: &Node, request: wire::UpdateTopicRequest) -> Result<wire::Topic, Status> {
+    let name = request.name.clone();
+    refine_not_found(node, &name, update_local(node, request).await).await
+}
+
+async fn update_local(
+    node: &Node,
+    request: wire::UpdateTopicRequest,
+) -> Result<wire::Topic, Status> {
+    let update = wire::UpdateTopic {
+        name: request.name,
+        send_rate_max: request.send_rate_max,
+        queue_count: request.queue_count,
+        retention_ms: request.retention_ms,
+        lite_topics_max: request.lite_topics_max,
+        lite_expiration_ms: request.lite_expiration_ms,
+    };
+    check_not_moved(node, &update.name)?;
+    let topic = node.state.read().topic(&update.name).map(|topic| topic.record.clone());
+    let topic = topic.ok_or_else(|| topic_not_found(&update.name))?;
+    let retention_ms = update.retention_ms.unwrap_or(0);
+    check_retention(node, &topic.message_types, topic.compacted, retention_ms)?;
+    let has_lite_limits = update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some();
+    check_lite(&topic.message_types, has_lite_limits)?;
+    validate_limit("lite_topics_max", update.lite_topics_max.unwrap_or(0), 0, LITE_TOPICS_MAX)?;
+    let queue_count = update.queue_count;
+    if let Some(count) = queue_count {
+        check_queue_count(&topic, count)?;
+        // In an ordered topic, new queues stay empty unless a split assigns message groups to them.
+        if route::is_ordered(&topic.message_types, topic.compacted) {
+            split_queues(node, &topic, count).await?;
+        }
+    }
+    let command = Command::UpdateTopic(update);
+    loop {
+        match propose_metadata_change(node, &command).await? {
+            // One command adds a limited number of queues, so repeat it until all exist.
+            CommandReply::Topic(topic)
+                if queue_count.is_some_and(|count| topic.queue_count < count) => {}
+            CommandReply::Topic(topic) => {
+                let state = node.state.read();
+                let count = state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len());
+                return Ok(to_wire(&topic, count));
+            }
+            other => panic!("unexpected reply to UpdateTopic: {other:?}"),
+        }
+    }
+}
+
+async fn split_queues(
+    node: &Node,
+    topic: &wire::TopicRecord,
+    queue_count: u32,
+) -> Result<(), Status> {
+    let command = Command::SplitQueues(wire::SplitQueues { topic_id: topic.id, queue_count });
+    let mut count = topic.queue_count;
+    // One command adds a limited number of queues.
+    while count < queue_count {
+        count = match propose(node, &command).await? {
+            CommandReply::Topic(topic) => topic.queue_count,
+            other => panic!("unexpected reply to SplitQueues: {other:?}"),
+        };
+    }
+    Ok(())
+}
+
+/// Validates a per-topic retention time. A value of 0 selects the broker's retention time.
+fn check_retention(
+    node: &Node,
+    message_types: &[i32],
+    compacted: bool,
+    retention_ms: u64,
+) -> Result<(), Status> {
+    let broker_retention = node.config.retention;
+    if !broker_retention.is_zero() && retention_ms > broker_retention.as_millis() as u64 {
+        let text = format!(
+            "topic retention must not exceed the broker's retention of {broker_retention:?}"
+        );
+        return Err(Status::invalid_argument(text));
+    }
+    if retention_ms > 0 && message_types.contains(&MessageType::Lite.into()) {
+        let text =
+            "a LITE topic cannot have its own retention; set an expiration for idle lite topics";
+        return Err(Status::invalid_argument(text));
+    }
+    if retention_ms > 0 && compacted {
+        let text = "a compacted topic cannot have a retention; it keeps messages until replaced";
+        return Err(Status::invalid_argument(text));
+    }
+    Ok(())
+}
+
+/// Rejects lite topic limits on a topic that is not of type LITE.
+fn check_lite(message_types: &[i32], has_lite_limits: bool) -> Result<(), Status> {
+    match has_lite_limits && !message_types.contains(&MessageType::Lite.into()) {
+        true => Err(Status::invalid_argument("only a topic of type LITE has lite topics")),
+        false => Ok(()),
+    }
+}
+
+/// Rejects a queue count that the topic cannot change to.
+fn check_queue_count(topic: &wire::TopicRecord, count: u32) -> Result<(), Status> {
+    let wire::TopicRecord { name, queue_count, .. } = topic;
+    if count == *queue_count {
+        return Ok(());
+    }
+    validate_limit("queue_count", count, QUEUES_DEFAULT, QUEUES_MAX)?;
+    let reject = |reason: &str| Err(Status::failed_precondition(format!("topic {name} {reason}")));
+    if count < *queue_count {
+        return reject(&format!("has {queue_count} queues; the queue count cannot be reduced"));
+    }
+    if names::group_of_topic(name).is_some() {
+        return reject("is a retry or dead-letter topic, which always has one queue");
+    }
+    if topic.message_types == [i32::from(MessageType::Lite)] {
+        return reject("is of type LITE, which has one queue per lite topic");
+    }
+    Ok(())
+}
+
+/// Validates, sorts and deduplicates the message types of a topic; the default is NORMAL. Unknown
+/// types are rejected, so that the state never contains a type that clients do not support.
+fn normalize_message_types(requested: &[i32]) -> Result<Vec<i32>, Status> {
+    let mut types = Vec::with_capacity(requested.len());
+    for number in requested {
+        match MessageType::try_from(*number) {
+            Ok(MessageType::Unspecified) | Err(_) => {
+                let text = format!("invalid message type {number}");
+                return Err(Status::invalid_argument(text));
+            }
+            Ok(kind) => types.push(kind),
+        }
+    }
+    if types.is_empty() {
+        types.push(MessageType::Normal);
+    }
+    types.sort_unstable();
+    types.dedup();
+    let exclusive = [MessageType::Priority, MessageType::Lite];
+    if types.len() > 1 && exclusive.iter().any(|kind| types.contains(kind)) {
+        let text = "PRIORITY and LITE cannot be combined with other message types; only NORMAL, \
+                    FIFO, DELAY and TRANSACTION can be mixed";
+        return Err(Status::invalid_argument(text));
+    }
+    Ok(types.into_iter().map(i32::from).collect())
+}
+
+pub async fn delete(
+    node: &Node,
+    request: wire::DeleteTopicRequest,
+) -> Result<wire::DeleteTopicResponse, Status> {
+    let deleted = match check_not_moved(node, &request.name) {
+        Ok(()) => {
+            let delete = wire::DeleteTopic { name: request.name.clone() };
+            propose_metadata_change(node, &Command::DeleteTopic(delete)).await
+        }
+        Err(moved) => Err(moved),
+    };
+    refine_not_found(node, &request.name, deleted).await?;
+    Ok(wire::DeleteTopicResponse {})
+}
+
+pub(crate) async fn undelete(
+    node: &Node,
+    request: wire::UndeleteTopicRequest,
+) -> Result<wire::Topic, Status> {
+    let wire::UndeleteTopicRequest { name, deleted_name } = request;
+    names::validate_new_topic(&name)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let deleted_name = if deleted_name.is_empty() { name.clone() } else { deleted_name };
+    let deleted = node.state.read().last_deleted(|topic| topic.name == deleted_name);
+    let Some(deleted) = deleted else {
+        let hours = state::DELETED_TOPIC_TTL_MS / 3_600_000;
+        return Err(Status::not_found(format!(
+            "no topic {deleted_name} was deleted within the last {hours} hours; check the name, or \
+             restore a backup"
+        )));
+    };
+    check_name_available(node, &name).await?;
+    let is_taken = node.state.read().topic(&name).is_some();
+    if is_taken {
+        return Err(Status::already_exists(format!(
+            "topic {name} already exists; restore the deleted topic under another name with \
+             `raftmq topic undelete {} --as NAME`",
+            names::shell_quote(&deleted_name)
+        )));
+    }
+    let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
+    // A topic created since the deletion may have inherited the UID. Reusing it would make other
+    // broker groups treat the restore as a rename of that topic.
+    let is_in_use = !node
+        .state
+        .filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()))
+        .is_empty();
+    let id = if is_in_use { crate::tasks::metadata_sync::new_id() } else { deleted.uid };
+    let version = wire::MetadataVersion { id, ..Default::default() };
+    match propose(node, &Command::Versioned(Box::new(undelete), version)).await? {
+        CommandReply::Topic(topic) => {
+            if route::is_ordered(&topic.message_types, topic.compacted) {
+                node.wait_for_topic_listed(&topic.name).await;
+            }
+            let state = node.state.read();
+            Ok(to_wire(&topic, state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len())))
+        }
+        other => panic!("unexpected reply to UndeleteTopic: {other:?}"),
+    }
+}
+
+/// Turns `NotFound` into `Unavailable` if the topic is in another broker group that has no leader.
+async fn refine_not_found<T>(
+    node: &Node,
+    name: &str,
+    result: Result<T, Status>,
+) -> Result<T, Status> {
+    if !result.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
+        return result;
+    }
+    let request = wire::ListClusterRequest { ordered_topic: name.to_owned(), ..Default::default() };
+    let others = node.other_broker_groups(request).await.unwrap_or_default();
+    match others.iter().find(|other| other.leader_peer_address.is_empty()) {
+        Some(other) => {
+            let text =
+                format!("topic {name} is in broker group {}, which has no leader", other.name);
+            Err(Status::unavailable(text))
+        }
+        None => result,
+    }
+}
+
+/// Rejects a topic that has moved to another broker group. Only that group can modify it.
+fn check_not_moved(node: &Node, name: &str) -> Result<(), Status> {
+    match node.state.read().topic(name).is_some_and(|topic| !topic.is_local()) {
+        true => Err(topic_not_found(name)),
+        false => Ok(()),
+    }
+}
+
+pub async fn list(
+    node: &Node,
+    _: wire::ListTopicsRequest,
+) -> Result<wire::ListTopicsResponse, Status> {
+    run_blocking(node, |node| {
+        let mut topics =
+            node.state.filter_map_topics(|topic| topic.is_local().then(|| topic_to_wire(topic)));
+        topics.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(wire::ListTopicsResponse { topics })
+    })
+    .await
+}
+
+pub async fn describe(
+    node: &Node,
+    request: wire::DescribeTopicRequest,
+) -> Result<wire::DescribeTopicResponse, Status> {
+    let name = request.name.as_str();
+    check_not_moved(node, name)?;
+    let groups = node.consumer_groups(name);
+    let state = node.state.read();
+    let topic = state.topic(name).ok_or_else(|| topic_not_found(name))?;
+    let queues = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueRange {
+        queue_id,
+        min_offset: queue.min,
+        max_offset: queue.max,
+        message_count: queue.compacted.map(|newest| newest.count),
+    });
+    Ok(wire::DescribeTopicResponse {
+        topic: Some(topic_to_wire(topic)),
+        queues: queues.collect(),
+        groups: groups.into_iter().collect(),
+        refused: node.disk_budget.send_block_reason().unwrap_or_default(),
+    })
+}
+
+fn topic_to_wire(topic: &Topic) -> wire::Topic {
+    to_wire(&topic.record, topic.lite.len())
+}
+
+fn to_wire(topic: &wire::TopicRecord, lite_topic_count: usize) -> wire::Topic {
+    let lite = topic.message_types.contains(&MessageType::Lite.into());
+    let lite_topics_max = if lite { state::lite_topics_max(topic) } else { 0 };
+    wire::Topic {
+        lite_topic_count: lite_topic_count as u64,
+        lite_topics_max,
+        lite_expiration_ms: topic.lite_expiration_ms,
+        name: topic.name.clone(),
+        queue_count: topic.queue_count,
+        message_types: topic.message_types.clone(),
+        created_ms: topic.created_ms,
+        retention_ms: topic.retention_ms,
+        send_rate_max: topic.send_rate_max,
+        compacted: topic.compacted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use MessageType::*;
+
+    use super::*;
+
+    fn normalized(types: &[MessageType]) -> Result<Vec<i32>, tonic::Code> {
+        let types: Vec<i32> = types.iter().copied().map(i32::from).collect();
+        normalize_message_types(&types).map_err(|status| status.code())
+    }
+
+    fn numbers(types: &[MessageType]) -> Result<Vec<i32>, tonic::Code> {
+        Ok(types.iter().copied().map(i32::from).collect())
+    }
+
+    #[test]
+    fn message_types_default_to_normal_and_are_sorted() {
+        assert_eq!(normalized(&[]), numbers(&[Normal]));
+        assert_eq!(normalized(&[Delay, Normal, Delay]), numbers(&[Normal, Delay]));
+        assert_eq!(normalized(&[Priority, Priority]), numbers(&[Priority]));
+    }
+
+    #[test]
+    fn invalid_message_type_combinations_are_rejected() {
+        assert_eq!(normalized(&[Normal, Priority]), Err(tonic::Code::InvalidArgument));
+        assert_eq!(normalized(&[Unspecified]), Err(tonic::Code::InvalidArgument));
+        assert_eq!(normalized(&[Normal, Lite]), Err(tonic::Code::InvalidArgument));
+        assert_eq!(normalized(&[Lite]), numbers(&[Lite]));
+        assert!(normalize_message_types(&[77]).is_err());
+    }
+}

@@ -1,0 +1,93 @@
+//! Lists pending transactions: half messages that are neither committed nor rolled back.
+
+use std::collections::BTreeMap;
+
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::log_time_ms;
+use super::run_blocking;
+use super::topic_not_found;
+use super::validate_limit;
+use crate::node::Node;
+use raftmq_state as state;
+
+const COUNT_DEFAULT: u32 = 100;
+const COUNT_MAX: u32 = 1000;
+
+/// Half messages, ordered by (store time, topic ID, transaction ID).
+type HalfMessages = BTreeMap<(u64, u32, Vec<u8>), wire::HalfMessageRecord>;
+
+pub async fn list(
+    node: &Node,
+    request: wire::ListTransactionsRequest,
+) -> Result<wire::ListTransactionsResponse, Status> {
+    let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
+    let topic_id = match request.topic.as_str() {
+        "" => None,
+        name => {
+            let state = node.state.read();
+            Some(state.topic(name).ok_or_else(|| topic_not_found(name))?.record.id)
+        }
+    };
+    let now_ms = log_time_ms(node);
+    run_blocking(node, move |node| {
+        let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
+        let to_wire = |(key, half): (&(u64, u32, Vec<u8>), &wire::HalfMessageRecord)| {
+            transaction(node, now_ms, key, half)
+        };
+        let transactions = oldest.iter().map(to_wire).collect();
+        Ok(wire::ListTransactionsResponse { transactions, total_count })
+    })
+    .await
+}
+
+/// Returns the `count` oldest half messages and the total number of half messages.
+fn oldest_half_messages(node: &Node, topic_id: Option<u32>, count: usize) -> (HalfMessages, u64) {
+    let mut total_count = 0;
+    let mut oldest = HalfMessages::new();
+    state::half_messages(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
+        // A deleted topic keeps its half messages, in case it is restored.
+        if !node.state.read().topics.contains_key(&topic_id) {
+            return true;
+        }
+        total_count += 1;
+        oldest.insert((half.stored_ms, topic_id, transaction_id.to_vec()), half);
+        if oldest.len() > count {
+            oldest.pop_last();
+        }
+        true
+    });
+    (oldest, total_count)
+}
+
+fn transaction(
+    node: &Node,
+    now_ms: u64,
+    (stored_ms, topic_id, transaction_id): &(u64, u32, Vec<u8>),
+    half: &wire::HalfMessageRecord,
+) -> wire::Transaction {
+    let topic = node.state.read().topics.get(topic_id).map(|topic| topic.record.name.clone());
+    wire::Transaction {
+        topic: topic.unwrap_or_default(),
+        transaction_id: String::from_utf8_lossy(transaction_id).into_owned(),
+        stored_ms: *stored_ms,
+        pending_ms: now_ms.saturating_sub(*stored_ms),
+        checks: half.checks,
+        next_check_ms: half.timer.map_or(0, |timer| timer.due_ms),
+        born_host: born_host(node, half).unwrap_or_default(),
+    }
+}
+
+/// Returns the address of the half message's producer. Returns `None` if the transaction has just
+/// ended or the message is unreadable, so that the other transactions are still listed.
+fn born_host(node: &Node, half: &wire::HalfMessageRecord) -> Option<String> {
+    let (_, entry) = state::timer(node.raft.store(), half.timer.as_ref()?)?;
+    match node.read(&entry) {
+        Ok(message) => Some(message.into_message().born_host),
+        Err(error) => {
+            tracing::error!(%error, "failed to read a half message");
+            None
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Manages users and their access policies.
+
+use std::sync::Arc;
+
+use raftmq_proto::limits::POLICIES_MAX;
+use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
+use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use tonic::Status;
+
+use super::propose_metadata_change;
+use crate::node::Node;
+use raftmq_state::ApplyError;
+use raftmq_state::acl::AccessControl;
+use raftmq_state::acl::validate_policy;
+use raftmq_state::acl::validate_resource;
+use raftmq_state::command::Command;
+
+pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wire::User, Status> {
+    names::validate_user(&request.name)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    check_secret(request.secret.as_ref())?;
+    if !request.is_super && !current_acl(node).has_super_user() {
+        let text = "the first user must be a super user, so that it can create other users; add \
+                    --super (mqadmin: -t Super)";
+        return Err(Status::failed_precondition(text));
+    }
+    let user = wire::UserRecord {
+        name: request.name,
+        secret: request.secret,
+        is_super: request.is_super,
+        disabled: request.disabled,
+        ..Default::default()
+    };
+    put(node, user).await
+}
+
+pub async fn update(node: &Node, request: wire::UpdateUserRequest) -> Result<wire::User, Status> {
+    let mut user = find_user(node, &request.name)?;
+    if request.secret.is_some() {
+        check_secret(request.secret.as_ref())?;
+        user.secret = request.secret;
+    }
+    user.is_super = request.is_super.unwrap_or(user.is_super);
+    user.disabled = request.disabled.unwrap_or(user.disabled);
+    if user.disabled || !user.is_super {
+        check_not_last_super_user(node, &user.name)?;
+    }
+    put(node, user).await
+}
+
+pub async fn delete(
+    node: &Node,
+    request: wire::DeleteUserRequest,
+) -> Result<wire::DeleteUserResponse, Status> {
+    // The configured initial user may be deleted, because the leader recreates it immediately if no
+    // super user is left.
+    if node.config.first_user.as_ref().is_none_or(|first| first.access_key != request.name) {
+        check_not_last_super_user(node, &request.name)?;
+    }
+    propose_metadata_change(node, &Command::DeleteUser(wire::DeleteUser { name: request.name }))
+        .await?;
+    Ok(wire::DeleteUserResponse {})
+}
+
+pub async fn list(
+    node: &Node,
+    _: wire::ListUsersRequest,
+) -> Result<wire::ListUsersResponse, Status> {
+    Ok(wire::ListUsersResponse {
+        users: current_acl(node).users().map(|user| to_wire(user)).collect(),
+    })
+}
+
+pub async fn update_policies(
+    node: &Node,
+    request: wire::UpdatePoliciesRequest,
+) -> Result<wire::User, Status> {
+    let mut user = find_user(node, &request.user)?;
+    for resource in &request.removed {
+        let resource = validate_resource(resource).map_err(Status::invalid_argument)?;
+        let count = user.policies.len();
+        user.policies.retain(|policy| policy.resource != resource);
+        // A request that also adds policies may remove policies that do not exist.
+        if request.added.is_empty() && user.policies.len() == count {
+            let text = format!("user {} has no policy for {resource}", user.name);
+            return Err(Status::not_found(text));
+        }
+    }
+    for policy in request.added {
+        let new = validate_policy(policy).map_err(Status::invalid_argument)?;
+        user.policies
+            .retain(|existing| (&existing.resource, existing.deny) != (&new.resource, new.deny));
+        user.policies.push(new);
+    }
+    if user.policies.len() > POLICIES_MAX {
+        let text =
+            format!("a user can have at most {POLICIES_MAX} policies; match names by prefix");
+        return Err(Status::resource_exhausted(text));
+    }
+    put(node, user).await
+}
+
+/// Returns the access control list from the state, which includes all applied changes. `node.rules`
+/// may lag behind briefly.
+fn current_acl(node: &Node) -> Arc<AccessControl> {
+    node.state.read().acl.clone()
+}
+
+/// Rejects the removal of the last super user. Without one, any process on a broker's host could
+/// create a super user.
+fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
+    let rules = current_acl(node);
+    let mut super_users = rules.users().filter(|user| user.is_super && !user.disabled);
+    let is_first = super_users.next().is_some_and(|user| user.name == name);
+    if node.config.require_auth && is_first && super_users.next().is_none() {
+        return Err(Status::failed_precondition(format!(
+            "{name} is the last super user; create another first, or change only the secret key"
+        )));
+    }
+    Ok(())
+}
+
+fn find_user(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
+    let user = current_acl(node).user(name).map(|user| (**user).clone());
+    user.ok_or_else(|| super::apply_error_status(ApplyError::UserNotFound(name.to_owned())))
+}
+
+/// Writes a user record. Fails if the user has been modified since `user.revision`.
+async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
+    let response = to_wire(&user);
+    let replaces = user.revision;
+    propose_metadata_change(node, &Command::PutUser(wire::PutUser { user: Some(user), replaces }))
+        .await?;
+    Ok(response)
+}
+
+/// Converts a user record for a response, omitting the secret key.
+fn to_wire(user: &wire::UserRecord) -> wire::User {
+    wire::User {
+        name: user.name.clone(),
+        is_super: user.is_super,
+        disabled: user.disabled,
+        policies: user.policies.clone(),
+    }
+}
+
+fn check_secret(secret: Option<&wire::Secret>) -> Result<(), Status> {
+    let bytes = secret.map_or(0, |secret| secret.key.len());
+    match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&bytes) {
+        true => Ok(()),
+        false => Err(Status::invalid_argument(format!(
+            "the secret key has {bytes} bytes; it must have {SECRET_KEY_BYTES_MIN} to \
+             {SECRET_KEY_BYTES_MAX}"
+        ))),
+    }
+}

@@ -1,0 +1,330 @@
+//! Admission control based on the free disk space of the broker group.
+//!
+//! A full disk is not fatal: the leader rejects sends early and keeps serving other requests. Each
+//! disk has a reserve of free space. When the leader's disk, or the disk of a follower that the
+//! quorum needs, reaches its reserve:
+//!
+//! 1. If other nodes have free space, the leader first transfers leadership. Sends may use half of
+//!    the reserve during the transfer.
+//! 2. Otherwise the leader rejects sends.
+//! 3. Once half of the reserve is used, the leader also stops deliveries, because each delivery
+//!    writes a record of its owner.
+//!
+//! The other half stays available for acknowledgements, elections, deletion of topics and groups,
+//! retention, and a flush and a compaction of the state store.
+//!
+//! Invariant: between two disk checks, no more is stored than was free at the earlier check.
+//!
+//! `background::disk` checks the disks, and `background::retention` frees space.
+
+use std::fmt;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering;
+
+use raftmq_env::sync::RwLock;
+use raftmq_proto::raftmq as wire;
+
+use crate::error::RequestError;
+
+/// The disk overhead of a message beyond its record: an index entry and its share of a log entry.
+const OVERHEAD_BYTES: usize = 200;
+
+/// Returns the reserve for a disk of `total_bytes`: a tenth of the disk, clamped to the range that
+/// compacting a large state store needs. A small disk has a small state store and reserves at most
+/// a quarter.
+pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
+    (total_bytes / 10).clamp(512 << 20, 2 << 30).min(total_bytes / 4)
+}
+
+/// The disk usage of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    pub node_id: u64,
+    directory: String,
+    free_bytes: u64,
+    total_bytes: u64,
+}
+
+impl DiskUsage {
+    pub(crate) fn from_status(status: wire::NodeStatusResponse) -> Self {
+        Self {
+            node_id: status.node_id,
+            directory: status.data_dir,
+            free_bytes: status.disk_free_bytes,
+            total_bytes: status.disk_total_bytes,
+        }
+    }
+
+    pub(crate) fn reserve_bytes(&self) -> i64 {
+        reserve_bytes(self.total_bytes) as i64
+    }
+
+    /// Returns the free space above the reserve, which is negative once the reserve is in use.
+    pub(crate) fn spare_bytes(&self) -> i64 {
+        // The node failed to read its disk size, so no limit applies.
+        if self.total_bytes == 0 {
+            return i64::MAX;
+        }
+        self.free_bytes as i64 - self.reserve_bytes()
+    }
+}
+
+impl fmt::Display for DiskUsage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mib = |bytes: u64| bytes >> 20;
+        let reserve = reserve_bytes(self.total_bytes);
+        write!(
+            f,
+            "the disk of node {} ({}) is nearly full: {} of {} MiB are free, and the last {} MiB \
+             are reserved for consumers and cleanup; sends resume when {} MiB are free, so let \
+             consumers catch up, delete topics, or enlarge the disk",
+            self.node_id,
+            self.directory,
+            mib(self.free_bytes),
+            mib(self.total_bytes),
+            mib(reserve),
+            mib(reserve + reserve / 4),
+        )
+    }
+}
+
+/// The number of bytes that the leader may still write to the disks of its broker group.
+pub struct DiskBudget {
+    /// The bytes that sends may use until the next disk check. Sends are rejected unless this is
+    /// positive.
+    spare_bytes: AtomicI64,
+    /// The cumulative size of all admitted messages.
+    admitted_bytes: AtomicI64,
+    /// The cumulative size of the admitted messages whose writes have finished. A disk check
+    /// reflects all writes that finished before it began, and possibly later ones.
+    written_bytes: AtomicI64,
+    /// The disk with the least spare space.
+    fullest_disk: RwLock<DiskUsage>,
+    /// Whether the start of send rejection has been logged.
+    is_logged: AtomicBool,
+}
+
+impl Default for DiskBudget {
+    fn default() -> Self {
+        Self {
+            spare_bytes: AtomicI64::new(i64::MAX),
+            admitted_bytes: AtomicI64::new(0),
+            written_bytes: AtomicI64::new(0),
+            fullest_disk: RwLock::default(),
+            is_logged: AtomicBool::new(false),
+        }
+    }
+}
+
+/// A disk space reservation for messages that are being written.
+pub struct DiskReservation<'a> {
+    budget: &'a DiskBudget,
+    bytes: i64,
+}
+
+impl Drop for DiskReservation<'_> {
+    fn drop(&mut self) {
+        self.budget.written_bytes.fetch_add(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl DiskBudget {
+    /// Reserves space for records of the given sizes. Drop the reservation when the write finishes.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::DiskFull`] if the budget is exhausted.
+    pub fn reserve(&self, record_bytes: &[usize]) -> Result<DiskReservation<'_>, RequestError> {
+        let bytes = record_bytes.iter().map(|bytes| (bytes + OVERHEAD_BYTES) as i64).sum();
+        if let Some(reason) = self.send_block_reason() {
+            return Err(disk_full_error(reason));
+        }
+        self.spare_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.admitted_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(DiskReservation { budget: self, bytes })
+    }
+
+    /// Checks that enough disk space remains to deliver messages.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::DiskFull`] if more than half of a disk's reserve is used.
+    pub(crate) fn check_delivery(&self) -> Result<(), RequestError> {
+        self.delivery_block_reason().map_or(Ok(()), |reason| Err(disk_full_error(reason)))
+    }
+
+    /// Returns the reason why sends are rejected, or `None` if they are accepted.
+    pub(crate) fn send_block_reason(&self) -> Option<String> {
+        let is_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;
+        is_exhausted.then(|| self.fullest_disk.read().to_string())
+    }
+
+    /// Returns the reason why deliveries are suspended, or `None` if they are allowed.
+    pub(crate) fn delivery_block_reason(&self) -> Option<String> {
+        if self.spare_bytes.load(Ordering::Relaxed) > 0 {
+            return None;
+        }
+        let disk = self.fullest_disk.read();
+        (disk.spare_bytes() < -disk.reserve_bytes() / 2).then(|| disk.to_string())
+    }
+
+    /// Returns the number of bytes that the fullest disk must free to have twice its reserve
+    /// available.
+    pub(crate) fn shortfall_bytes(&self) -> u64 {
+        let disk = self.fullest_disk.read();
+        u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
+    }
+
+    /// Returns the number of bytes that may be relocated before the originals are deleted, or zero
+    /// if less than a quarter of the reserve is left.
+    pub(crate) fn relocation_bytes_max(&self) -> u64 {
+        let disk = self.fullest_disk.read();
+        match disk.total_bytes {
+            0 => u64::MAX,
+            total if disk.free_bytes < reserve_bytes(total) / 4 => 0,
+            _ => disk.free_bytes / 4,
+        }
+    }
+
+    /// Returns the cumulative size of finished writes. Read this before starting a disk check.
+    pub(crate) fn written_bytes(&self) -> i64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the spare space of `disk`, minus the writes that the disk check may have missed.
+    fn remaining_bytes(&self, disk: &DiskUsage, written_bytes: i64) -> i64 {
+        disk.spare_bytes()
+            .saturating_sub(self.admitted_bytes.load(Ordering::Relaxed) - written_bytes)
+    }
+
+    /// Lets sends use half of the reserve during a leadership transfer. Returns `false` if that
+    /// half is used up or sends are already being rejected.
+    pub(crate) fn borrow_reserve(&self, fullest_disk: &DiskUsage, written_bytes: i64) -> bool {
+        let remaining = self.remaining_bytes(fullest_disk, written_bytes);
+        let spare = remaining.saturating_add(fullest_disk.reserve_bytes() / 2);
+        let is_granted = spare > 0 && !self.is_logged.load(Ordering::Relaxed);
+        if is_granted {
+            self.spare_bytes.store(spare, Ordering::Relaxed);
+        }
+        is_granted
+    }
+
+    /// Updates the budget from a disk check. The caller must read [`Self::written_bytes`] before the
+    /// check begins.
+    pub fn update(&self, fullest_disk: DiskUsage, written_bytes: i64) {
+        let was_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;
+        let mut spare = self.remaining_bytes(&fullest_disk, written_bytes);
+        if was_exhausted && spare < fullest_disk.reserve_bytes() / 4 {
+            // Hysteresis prevents flapping between accepting and rejecting sends.
+            spare = spare.min(0);
+        }
+        match (self.is_logged.swap(spare <= 0, Ordering::Relaxed), spare <= 0) {
+            (false, true) => tracing::error!(
+                node_id = fullest_disk.node_id,
+                directory = %fullest_disk.directory,
+                free_bytes = fullest_disk.free_bytes,
+                total_bytes = fullest_disk.total_bytes,
+                reserve_bytes = fullest_disk.reserve_bytes(),
+                "disk is nearly full; rejecting sends until consumers catch up, topics are \
+                 deleted or the disk is enlarged"
+            ),
+            (true, false) => tracing::info!("disk space recovered; accepting sends again"),
+            _ => (),
+        }
+        *self.fullest_disk.write() = fullest_disk;
+        self.spare_bytes.store(spare, Ordering::Relaxed);
+    }
+}
+
+fn disk_full_error(reason: String) -> RequestError {
+    metrics::counter!("raftmq_requests_refused_total", "cause" => "disk_full").increment(1);
+    RequestError::DiskFull(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn disk(node_id: u64, free_bytes: u64) -> DiskUsage {
+        let directory = "/data".to_owned();
+        DiskUsage { node_id, directory, free_bytes, total_bytes: 10 * GIB }
+    }
+
+    #[test]
+    fn reserve_scales_with_disk_size() {
+        assert_eq!(reserve_bytes(20 << 20), 5 << 20);
+        assert_eq!(reserve_bytes(10 * GIB), GIB);
+        assert_eq!(reserve_bytes(1000 * GIB), 2 * GIB);
+    }
+
+    #[test]
+    fn sends_are_rejected_at_the_reserve_and_resume_above_it() {
+        let budget = DiskBudget::default();
+        budget.update(disk(1, GIB + 1000), 0);
+        let reservation = budget.reserve(&[900]).unwrap();
+        let error = budget.reserve(&[1]).err().unwrap();
+        assert!(matches!(error, RequestError::DiskFull(_)));
+        for part in ["node 1 (/data)", "1024 of 10240 MiB are free", "when 1280 MiB are free"] {
+            assert!(error.to_string().contains(part), "{error}");
+        }
+        budget.check_delivery().unwrap();
+        budget.update(disk(1, GIB + 2000), 0);
+        assert!(budget.reserve(&[1]).is_err(), "sends resume only above the hysteresis threshold");
+        budget.update(disk(1, 2 * GIB), 0);
+        drop(reservation);
+        assert!(budget.reserve(&[1]).is_ok());
+        assert_eq!(budget.shortfall_bytes(), 0);
+    }
+
+    /// A check can take long: an unreachable node delays it by half a second.
+    #[test]
+    fn writes_during_a_disk_check_count_against_the_budget() {
+        let budget = DiskBudget::default();
+        budget.update(disk(1, GIB + 1000), 0);
+        let written_bytes = budget.written_bytes();
+        let usage = disk(1, GIB + 1000);
+        drop(budget.reserve(&[900 - OVERHEAD_BYTES]).unwrap());
+        budget.update(usage.clone(), written_bytes);
+        assert!(budget.reserve(&[100]).is_ok());
+        budget.update(usage, written_bytes);
+        assert!(budget.reserve(&[1]).is_err(), "writes during the check must exhaust the budget");
+    }
+
+    #[test]
+    fn sends_are_accepted_during_a_leadership_transfer() {
+        let budget = DiskBudget::default();
+        budget.update(disk(1, 5 * GIB), 0);
+        // Another program has filled the disk.
+        let full = disk(1, GIB / 4 * 3);
+        assert!(
+            !budget.borrow_reserve(&disk(1, GIB / 2), 0),
+            "half of the reserve is kept for consumers"
+        );
+        assert!(budget.borrow_reserve(&full, 0));
+        assert!(budget.reserve(&[1]).is_ok());
+        budget.update(full.clone(), 0);
+        assert!(
+            budget.reserve(&[1]).is_err() && !budget.borrow_reserve(&full, 0),
+            "the transfer did not happen"
+        );
+    }
+
+    #[test]
+    fn relocation_is_limited_by_free_space() {
+        let budget = DiskBudget::default();
+        budget.update(disk(1, GIB / 2), 0);
+        assert_eq!(budget.relocation_bytes_max(), GIB / 8);
+        budget.update(disk(1, GIB / 5), 0);
+        assert_eq!(budget.relocation_bytes_max(), 0);
+    }
+
+    #[test]
+    fn deliveries_stop_when_half_of_the_reserve_is_used() {
+        let budget = DiskBudget::default();
+        budget.update(disk(1, GIB / 2 + 1), 0);
+        budget.check_delivery().unwrap();
+        budget.update(disk(1, GIB / 2 - 1), 0);
+        assert!(budget.check_delivery().is_err());
+    }
+}

@@ -1,0 +1,283 @@
+//! Memory budgets for buffered requests and responses.
+//!
+//! Requests that exceed the budget are rejected. Small requests have a separate reserve, so that
+//! heartbeats and acknowledgements still pass while large sends wait for a leader.
+//!
+//! A client that does not read its responses gets no further responses, before it can exhaust the
+//! shared budget. Because clients choose their IDs, each source IP is also limited: it may use no
+//! more than it leaves free for other addresses, and its connections share that amount.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_transport::BytesByOwner;
+use raftmq_transport::MemoryUsage;
+use raftmq_transport::RequestBudget;
+pub use raftmq_transport::RequestPermit;
+
+use crate::error::Limit;
+use crate::error::RequestError;
+
+/// The budget for all requests that are being received, queued or handled.
+const REQUEST_BYTES_MAX: usize = 256 << 20;
+/// The request budget of one connection.
+const CONNECTION_REQUEST_BYTES_MAX: usize = 64 << 20;
+/// An additional reserve for small requests, beyond the node and connection budgets.
+const SMALL_REQUEST_BYTES_MAX: usize = 64 << 20;
+/// The memory overhead of a message that is being stored, in addition to its encoded size.
+pub const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
+/// The decoded size up to which a request is not charged, because the fixed cost of any request is
+/// higher.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+/// The budget for all responses that are not fully sent. Each admitted response may overshoot it by
+/// up to 7 MiB.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// The response budget of one client.
+const CLIENT_RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// The budget for response bytes left unread in the connections to the leader because their clients
+/// are over budget. All forwarded requests share these connections.
+pub(crate) const UNREAD_BYTES_MAX: usize = 32 << 20;
+/// The size up to which a response is not charged: its request costs more, and a connection has few
+/// requests in flight.
+const SMALL_RESPONSE_BYTES: usize = 1 << 10;
+
+/// The interval at which a blocked response polls for capacity.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The request and response memory budgets of a node.
+#[derive(Debug)]
+pub struct MemoryBudget {
+    requests: Arc<RequestBudget>,
+    responses: Mutex<ResponseUsage>,
+    /// The budget for forwarded requests whose responses are unread in the connections to the
+    /// leader.
+    unread: Arc<RequestBudget>,
+}
+
+/// The bytes currently charged for responses.
+#[derive(Debug, Default)]
+struct ResponseUsage {
+    /// The usage per client ID.
+    by_client: BytesByOwner<String>,
+    all: MemoryUsage,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        let requests = RequestBudget::new(
+            REQUEST_BYTES_MAX,
+            CONNECTION_REQUEST_BYTES_MAX,
+            SMALL_REQUEST_BYTES_MAX,
+        );
+        let unread = RequestBudget::new(UNREAD_BYTES_MAX, UNREAD_BYTES_MAX, 0);
+        Self { requests, responses: Mutex::default(), unread }
+    }
+}
+
+impl MemoryBudget {
+    pub fn request_bytes(&self) -> usize {
+        self.requests.bytes()
+    }
+
+    pub fn response_bytes(&self) -> usize {
+        self.responses.lock().by_client.bytes
+    }
+
+    /// Starts accounting for a request that arrives on `connection`.
+    pub fn request_permit(&self, connection: Option<SocketAddr>) -> RequestPermit {
+        self.requests.begin(connection)
+    }
+
+    /// Charges the decoding overhead of a request from `address` until the returned permit is
+    /// dropped. Returns `None` if the overhead is too small to charge.
+    ///
+    /// # Errors
+    /// Returns [`Limit::RequestBytes`] if the budget is exhausted.
+    pub fn reserve_decoded(
+        &self,
+        address: &str,
+        bytes: usize,
+    ) -> Result<Option<RequestPermit>, RequestError> {
+        if bytes <= UNCOUNTED_BYTES_MAX {
+            return Ok(None);
+        }
+        let permit = self.request_permit(address.parse().ok());
+        if permit.add(bytes) { Ok(Some(permit)) } else { Err(request_budget_exceeded()) }
+    }
+
+    /// Creates an empty permit for a response to the client at `address` (`host:port`).
+    pub fn response_permit(
+        self: &Arc<Self>,
+        client_id: &str,
+        address: &str,
+    ) -> Arc<ResponsePermit> {
+        // Internal requests of a node have no address.
+        let connection = address.parse().ok();
+        let (client_id, bytes) = (client_id.to_owned(), AtomicUsize::new(0));
+        Arc::new(ResponsePermit { memory: self.clone(), client_id, connection, bytes })
+    }
+}
+
+/// The memory charged for one response until it is fully sent. Dropping the permit releases it.
+#[derive(Debug)]
+pub struct ResponsePermit {
+    memory: Arc<MemoryBudget>,
+    client_id: String,
+    connection: Option<SocketAddr>,
+    bytes: AtomicUsize,
+}
+
+impl ResponsePermit {
+    /// Returns whether the budgets allow another response to this client.
+    pub fn has_capacity(&self) -> bool {
+        self.has_capacity_in(&self.memory.responses.lock())
+    }
+
+    fn has_capacity_in(&self, ResponseUsage { by_client, all }: &ResponseUsage) -> bool {
+        by_client.get(&self.client_id) < CLIENT_RESPONSE_BYTES_MAX
+            && all.is_fair(self.connection, RESPONSE_BYTES_MAX - 1)
+    }
+
+    /// Waits until [`Self::has_capacity`] holds, then charges `bytes`.
+    pub async fn reserve(&self, bytes: usize) {
+        while !self.try_reserve(bytes) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits for capacity and charges `bytes` for the first chunk of a forwarded response. During
+    /// the wait, up to as many bytes stay unread in the connection to the leader. Returns `false`
+    /// immediately if that would exceed the unread budget; the caller must then abandon the
+    /// response.
+    pub(crate) async fn reserve_forwarded(&self, bytes: usize) -> bool {
+        if self.try_reserve(bytes) {
+            return true;
+        }
+        let unread = self.memory.unread.begin(self.connection);
+        let may_wait = unread.add(bytes);
+        if may_wait {
+            self.reserve(bytes).await;
+        }
+        may_wait
+    }
+
+    /// Waits for capacity and charges the complete response. Returns `None` if the response is too
+    /// small to charge.
+    pub async fn reserve_unless_small(self: Arc<Self>, bytes: usize) -> Option<Arc<Self>> {
+        // Release the charge for the forwarded response from which this response was built.
+        self.resize(0);
+        if bytes <= SMALL_RESPONSE_BYTES {
+            return None;
+        }
+        self.reserve(bytes).await;
+        Some(self)
+    }
+
+    /// Charges `bytes` if [`Self::has_capacity`] holds, and returns whether it did.
+    pub fn try_reserve(&self, bytes: usize) -> bool {
+        let mut usage = self.memory.responses.lock();
+        let has_capacity = self.has_capacity_in(&usage);
+        if has_capacity {
+            self.charge(&mut usage, bytes);
+        }
+        has_capacity
+    }
+
+    /// Sets the charge to `bytes`, regardless of the limits.
+    pub fn resize(&self, bytes: usize) {
+        if bytes != self.bytes.load(Ordering::Relaxed) {
+            self.charge(&mut self.memory.responses.lock(), bytes);
+        }
+    }
+
+    /// Sets the charge to `bytes`, or to zero for a small response.
+    pub fn resize_unless_small(&self, bytes: usize) {
+        self.resize(if bytes <= SMALL_RESPONSE_BYTES { 0 } else { bytes });
+    }
+
+    fn charge(&self, usage: &mut ResponseUsage, bytes: usize) {
+        let before = self.bytes.swap(bytes, Ordering::Relaxed);
+        usage.by_client.update(&self.client_id, before, bytes);
+        usage.all.update(self.connection, before, bytes);
+    }
+}
+
+impl ResponsePermit {
+    /// Wraps `answer` in a gRPC response that holds this permit until it is sent. See
+    /// [`raftmq_transport::hold_until_sent`].
+    pub fn into_response<T>(self: Arc<Self>, message: T) -> tonic::Response<T> {
+        let mut response = tonic::Response::new(message);
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+impl Drop for ResponsePermit {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
+/// Returns the error for a request that exceeds the request budget.
+pub fn request_budget_exceeded() -> RequestError {
+    RequestError::over_limit(Limit::RequestBytes)
+}
+
+/// Returns the error for a client that has exhausted its response budget.
+pub fn response_budget_exceeded() -> RequestError {
+    RequestError::over_limit(Limit::Answers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_responses_do_not_starve_other_clients_on_the_same_ip() {
+        let memory = Arc::new(MemoryBudget::default());
+        let mut unread = Vec::new();
+        // Each client accumulates unread 2 MiB responses until it runs out of capacity.
+        for _ in 0..20 {
+            for port in 1..13 {
+                let permit =
+                    memory.response_permit(&format!("lazy-{port}"), &format!("10.0.0.1:{port}"));
+                if permit.has_capacity() {
+                    permit.resize(2 << 20);
+                    unread.push(permit);
+                }
+            }
+        }
+        assert!(unread.len() > 50, "{}", unread.len());
+        assert!(memory.response_permit("neighbour", "10.0.0.1:99").has_capacity());
+    }
+
+    #[test]
+    fn unread_responses_throttle_their_client_and_ip_first() {
+        let memory = Arc::new(MemoryBudget::default());
+        let exhaust = |client_id: &str, address: &str| {
+            let permit = memory.response_permit(client_id, address);
+            permit.resize(CLIENT_RESPONSE_BYTES_MAX);
+            permit
+        };
+        let has_capacity = |client_id: &str, address: &str| {
+            memory.response_permit(client_id, address).has_capacity()
+        };
+        let mut permits = vec![exhaust("a", "10.0.0.1:1")];
+        assert!(!has_capacity("a", "10.0.0.2:1") && has_capacity("b", "10.0.0.1:1"));
+        // Simulate a client that uses a new ID for each request.
+        permits.extend(["b", "c", "d"].map(|client_id| exhaust(client_id, "10.0.0.1:2")));
+        assert!(!has_capacity("e", "10.0.0.1:3") && has_capacity("e", "10.0.0.2:3"));
+        permits.extend(["e", "f"].map(|client_id| exhaust(client_id, "10.0.0.2:3")));
+        assert!(!has_capacity("g", "10.0.0.2:4") && has_capacity("g", "10.0.0.3:4"));
+        permits.truncate(2);
+        permits[0].resize(1);
+        assert!(has_capacity("a", "10.0.0.1:1"));
+        permits.clear();
+        assert_eq!(memory.response_bytes(), 0);
+        assert_eq!(memory.responses.lock().by_client.get(&"a".to_owned()), 0);
+    }
+}

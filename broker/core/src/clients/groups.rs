@@ -1,0 +1,282 @@
+//! Consumer group queries on the client registry: members, consumption mode, filters and membership
+//! changes.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::ClientRegistry;
+use super::ConsumeFrom;
+use super::Member;
+use super::Profile;
+use super::TopicFilter;
+use super::index::Client;
+
+/// The debounce interval for filter changes, because many members may report their subscriptions at
+/// once.
+const FILTER_DEBOUNCE: Duration = Duration::from_secs(1);
+
+impl ClientRegistry {
+    fn member_ids(&self, group: &str) -> Vec<String> {
+        let index = self.index.lock();
+        index
+            .grpc_members(group)
+            .chain(index.remoting_members(group))
+            .map(|(id, _)| id.clone())
+            .collect()
+    }
+
+    /// Returns the clients of a consumer group with their IDs.
+    pub(crate) fn clients_in_group(&self, group: &str) -> Vec<(String, Client)> {
+        // Lock once per client, because profiles can be large and every request contends for the
+        // lock.
+        let client = |id: String| {
+            let client = self.index.lock().by_id.peek(&id)?.clone();
+            Some((id, client))
+        };
+        self.member_ids(group).into_iter().filter_map(client).collect()
+    }
+
+    /// Returns the IDs and profiles of a group's consumers, restricted to that group. All members
+    /// have the same subscriptions, so only the first profile includes the filters.
+    pub fn consumers(&self, group: &str) -> Vec<(String, Profile)> {
+        let mut has_filters = false;
+        let copy = |id: String| {
+            let index = self.index.lock();
+            let profile = &index.by_id.peek(&id)?.profile;
+            let member = profile.groups.get(group)?;
+            let filters = if has_filters { BTreeMap::new() } else { member.filters.clone() };
+            has_filters |= !filters.is_empty();
+            let groups = [(group.to_owned(), Member { filters, ..*member })];
+            Some((id, profile.with_groups(groups.into())))
+        };
+        self.member_ids(group).into_iter().filter_map(copy).collect()
+    }
+
+    /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
+    pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
+        let mut groups = Vec::from_iter(self.index.lock().rebalancing_by_group.0.keys().cloned());
+        // Lock once per group to limit contention. All members of a group have the same
+        // subscriptions, so checking one is enough.
+        groups.retain(|group| {
+            let index = self.index.lock();
+            let member = index.remoting_members(group).next();
+            let member = member.and_then(|(_, client)| client.profile.groups.get(group));
+            member.is_some_and(|member| member.filters.contains_key(topic))
+        });
+        groups
+    }
+
+    /// Returns the IDs and profiles of the remoting clients in a producer group, or in any producer
+    /// group if `group` is empty.
+    pub fn producers(&self, group: &str) -> Vec<(String, Profile)> {
+        let ids: BTreeSet<String> = {
+            let index = self.index.lock();
+            match group {
+                "" => index.by_producer_group.0.values().flatten().cloned().collect(),
+                producer_group => index.by_producer_group.get(producer_group).cloned().collect(),
+            }
+        };
+        let copy = |id: String| {
+            let profile = self.index.lock().by_id.peek(&id)?.profile.with_groups(BTreeMap::new());
+            Some((id, profile))
+        };
+        ids.into_iter().filter_map(copy).collect()
+    }
+
+    /// Returns the sorted IDs of the live members that take part in the client-side rebalance of
+    /// `group`.
+    pub(crate) fn rebalancing_members(&self, group: &str) -> Vec<String> {
+        self.index.lock().rebalancing_members(group).map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns whether the group uses client-side rebalancing. Returns `false` if a pop consumer
+    /// joined the group first.
+    pub(crate) fn uses_client_rebalance(&self, group: &str) -> bool {
+        let index = self.index.lock();
+        index.rebalancing_members(group).next().is_some() && !index.uses_pop(group)
+    }
+
+    /// Returns whether the client is registered as a consumer in `group`.
+    pub fn is_member(&self, id: &str, group: &str) -> bool {
+        let index = self.index.lock();
+        index.by_id.peek(id).is_some_and(|client| client.profile.groups.contains_key(group))
+    }
+
+    /// Returns the client's start position for a queue without a committed offset. Returns `None`
+    /// for broadcasting and non-push consumers, which do not share the queues or do not commit
+    /// their offsets.
+    pub(crate) fn consume_from(&self, id: &str, group: &str) -> Option<ConsumeFrom> {
+        let index = self.index.lock();
+        let member = index.by_id.peek(id)?.profile.groups.get(group)?;
+        (member.pushes && !member.broadcasts).then_some(member.start)
+    }
+
+    /// Returns whether `id` is a remoting client that consumes from `group` with pop.
+    pub fn client_uses_pop(&self, id: &str, group: &str) -> bool {
+        self.index.lock().by_id.peek(id).is_some_and(|client| client.has_pop_flag(group))
+    }
+
+    /// Returns whether the group consumes with pop. Returns `false` if a remoting client that uses
+    /// client-side rebalancing joined the group first.
+    pub(crate) fn uses_pop(&self, group: &str) -> bool {
+        self.index.lock().uses_pop(group)
+    }
+
+    /// Returns the newest filter for `topic` among the group's registered remoting members.
+    pub fn filter(&self, group: &str, topic: &str) -> Option<TopicFilter> {
+        self.index.lock().filter(group, topic)
+    }
+
+    /// Waits until the group's registered filter for `topic` differs from `known`.
+    pub async fn wait_for_filter_change(&self, group: &str, topic: &str, previous: &TopicFilter) {
+        let mut changes = self.filter_signal(group).subscribe();
+        while self.filter(group, topic).is_none_or(|current| current.has_same_expression(previous))
+        {
+            tokio::time::sleep(FILTER_DEBOUNCE).await;
+            // This cannot fail, because `self` owns the sender.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Queues a membership change notification for the members of `groups`.
+    pub(crate) fn mark_changed(&self, mut groups: BTreeSet<String>) {
+        // Only groups that use client-side rebalancing need the notification.
+        groups.retain(|group| self.uses_client_rebalance(group));
+        if !groups.is_empty() {
+            self.changed.send_modify(|changed| changed.extend(groups));
+        }
+    }
+
+    /// Waits until at least one group has a pending change notification.
+    pub(crate) async fn wait_for_changes(&self) {
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.changed.subscribe().wait_for(|changed| !changed.is_empty()).await;
+    }
+
+    pub(crate) fn take_changed(&self) -> BTreeSet<String> {
+        self.changed.send_replace(BTreeSet::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::super::ClientKind;
+    use super::super::profile::test_profile;
+    use super::*;
+
+    #[test]
+    fn remoting_client_is_a_member_while_connected_to_any_node() {
+        let clients = ClientRegistry::new(Arc::default());
+        let remoting_profile = || test_profile(ClientKind::Classic, &["g"]);
+        let members = || clients.rebalancing_members("g").len();
+        for node_id in [2, 3] {
+            clients.register("c", remoting_profile(), Some(node_id)).unwrap();
+        }
+        assert_eq!(
+            clients.register("c", remoting_profile(), None),
+            Ok(BTreeSet::new()),
+            "no change"
+        );
+        assert_eq!(clients.disconnected("c", Some(2)), BTreeSet::new());
+        assert_eq!(members(), 1);
+        assert_eq!(Vec::from_iter(clients.disconnected("c", Some(3))), ["g"]);
+        assert_eq!((members(), clients.index.lock().rebalancing_by_group.0.len()), (0, 0));
+    }
+
+    #[test]
+    fn reelected_leader_drops_clients_that_have_left() {
+        let clients = ClientRegistry::new(Arc::default());
+        let register =
+            |id| clients.register(id, test_profile(ClientKind::Classic, &["g"]), Some(2)).unwrap();
+        register("gone");
+        register("stays");
+        clients.begin_client_lists(7);
+        register("stays");
+        assert_eq!(Vec::from_iter(clients.complete_client_list(7, 2)), ["g"]);
+        assert_eq!(clients.rebalancing_members("g"), ["stays"]);
+    }
+
+    #[test]
+    fn membership_changes_keep_newer_cached_filters() {
+        let clients = ClientRegistry::new(Arc::default());
+        let join = |id: &str, version| {
+            let mut profile = test_profile(ClientKind::Classic, &["g"]);
+            let filter = TopicFilter { version, ..Default::default() };
+            profile.groups.get_mut("g").unwrap().filters.insert("t".to_owned(), filter);
+            clients.register(id, profile, Some(2)).unwrap();
+        };
+        let cached = || {
+            let index = clients.index.lock();
+            Some(index.filters.get("g")?.get("t")?.version)
+        };
+        let queried = || clients.filter("g", "t").unwrap().version;
+        join("a", 5);
+        assert_eq!((queried(), cached()), (5, Some(5)));
+        join("b", 3);
+        assert_eq!(cached(), Some(5));
+        join("c", 7);
+        assert_eq!(cached(), Some(7));
+        clients.remove("b");
+        assert_eq!(cached(), Some(7));
+        clients.remove("c");
+        assert_eq!((cached(), queried()), (None, 5));
+        clients.remove("a");
+        assert!(clients.index.lock().filters.is_empty());
+    }
+
+    #[test]
+    fn earliest_member_determines_the_mode_of_a_mixed_group() {
+        let kinds = [ClientKind::PushConsumer, ClientKind::Classic];
+        for (first, second) in [(0, 1), (1, 0)] {
+            let clients = ClientRegistry::new(Arc::default());
+            for (since_ms, kind) in [(1, kinds[first]), (2, kinds[second])] {
+                let mut profile = test_profile(kind, &["g"]);
+                profile.groups.get_mut("g").unwrap().since_ms = since_ms;
+                clients.register(kind.name(), profile.clone(), Some(2)).unwrap();
+                // Another node reports the same client with a later join time.
+                profile.groups.get_mut("g").unwrap().since_ms = 9;
+                clients.register(kind.name(), profile, Some(3)).unwrap();
+            }
+            let modes = || (clients.uses_client_rebalance("g"), clients.uses_pop("g"));
+            assert_eq!(modes(), (first == 1, first == 0));
+            clients.remove(kinds[first].name());
+            assert_eq!(modes(), (first == 0, first == 1), "the remaining member sets the mode");
+        }
+    }
+
+    #[test]
+    fn filters_are_listed_once_and_a_join_wakes_no_other_group() {
+        let clients = ClientRegistry::new(Arc::default());
+        let [own, other] = ["g", "other"].map(|group| clients.filter_signal(group).subscribe());
+        for id in ["a", "b"] {
+            let mut profile = test_profile(ClientKind::Classic, &["g"]);
+            let filters = &mut profile.groups.get_mut("g").unwrap().filters;
+            filters.insert("t".to_owned(), TopicFilter::default());
+            clients.register(id, profile, Some(2)).unwrap();
+        }
+        let listed = clients.consumers("g").into_iter();
+        assert_eq!(
+            Vec::from_iter(listed.map(|(_, consumer)| consumer.groups["g"].filters.len())),
+            [1, 0]
+        );
+        assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());
+    }
+
+    #[test]
+    fn remoting_pop_member_is_excluded_from_rebalancing() {
+        let clients = ClientRegistry::new(Arc::default());
+        let mut pop_profile = test_profile(ClientKind::Classic, &["g"]);
+        clients.register("c", pop_profile.clone(), Some(2)).unwrap();
+        let modes = || (clients.uses_client_rebalance("g"), clients.uses_pop("g"));
+        assert_eq!(modes(), (true, false));
+        pop_profile.groups.get_mut("g").unwrap().receives = true;
+        clients.register("c", pop_profile, Some(2)).unwrap();
+        assert_eq!(modes(), (false, true));
+        // A heartbeat through another node lacks the pop flag and must not clear it.
+        clients.register("c", test_profile(ClientKind::Classic, &["g"]), Some(3)).unwrap();
+        assert_eq!((modes(), clients.rebalancing_members("g").len()), ((false, true), 0));
+    }
+}

@@ -1,0 +1,413 @@
+//! Storage for the client registry, with secondary indexes by consumer group, topic and producer
+//! group.
+//!
+//! Invariant: the registry holds at most [`CLIENTS_MAX`] clients and [`PROFILE_BYTES_MAX`] bytes,
+//! and a host uses no more bytes than it leaves free for other hosts. Dead clients are evicted to
+//! free capacity. If that is not enough, the new client is rejected.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::ops::Bound;
+use std::time::Duration;
+
+use lru::LruCache;
+use raftmq_env::time::Instant;
+use raftmq_transport::BytesByOwner;
+use tokio::sync::mpsc;
+
+use super::notify::QueuedNotification;
+use super::profile::ClientKind;
+use super::profile::ConnectionLabels;
+use super::profile::Member;
+use super::profile::Profile;
+use super::profile::TopicFilter;
+use super::sources::HeartbeatSource;
+use super::sources::HeartbeatSources;
+
+/// The maximum number of registered clients. An entry takes a few hundred bytes.
+const CLIENTS_MAX: usize = 100_000;
+/// The memory budget for all client profiles.
+pub(super) const PROFILE_BYTES_MAX: usize = 256 << 20;
+/// The fixed charge per client, so that a host with many small clients cannot fill the registry.
+const CLIENT_OVERHEAD_BYTES: usize = 2 << 10;
+/// The maximum number of entries copied per acquisition of the registry lock.
+const BATCH_SIZE: usize = 1000;
+/// The time for which a gRPC client without an open stream stays alive after its last request: two
+/// missed heartbeats plus a margin.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(25);
+/// The validity of a remoting client's heartbeat, including one reported by another node. Clients
+/// send a heartbeat every 30 s.
+pub(super) const HEARTBEAT_TTL: Duration = Duration::from_secs(75);
+
+/// A registered client instance.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub profile: Profile,
+    pub(crate) last_seen: Instant,
+    /// The open notification streams, each with its stream ID.
+    pub(super) streams: Vec<(u64, mpsc::Sender<QueuedNotification>)>,
+    /// The other nodes that the client is connected to, with the time of each node's last report.
+    pub(super) peer_reports: BTreeMap<u64, Instant>,
+    /// The topics that the client has declared or has been seen publishing to.
+    pub(super) published_topics: BTreeSet<String>,
+    /// The hosts from which the client has sent settings or heartbeats.
+    pub(super) hosts: BTreeSet<String>,
+    pub(super) sources: HeartbeatSources,
+}
+
+/// Returns the host part of a `host:port` address.
+pub(super) fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or("", |(host, _)| host)
+}
+
+impl Client {
+    /// Returns whether the client belongs to a user other than `user`. Returns `false` if either
+    /// user is absent, because access control is then disabled, possibly only on the forwarding
+    /// node.
+    pub(super) fn is_foreign(&self, user: Option<&str>) -> bool {
+        self.profile.user.as_deref().zip(user).is_some_and(|(owner, user)| owner != user)
+    }
+
+    pub(super) fn is_connected(&self) -> bool {
+        !self.streams.is_empty()
+    }
+
+    pub(crate) fn is_alive(&self) -> bool {
+        self.is_connected()
+            || match self.profile.kind {
+                ClientKind::Classic => self
+                    .peer_reports
+                    .values()
+                    .any(|reported_at| reported_at.elapsed() < HEARTBEAT_TTL),
+                _ => self.last_seen.elapsed() < LIVENESS_TIMEOUT,
+            }
+    }
+
+    /// Returns whether this is a live remoting client that takes part in the client-side rebalance
+    /// of `group`.
+    pub(super) fn uses_client_rebalance(&self, group: &str) -> bool {
+        self.profile.kind == ClientKind::Classic && !self.has_pop_flag(group) && self.is_alive()
+    }
+
+    /// Returns whether the client is alive and consumes from `group` with pop.
+    pub(super) fn uses_pop(&self, group: &str) -> bool {
+        (self.profile.kind.uses_pop() || self.has_pop_flag(group)) && self.is_alive()
+    }
+
+    pub(super) fn has_pop_flag(&self, group: &str) -> bool {
+        self.profile.groups.get(group).is_some_and(|member| member.receives)
+    }
+
+    fn joined_ms(&self, group: &str) -> u64 {
+        self.profile.groups.get(group).map_or(u64::MAX, |member| member.since_ms)
+    }
+}
+
+/// All registered clients and their secondary indexes.
+pub(super) struct ClientIndex {
+    /// The clients by ID, evicted in least recently seen order.
+    pub(super) by_id: LruCache<String, Client>,
+    /// The memory usage per host.
+    pub(super) profile_bytes: BytesByOwner<String>,
+    /// The remoting members of each consumer group that use client-side rebalancing.
+    pub(super) rebalancing_by_group: IdIndex,
+    /// The remoting members of each consumer group that use pop.
+    pop_by_group: IdIndex,
+    /// The gRPC members of each consumer group.
+    pub(super) grpc_by_group: IdIndex,
+    /// The IDs of the clients that each other node has reported.
+    by_reporting_node: BTreeMap<u64, BTreeSet<String>>,
+    /// The gRPC producers of each topic.
+    pub(super) by_topic: IdIndex,
+    /// The remoting clients of each producer group.
+    pub(super) by_producer_group: IdIndex,
+    /// The number of clients for each set of metric labels.
+    connections: BTreeMap<ConnectionLabels, usize>,
+    /// A lazily filled cache of the newest filter among a group's remoting members, by consumer
+    /// group and topic.
+    pub(super) filters: HashMap<String, HashMap<String, TopicFilter>>,
+}
+
+/// Returns the estimated memory usage of indexing client `id` under one topic or group name.
+pub(super) fn index_entry_bytes(id: &str, topic: &str) -> usize {
+    2 * topic.len() + id.len() + 400
+}
+
+/// Returns the estimated total memory usage of a client.
+fn client_bytes(id: &str, profile: &Profile, topics: &BTreeSet<String>) -> usize {
+    let published = topics.iter().map(|topic| index_entry_bytes(id, topic));
+    // The indexes store each name twice more, together with the client ID.
+    let names = profile.groups.keys().chain(&profile.producer_groups);
+    let indexed = names.map(|name| index_entry_bytes(id, name));
+    CLIENT_OVERHEAD_BYTES + profile.bytes() + indexed.sum::<usize>() + published.sum::<usize>()
+}
+
+/// Returns whether the host of `client` may use `more` additional bytes.
+pub(super) fn has_capacity(usage: &BytesByOwner<String>, client: &Profile, more: usize) -> bool {
+    usage.bytes + usage.get(&host(&client.address).to_owned()) + more <= PROFILE_BYTES_MAX
+}
+
+/// A secondary index from a topic or group name to client IDs.
+#[derive(Default)]
+pub(super) struct IdIndex(pub(super) HashMap<String, BTreeSet<String>>);
+
+impl IdIndex {
+    pub(super) fn insert(&mut self, name: &str, id: &str) {
+        self.0.entry(name.to_owned()).or_default().insert(id.to_owned());
+    }
+
+    fn remove(&mut self, name: &str, id: &str) {
+        if let Some(ids) = self.0.get_mut(name) {
+            ids.remove(id);
+            if ids.is_empty() {
+                self.0.remove(name);
+            }
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> impl Iterator<Item = &String> {
+        self.0.get(name).into_iter().flatten()
+    }
+}
+
+impl ClientIndex {
+    pub(super) fn new() -> Self {
+        Self {
+            by_id: LruCache::unbounded(),
+            profile_bytes: BytesByOwner::default(),
+            rebalancing_by_group: IdIndex::default(),
+            pop_by_group: IdIndex::default(),
+            grpc_by_group: IdIndex::default(),
+            by_reporting_node: BTreeMap::new(),
+            by_topic: IdIndex::default(),
+            by_producer_group: IdIndex::default(),
+            connections: BTreeMap::new(),
+            filters: HashMap::new(),
+        }
+    }
+
+    pub(super) fn remove(&mut self, id: &str) -> Option<Client> {
+        let client = self.by_id.pop(id)?;
+        self.remove_from_indexes(id, &client.profile, &client.published_topics);
+        client.published_topics.iter().for_each(|topic| self.by_topic.remove(topic, id));
+        client.peer_reports.keys().for_each(|node_id| self.remove_report(*node_id, id));
+        Some(client)
+    }
+
+    /// Records a disconnect and removes the client unless it is still alive. See
+    /// [`super::Clients::disconnected`].
+    pub(super) fn disconnected(&mut self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
+        let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
+        if let Some(node_id) = via_node {
+            client.peer_reports.remove(&node_id);
+            client.sources.remove(&HeartbeatSource::Node(node_id));
+        }
+        let is_alive = client.is_alive();
+        if let Some(node_id) = via_node {
+            self.remove_report(node_id, id);
+        }
+        if is_alive {
+            return BTreeSet::new();
+        }
+        let client = self.remove(id);
+        client.map_or_else(BTreeSet::new, |client| client.profile.groups.into_keys().collect())
+    }
+
+    /// Records another node's report that the client is connected to it.
+    pub(super) fn record_report(&mut self, node_id: u64, id: &str) {
+        let Some(client) = self.by_id.peek_mut(id) else { return };
+        if client.peer_reports.insert(node_id, Instant::now()).is_none() {
+            self.by_reporting_node.entry(node_id).or_default().insert(id.to_owned());
+        }
+    }
+
+    fn remove_report(&mut self, node_id: u64, id: &str) {
+        if let Some(ids) = self.by_reporting_node.get_mut(&node_id) {
+            ids.remove(id);
+            if ids.is_empty() {
+                self.by_reporting_node.remove(&node_id);
+            }
+        }
+    }
+
+    /// Returns the next batch of clients that a node has reported, in ID order starting from
+    /// `last`, each with the time of its latest report.
+    pub(super) fn reports_after(
+        &self,
+        node_id: u64,
+        last: Bound<&String>,
+    ) -> Vec<(String, Instant)> {
+        let Some(ids) = self.by_reporting_node.get(&node_id) else { return Vec::new() };
+        let reported_at = |id: &String| self.by_id.peek(id)?.peer_reports.get(&node_id).copied();
+        let rest = ids.range::<String, _>((last, Bound::Unbounded)).take(BATCH_SIZE);
+        rest.filter_map(|id| Some((id.clone(), reported_at(id)?))).collect()
+    }
+
+    pub(super) fn add_to_indexes(
+        &mut self,
+        id: &str,
+        profile: &Profile,
+        topics: &BTreeSet<String>,
+    ) {
+        let bytes = client_bytes(id, profile, topics);
+        self.profile_bytes.update(&host(&profile.address).to_owned(), 0, bytes);
+        for (group, member) in &profile.groups {
+            if profile.kind == ClientKind::Classic {
+                self.update_cached_filters(group, member);
+            }
+            self.group_index(profile.kind, member).insert(group, id);
+        }
+        profile.producer_groups.iter().for_each(|group| self.by_producer_group.insert(group, id));
+        for connection in profile.connection_labels() {
+            *self.connections.entry(connection).or_default() += 1;
+        }
+    }
+
+    pub(super) fn remove_from_indexes(
+        &mut self,
+        id: &str,
+        profile: &Profile,
+        topics: &BTreeSet<String>,
+    ) {
+        let bytes = client_bytes(id, profile, topics);
+        self.profile_bytes.update(&host(&profile.address).to_owned(), bytes, 0);
+        for (group, member) in &profile.groups {
+            if profile.kind == ClientKind::Classic {
+                self.invalidate_cached_filters(group, member);
+            }
+            self.group_index(profile.kind, member).remove(group, id);
+        }
+        profile.producer_groups.iter().for_each(|group| self.by_producer_group.remove(group, id));
+        for connection in profile.connection_labels() {
+            if let Some(count) = self.connections.get_mut(&connection) {
+                *count -= 1;
+                if *count == 0 {
+                    self.connections.remove(&connection);
+                }
+            }
+        }
+    }
+
+    /// Returns the next batch of connection counts, starting from `last`.
+    pub(super) fn connections_after(
+        &self,
+        last: Bound<&ConnectionLabels>,
+    ) -> Vec<(ConnectionLabels, usize)> {
+        let rest = self.connections.range::<ConnectionLabels, _>((last, Bound::Unbounded));
+        rest.take(BATCH_SIZE).map(|(connection, count)| (connection.clone(), *count)).collect()
+    }
+
+    fn group_index(&mut self, kind: ClientKind, member: &Member) -> &mut IdIndex {
+        match kind {
+            ClientKind::Classic if member.receives => &mut self.pop_by_group,
+            ClientKind::Classic => &mut self.rebalancing_by_group,
+            _ => &mut self.grpc_by_group,
+        }
+    }
+
+    /// Updates the filter cache incrementally when a remoting client joins a group, which avoids
+    /// rescanning all members.
+    fn update_cached_filters(&mut self, group: &str, member: &Member) {
+        let Some(cached) = self.filters.get_mut(group) else { return };
+        cached.retain(|topic, newest| match member.filters.get(topic) {
+            Some(filter) if filter.version > newest.version => {
+                newest.clone_from(filter);
+                true
+            }
+            Some(filter) => filter.version < newest.version || filter == newest,
+            None => true,
+        });
+    }
+
+    /// Invalidates the cached filters that may have come from a remoting client that leaves a
+    /// group.
+    fn invalidate_cached_filters(&mut self, group: &str, member: &Member) {
+        let Some(cached) = self.filters.get_mut(group) else { return };
+        cached.retain(|topic, newest| {
+            member.filters.get(topic).is_none_or(|filter| filter.version < newest.version)
+        });
+        if cached.is_empty() {
+            self.filters.remove(group);
+        }
+    }
+
+    /// Returns the newest filter of a group for a topic. The result is cached, because every pull
+    /// needs it.
+    pub(super) fn filter(&mut self, group: &str, topic: &str) -> Option<TopicFilter> {
+        if let Some(cached) = self.filters.get(group).and_then(|topics| topics.get(topic)) {
+            return Some(cached.clone());
+        }
+        let members = self.remoting_members(group);
+        let filters =
+            members.filter_map(|(_, client)| client.profile.groups.get(group)?.filters.get(topic));
+        let newest = filters.max_by_key(|filter| filter.version)?.clone();
+        self.filters.entry(group.to_owned()).or_default().insert(topic.to_owned(), newest.clone());
+        Some(newest)
+    }
+
+    /// Evicts the least recently seen clients, if they are dead, until the given client fits.
+    /// Returns whether it fits.
+    pub(super) fn evict_to_fit(
+        &mut self,
+        id: &str,
+        profile: &Profile,
+        topics: &BTreeSet<String>,
+    ) -> bool {
+        let bytes = client_bytes(id, profile, topics);
+        while self.by_id.len() >= CLIENTS_MAX || !has_capacity(&self.profile_bytes, profile, bytes)
+        {
+            let oldest = self.by_id.peek_lru().filter(|(_, client)| !client.is_alive());
+            let Some(oldest) = oldest.map(|(id, _)| id.clone()) else { return false };
+            self.remove(&oldest);
+        }
+        true
+    }
+
+    /// Returns whether the group consumes with pop. If the group also has live members that use
+    /// client-side rebalancing, the mode of the earliest member wins.
+    pub(super) fn uses_pop(&self, group: &str) -> bool {
+        let candidates = self.grpc_members(group).chain(self.members_in(&self.pop_by_group, group));
+        let pop_members = candidates.filter(|(_, client)| client.uses_pop(group));
+        // The search walks the members of the mode that joined later, which usually has few or
+        // none.
+        let mut rebalancing =
+            self.rebalancing_members(group).map(|(_, client)| client.joined_ms(group)).peekable();
+        pop_members.map(|(_, client)| client.joined_ms(group)).any(|pop_joined_ms| {
+            while rebalancing.next_if(|since_ms| pop_joined_ms < *since_ms).is_some() {}
+            rebalancing.peek().is_none()
+        })
+    }
+
+    /// Returns the live remoting members of `group` that use client-side rebalancing.
+    pub(super) fn rebalancing_members<'a>(
+        &'a self,
+        group: &'a str,
+    ) -> impl Iterator<Item = (&'a String, &'a Client)> {
+        let members = self.members_in(&self.rebalancing_by_group, group);
+        members.filter(move |(_, client)| client.uses_client_rebalance(group))
+    }
+
+    pub(super) fn remoting_members<'a>(
+        &'a self,
+        group: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a Client)> + use<'a> {
+        self.members_in(&self.rebalancing_by_group, group)
+            .chain(self.members_in(&self.pop_by_group, group))
+    }
+
+    fn members_in<'a>(
+        &'a self,
+        ids: &'a IdIndex,
+        group: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a Client)> + use<'a> {
+        ids.0.get(group).into_iter().flatten().filter_map(|id| Some((id, self.by_id.peek(id)?)))
+    }
+
+    pub(super) fn grpc_members<'a>(
+        &'a self,
+        group: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a Client)> {
+        self.grpc_by_group.get(group).filter_map(|id| Some((id, self.by_id.peek(id)?)))
+    }
+}

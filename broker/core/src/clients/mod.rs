@@ -1,0 +1,665 @@
+//! The client registry: each client's profile, notification streams and liveness.
+//!
+//! Each node registers the clients that are connected to it. Followers also report their clients to
+//! the leader (`service::rebalancing_members`), which decides which members share the queues of a consumer
+//! group and whose in-flight messages stay invisible.
+//!
+//! A client ID belongs to the user that registered it for as long as the client is alive. Without
+//! access control, a client can be terminated only from a host that has sent settings or a
+//! heartbeat with its ID. This prevents mistakes, not attacks. A stricter check would lock out
+//! valid clients, which connect to every node, sometimes through a name server or another proxy.
+//!
+//! One mutex guards the whole registry, so large listings are copied in batches.
+
+mod groups;
+mod index;
+pub mod notification;
+mod notify;
+mod profile;
+mod sources;
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
+
+use self::index::Client;
+use self::index::ClientIndex;
+use self::index::has_capacity;
+use self::index::host;
+use self::index::index_entry_bytes;
+use self::notification::ClientQueryResponse;
+pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
+pub use self::notify::QueuedNotification;
+pub use self::profile::ClientKind;
+use self::profile::ConnectionLabels;
+pub use self::profile::ConsumeFrom;
+pub use self::profile::Member;
+pub use self::profile::Profile;
+pub use self::profile::TopicFilter;
+#[cfg(any(test, feature = "test-util"))]
+pub use self::profile::test_profile;
+use self::sources::HeartbeatSource;
+use self::sources::HeartbeatSources;
+use crate::admission::memory::MemoryBudget;
+use crate::error::Limit;
+use crate::error::RequestError;
+use crate::log::clock;
+
+/// The idle time after which a client is evicted from the registry.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum number of source hosts recorded per client.
+const HOSTS_MAX: usize = 16;
+/// The maximum number of topics recorded per producer, equal to the limit for its settings. The
+/// producer gets no transaction checks for further topics.
+const TOPICS_MAX: usize = 4096;
+/// The period after an election in which the new leader assumes that clients are alive.
+const NEW_LEADER_GRACE: Duration = Duration::from_secs(30);
+/// The time for which the client reports of an unreachable node stay valid. Its clients send
+/// heartbeats to other nodes within 30 s.
+const UNREACHABLE_REPORT_TTL: Duration = Duration::from_secs(35);
+/// The number of filter change signals that consumer groups are hashed onto. A signal wakes all
+/// pulls that wait on it.
+const FILTER_SIGNALS: usize = 1024;
+
+/// The registry of all clients known to this node.
+pub struct ClientRegistry {
+    index: Mutex<ClientIndex>,
+    memory: Arc<MemoryBudget>,
+    started: Instant,
+    /// The counter for stream IDs, client query IDs and round-robin selection of producers.
+    next_id: AtomicU64,
+    /// The filter change signals. See [`Self::filter_signal`].
+    filter_signals: Vec<watch::Sender<()>>,
+    /// The consumer groups whose members have not been notified of a membership change yet.
+    changed: watch::Sender<BTreeSet<String>>,
+    client_lists: watch::Sender<ClientListProgress>,
+    /// The response channels of pending client queries, by client ID and query number.
+    pending_queries: Mutex<HashMap<(String, i32), oneshot::Sender<ClientQueryResponse>>>,
+}
+
+/// The nodes that have sent their complete client list to the leader of `term`.
+#[derive(Clone, Debug)]
+struct ClientListProgress {
+    term: u64,
+    since: Instant,
+    nodes: BTreeSet<u64>,
+}
+
+impl ClientListProgress {
+    fn new(term: u64) -> Self {
+        Self { term, since: Instant::now(), nodes: BTreeSet::new() }
+    }
+}
+
+impl ClientRegistry {
+    pub fn new(memory: Arc<MemoryBudget>) -> Self {
+        let (index, started) = (Mutex::new(ClientIndex::new()), Instant::now());
+        let next_id = AtomicU64::new(0);
+        let (changed, client_lists) =
+            (watch::Sender::default(), watch::Sender::new(ClientListProgress::new(0)));
+        Self {
+            index,
+            memory,
+            started,
+            next_id,
+            filter_signals: (0..FILTER_SIGNALS).map(|_| watch::Sender::default()).collect(),
+            changed,
+            client_lists,
+            pending_queries: Mutex::default(),
+        }
+    }
+
+    /// Returns the signal that fires when a remoting member of `group` changes its subscriptions.
+    fn filter_signal(&self, group: &str) -> &watch::Sender<()> {
+        &self.filter_signals[xxhash_rust::xxh3::xxh3_64(group.as_bytes()) as usize % FILTER_SIGNALS]
+    }
+
+    /// Registers or updates a client and returns the consumer groups whose members or filters
+    /// changed. `elsewhere` is the reporting node, or `None` for a local client.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::ForeignClient`] if the ID belongs to another user, or [`Limit::Clients`]
+    /// if the registry is full.
+    pub fn register(
+        &self,
+        id: &str,
+        profile: Profile,
+        via_node: Option<u64>,
+    ) -> Result<BTreeSet<String>, RequestError> {
+        self.update(id, profile, via_node, None)
+    }
+
+    /// Registers or updates a remoting client from its heartbeat. Several processes may share the
+    /// client ID, so the groups of the other processes are preserved.
+    ///
+    /// # Errors
+    /// See [`Self::register`].
+    pub fn heartbeat(
+        &self,
+        id: &str,
+        profile: Profile,
+        via_node: Option<u64>,
+    ) -> Result<BTreeSet<String>, RequestError> {
+        let connection = || HeartbeatSource::Connection(profile.address.clone());
+        let source = via_node.map_or_else(connection, HeartbeatSource::Node);
+        self.update(id, profile, via_node, Some(source))
+    }
+
+    /// Records that a remoting client has closed its connection from `address`.
+    pub fn connection_closed(&self, id: &str, address: &str) {
+        if let Some(client) = self.index.lock().by_id.peek_mut(id) {
+            client.sources.remove(&HeartbeatSource::Connection(address.to_owned()));
+        }
+    }
+
+    /// Discards the heartbeats that other nodes reported for this client. A follower calls this,
+    /// because the reports date from its time as the leader.
+    pub(crate) fn clear_peer_sources(&self, id: &str) {
+        if let Some(client) = self.index.lock().by_id.peek_mut(id) {
+            client.sources.remove_nodes();
+        }
+    }
+
+    fn update(
+        &self,
+        id: &str,
+        mut profile: Profile,
+        via_node: Option<u64>,
+        source: Option<HeartbeatSource>,
+    ) -> Result<BTreeSet<String>, RequestError> {
+        let mut index = self.index.lock();
+        let foreign =
+            index.by_id.peek(id).filter(|client| client.is_foreign(profile.user.as_deref()));
+        match foreign.map(Client::is_alive) {
+            Some(true) => return Err(RequestError::ForeignClient(id.to_owned())),
+            Some(false) => drop(index.remove(id)),
+            None => (),
+        }
+        let mut sources = HeartbeatSources::default();
+        match (source, index.by_id.peek_mut(id)) {
+            (Some(source), Some(client)) => {
+                client.sources.merge(source, &mut profile, Some(&client.profile))
+            }
+            (Some(source), None) => sources.merge(source, &mut profile, None),
+            (None, _) => (),
+        }
+        let previous = index.by_id.peek(id);
+        for (group, member) in &mut profile.groups {
+            if member.since_ms == 0 {
+                member.since_ms = clock::now_ms();
+            }
+            if let Some(existing) = previous.and_then(|client| client.profile.groups.get(group)) {
+                // A client reveals that it uses pop only once, to one node, so the flag is sticky.
+                member.receives |= existing.receives;
+                member.since_ms = member.since_ms.min(existing.since_ms);
+            }
+        }
+        // Each connection has a different port, which must not count as a profile change. Memory is
+        // accounted per host, so the address can be updated in place.
+        if let Some(client) = index.by_id.peek_mut(id)
+            && host(&client.profile.address) == host(&profile.address)
+        {
+            client.profile.address.clone_from(&profile.address);
+        }
+        if let Some(client) = index.by_id.get_mut(id)
+            && client.profile == profile
+        {
+            // Most heartbeats change nothing. Skip reindexing, which preserves the cached filters
+            // of the client's groups.
+            client.last_seen = Instant::now();
+            if let Some(node_id) = via_node {
+                index.record_report(node_id, id);
+            }
+            return Ok(BTreeSet::new());
+        }
+        let previous = index.by_id.pop(id);
+        if let Some(previous) = &previous {
+            index.remove_from_indexes(id, &previous.profile, &previous.published_topics);
+        }
+        let no_topics = BTreeSet::new();
+        let publishes = previous.as_ref().map_or(&no_topics, |previous| &previous.published_topics);
+        if !index.evict_to_fit(id, &profile, publishes) {
+            if let Some(previous) = previous {
+                index.add_to_indexes(id, &previous.profile, &previous.published_topics);
+                index.by_id.put(id.to_owned(), previous);
+            }
+            let (count, bytes) = (index.by_id.len(), index.profile_bytes.bytes);
+            return Err(RequestError::over_limit(Limit::Clients { count, bytes }));
+        }
+        index.add_to_indexes(id, &profile, publishes);
+        let no_groups = BTreeMap::new();
+        let old = previous.as_ref().map_or(&no_groups, |previous| &previous.profile.groups);
+        let new = &profile.groups;
+        let changed =
+            old.keys().chain(new.keys()).filter(|group| old.get(*group) != new.get(*group));
+        let changed: BTreeSet<String> = changed.cloned().collect();
+        if profile.kind == ClientKind::Classic {
+            changed.iter().for_each(|group| self.filter_signal(group).send_replace(()));
+        }
+        let mut client = match previous {
+            Some(previous) => Client { profile, last_seen: Instant::now(), ..previous },
+            None => Client {
+                profile,
+                last_seen: Instant::now(),
+                streams: Vec::new(),
+                peer_reports: BTreeMap::new(),
+                published_topics: BTreeSet::new(),
+                hosts: BTreeSet::new(),
+                sources,
+            },
+        };
+        add_host(&mut client.hosts, &client.profile.address);
+        index.by_id.put(id.to_owned(), client);
+        if let Some(node_id) = via_node {
+            index.record_report(node_id, id);
+        }
+        Ok(changed)
+    }
+
+    /// Refreshes the liveness of a client after a request signed by `user`.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::ForeignClient`] if the ID belongs to a live client of another user.
+    pub fn touch(&self, id: &str, user: Option<&str>) -> Result<(), RequestError> {
+        match self.index.lock().by_id.get_mut(id) {
+            Some(client) if client.is_foreign(user) => match client.is_alive() {
+                true => Err(RequestError::ForeignClient(id.to_owned())),
+                false => Ok(()),
+            },
+            Some(client) => {
+                client.last_seen = Instant::now();
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Records the source of a heartbeat, which allows that host to terminate the client.
+    pub fn record_host(&self, id: &str, address: &str) {
+        if let Some(client) = self.index.lock().by_id.get_mut(id) {
+            add_host(&mut client.hosts, address);
+        }
+    }
+
+    /// Returns whether the client is registered and `user`, connecting from `address`, may act on
+    /// its behalf.
+    pub fn is_owned_by(&self, id: &str, user: Option<&str>, address: &str) -> bool {
+        self.index.lock().by_id.peek(id).is_some_and(|client| {
+            !client.is_foreign(user) && (user.is_some() || client.hosts.contains(host(address)))
+        })
+    }
+
+    /// Returns whether the client is connected to this node.
+    pub fn is_connected(&self, id: &str) -> bool {
+        self.index.lock().by_id.peek(id).is_some_and(Client::is_connected)
+    }
+
+    /// Returns the kind of a registered client.
+    pub fn kind(&self, id: &str) -> Option<ClientKind> {
+        self.index.lock().by_id.peek(id).map(|client| client.profile.kind)
+    }
+
+    /// Returns a copy of the profile of a registered client.
+    pub fn profile(&self, id: &str) -> Option<Profile> {
+        self.index.lock().by_id.peek(id).map(|client| client.profile.clone())
+    }
+
+    /// Records topics that a client publishes to. Some clients send to topics that their settings
+    /// do not list.
+    pub fn record_published_topics(&self, id: &str, topics: impl IntoIterator<Item = String>) {
+        let mut index = self.index.lock();
+        let ClientIndex { by_id, by_topic: of_topic, profile_bytes, .. } = &mut *index;
+        let Some(client) = by_id.get_mut(id) else { return };
+        for topic in topics {
+            let bytes = index_entry_bytes(id, &topic);
+            let fits = client.published_topics.len() < TOPICS_MAX
+                && has_capacity(profile_bytes, &client.profile, bytes);
+            if fits && !client.published_topics.contains(&topic) {
+                profile_bytes.update(&host(&client.profile.address).to_owned(), 0, bytes);
+                of_topic.insert(&topic, id);
+                client.published_topics.insert(topic);
+            }
+        }
+    }
+
+    /// Removes a client and returns whether it was registered.
+    pub fn remove(&self, id: &str) -> bool {
+        self.index.lock().remove(id).is_some()
+    }
+
+    /// Removes a client unless it belongs to a user other than `user`.
+    pub(crate) fn remove_if_owned(&self, id: &str, user: Option<&str>) {
+        let mut index = self.index.lock();
+        if index.by_id.peek(id).is_some_and(|client| !client.is_foreign(user)) {
+            index.remove(id);
+        }
+    }
+
+    /// Records that a client has disconnected from node `elsewhere`, or from this node if `None`.
+    /// Returns the consumer groups that lose the client as a member.
+    pub fn disconnected(&self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
+        self.index.lock().disconnected(id, via_node)
+    }
+
+    /// Expires the client reports that a node made before `since`. Returns the consumer groups that
+    /// lose a member.
+    fn expire_reports(&self, node_id: u64, since: Instant) -> BTreeSet<String> {
+        let (mut changed_groups, mut last) = (BTreeSet::new(), None::<String>);
+        loop {
+            // Work in batches, because every request contends for this lock.
+            let mut index = self.index.lock();
+            let after = last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+            let reports = index.reports_after(node_id, after);
+            let Some((end, _)) = reports.last() else { return changed_groups };
+            last = Some(end.clone());
+            for (id, _) in reports.iter().filter(|(_, reported_at)| *reported_at < since) {
+                changed_groups.extend(index.disconnected(id, Some(node_id)));
+            }
+        }
+    }
+
+    /// Expires the stale client reports of a node that the leader cannot reach. Returns the
+    /// consumer groups that lose a member.
+    pub(crate) fn expire_unreachable_node(&self, node_id: u64) -> BTreeSet<String> {
+        let since = Instant::now().checked_sub(UNREACHABLE_REPORT_TTL);
+        since.map_or_else(BTreeSet::new, |since| self.expire_reports(node_id, since))
+    }
+
+    /// Returns the time at which the leader of `term` started collecting client lists. The first
+    /// call for a term starts the collection.
+    pub(crate) fn begin_client_lists(&self, term: u64) -> Instant {
+        self.client_lists.send_if_modified(|progress| {
+            let is_new = progress.term < term;
+            if is_new {
+                *progress = ClientListProgress::new(term);
+            }
+            is_new
+        });
+        self.client_lists.borrow().since
+    }
+
+    /// Records that a node has sent its complete client list to the leader of `term`. Reports left
+    /// from an earlier term of this leader are expired, because those clients have disconnected
+    /// since. Returns the consumer groups that lose a member.
+    pub(crate) fn complete_client_list(&self, term: u64, node_id: u64) -> BTreeSet<String> {
+        let changed_groups = self.expire_reports(node_id, self.begin_client_lists(term));
+        self.client_lists.send_modify(|progress| {
+            if progress.term == term {
+                progress.nodes.insert(node_id);
+            }
+        });
+        changed_groups
+    }
+
+    /// Waits until `nodes` have sent their client lists to the leader of `term`, or until `timeout`
+    /// has elapsed since the collection started.
+    pub(crate) async fn wait_for_client_lists(&self, term: u64, nodes: &[u64], timeout: Duration) {
+        let remaining = timeout.saturating_sub(self.begin_client_lists(term).elapsed());
+        let mut client_lists = self.client_lists.subscribe();
+        let complete = client_lists
+            .wait_for(|progress| nodes.iter().all(|node| progress.nodes.contains(node)));
+        // The caller proceeds after a timeout as well.
+        let _ = tokio::time::timeout(remaining, complete).await;
+    }
+
+    /// Returns whether the client may still be processing the messages that it received.
+    pub(crate) fn is_alive(&self, id: &str) -> bool {
+        let since = self.client_lists.borrow().since;
+        match self.index.lock().by_id.peek(id) {
+            Some(client) if client.is_alive() => true,
+            // The client was seen during this leadership, so its expiry can be trusted.
+            Some(client) if client.last_seen >= since => false,
+            // The client may have been sending heartbeats to the previous leader.
+            _ => since.elapsed() < NEW_LEADER_GRACE,
+        }
+    }
+
+    /// Extends the liveness of all clients after this process stalled for `pause`. Heartbeats
+    /// missed during the stall must not count against the clients.
+    pub(crate) fn compensate_stall(&self, pause: Duration) {
+        let (mut index, now) = (self.index.lock(), Instant::now());
+        for (_, client) in index.by_id.iter_mut() {
+            client.last_seen = now.min(client.last_seen + pause);
+        }
+    }
+
+    /// Returns the time since this node started serving clients.
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Returns the start time of this node as Unix time in milliseconds.
+    pub fn started_ms(&self) -> u64 {
+        clock::now_ms().saturating_sub(self.uptime().as_millis() as u64)
+    }
+
+    /// Returns the IDs of the remoting clients that are connected to this node.
+    pub(crate) fn local_remoting_clients(&self) -> Vec<String> {
+        let index = self.index.lock();
+        let remoting = index.by_id.iter().filter(|(_, client)| {
+            client.is_connected() && client.profile.kind == ClientKind::Classic
+        });
+        remoting.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Evicts idle clients and returns the consumer groups that lost a member.
+    pub(crate) fn sweep(&self) -> BTreeSet<String> {
+        let mut index = self.index.lock();
+        let mut changed_groups = BTreeSet::new();
+        while let Some((id, client)) = index.by_id.peek_lru()
+            && client.last_seen.elapsed() >= IDLE_TIMEOUT
+        {
+            let (id, is_connected) = (id.clone(), client.is_connected());
+            if is_connected {
+                // An open stream proves that the client is alive.
+                if let Some(client) = index.by_id.get_mut(&id) {
+                    client.last_seen = Instant::now();
+                }
+            } else {
+                changed_groups.extend(
+                    index
+                        .remove(&id)
+                        .into_iter()
+                        .flat_map(|client| client.profile.groups.into_keys()),
+                );
+            }
+        }
+        changed_groups
+    }
+
+    /// Returns the estimated memory usage of all client profiles in bytes.
+    pub fn bytes(&self) -> usize {
+        self.index.lock().profile_bytes.bytes
+    }
+
+    /// Returns the number of clients for each set of metric labels. Copies in batches, because
+    /// every request contends for the lock.
+    pub(crate) fn connection_counts(&self) -> Vec<(ConnectionLabels, usize)> {
+        let mut all: Vec<(ConnectionLabels, usize)> = Vec::new();
+        loop {
+            let last = all.last().map_or(Bound::Unbounded, |(last, _)| Bound::Excluded(last));
+            let next = self.index.lock().connections_after(last);
+            if next.is_empty() {
+                return all;
+            }
+            all.extend(next);
+        }
+    }
+}
+
+fn add_host(hosts: &mut BTreeSet<String>, address: &str) {
+    if hosts.len() < HOSTS_MAX {
+        hosts.insert(host(address).to_owned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::index::PROFILE_BYTES_MAX;
+    use super::*;
+    use crate::clients::notification::Notification;
+    use crate::clients::notification::Recipient;
+
+    #[test]
+    fn client_id_belongs_to_its_user_while_the_client_is_alive() {
+        let clients = ClientRegistry::new(Arc::default());
+        let owned_by = |user: &str| {
+            let user = Some(user.to_owned());
+            Profile { user, ..test_profile(ClientKind::Classic, &["g"]) }
+        };
+        clients.register("c", owned_by("a"), None).unwrap();
+        // A remoting client is alive as long as its connection is open.
+        let (stream, _receiver) = mpsc::channel(1);
+        let number = clients.stream_opened("c", stream).unwrap();
+        clients.register("c", owned_by("b"), None).unwrap_err();
+        clients.touch("c", Some("a")).unwrap();
+        clients.touch("c", Some("b")).unwrap_err();
+        clients.stream_closed("c", number);
+        clients.touch("c", Some("b")).unwrap();
+        clients.register("c", owned_by("b"), None).unwrap();
+        assert_eq!(clients.profile("c").unwrap().user.as_deref(), Some("b"));
+    }
+
+    #[test]
+    fn without_auth_only_a_clients_hosts_can_terminate_it() {
+        let clients = ClientRegistry::new(Arc::default());
+        for address in ["10.0.0.1:5", "10.0.0.2:5"] {
+            let address = address.to_owned();
+            let profile = Profile { address, ..test_profile(ClientKind::PushConsumer, &["g"]) };
+            clients.register("c", profile, None).unwrap();
+        }
+        let is_owner = |address: &str| clients.is_owned_by("c", None, address);
+        assert!(is_owner("10.0.0.1:6") && is_owner("10.0.0.2:7") && !is_owner("10.0.0.3:5"));
+    }
+
+    #[test]
+    fn new_leader_initially_assumes_unknown_clients_are_alive() {
+        let clients = ClientRegistry::new(Arc::default());
+        let long_ago = Instant::now().checked_sub(NEW_LEADER_GRACE).unwrap();
+        clients.client_lists.send_modify(|progress| progress.since = long_ago);
+        assert!(!clients.is_alive("c"));
+        clients.begin_client_lists(7);
+        assert!(clients.is_alive("c"));
+    }
+
+    #[test]
+    fn reelected_leader_grants_stale_clients_a_grace_period() {
+        let clients = ClientRegistry::new(Arc::default());
+        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), Some(2)).unwrap();
+        let long_ago = Instant::now().checked_sub(NEW_LEADER_GRACE).unwrap();
+        clients.index.lock().by_id.get_mut("c").unwrap().last_seen = long_ago;
+        clients.client_lists.send_modify(|progress| progress.since = long_ago);
+        assert!(!clients.is_alive("c"));
+        clients.begin_client_lists(7);
+        assert!(clients.is_alive("c"));
+    }
+
+    #[test]
+    fn clients_do_not_expire_during_a_process_stall() {
+        let clients = ClientRegistry::new(Arc::default());
+        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), None).unwrap();
+        let pause = Duration::from_secs(40);
+        let before = Instant::now().checked_sub(pause).unwrap();
+        clients.index.lock().by_id.get_mut("c").unwrap().last_seen = before;
+        clients.client_lists.send_modify(|progress| progress.since = before);
+        assert!(!clients.is_alive("c"));
+        clients.compensate_stall(pause);
+        assert!(clients.is_alive("c"));
+    }
+
+    #[test]
+    fn clients_are_indexed_by_group_and_topic_until_removed() {
+        let clients = ClientRegistry::new(Arc::default());
+        clients.register("p", test_profile(ClientKind::Producer, &[]), None).unwrap();
+        clients.record_published_topics("p", ["t".to_owned()]);
+        clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), None).unwrap();
+        let ids =
+            |group| Vec::from_iter(clients.clients_in_group(group).into_iter().map(|(id, _)| id));
+        assert_eq!(ids("g"), ["c"]);
+        let changed = clients
+            .register("c", test_profile(ClientKind::PushConsumer, &["h", "i"]), None)
+            .unwrap();
+        assert_eq!(Vec::from_iter(changed), ["g", "h", "i"]);
+        assert_eq!((ids("g").len(), ids("h").len(), ids("i").len()), (0, 1, 1));
+        let connections = clients.connection_counts();
+        let counts = connections.iter().map(|((group, ..), count)| (group.as_str(), *count));
+        assert_eq!(Vec::from_iter(counts), [("", 1), ("h", 1), ("i", 1)]);
+
+        let notification = Notification::LiteTopicTaken("l".to_owned());
+        let producer = Recipient::ProducerOf("t".to_owned());
+        assert!(!clients.notify(&producer, &notification, |_| true), "the producer has no stream");
+        let (stream, mut receiver) = mpsc::channel(1);
+        clients.stream_opened("p", stream);
+        assert!(clients.notify(&producer, &notification, |_| true) && receiver.try_recv().is_ok());
+        assert!(clients.remove("p") && !clients.remove("p"));
+        assert!(!clients.notify(&producer, &notification, |_| true));
+        clients.remove("c");
+        assert!(clients.connection_counts().is_empty());
+        let index = clients.index.lock();
+        assert_eq!((index.by_topic.0.len(), index.grpc_by_group.0.len()), (0, 0));
+        assert_eq!(index.profile_bytes.bytes, 0);
+    }
+
+    #[test]
+    fn producer_is_reachable_for_every_topic_up_to_the_limit() {
+        let clients = ClientRegistry::new(Arc::default());
+        clients.register("p", test_profile(ClientKind::Producer, &[]), None).unwrap();
+        clients.record_published_topics("p", (0..TOPICS_MAX).map(|number| number.to_string()));
+        let (stream, mut receiver) = mpsc::channel(1);
+        clients.stream_opened("p", stream);
+        let (last, notification) =
+            ("4095".to_owned(), Notification::LiteTopicTaken("l".to_owned()));
+        assert!(clients.notify(&Recipient::ProducerOf(last), &notification, |_| true));
+        assert!(receiver.try_recv().is_ok());
+    }
+
+    #[test]
+    fn live_clients_are_never_evicted() {
+        let clients = ClientRegistry::new(Arc::default());
+        let remoting_profile = |bytes: usize| {
+            let mut profile = test_profile(ClientKind::Classic, &["g"]);
+            let filter = TopicFilter { expression: "x".repeat(bytes), ..Default::default() };
+            profile.groups.get_mut("g").unwrap().filters.insert("t".to_owned(), filter);
+            profile
+        };
+        clients.register("gone", remoting_profile(1 << 20), None).unwrap();
+        clients.register("here", remoting_profile(1), None).unwrap();
+        let (stream, _receiver) = mpsc::channel(1);
+        clients.stream_opened("here", stream);
+        assert!(clients.register("large", remoting_profile(PROFILE_BYTES_MAX), None).is_err());
+        assert!(clients.register("here", remoting_profile(PROFILE_BYTES_MAX), None).is_err());
+        assert_eq!(
+            clients.rebalancing_members("g"),
+            ["here"],
+            "a rejected update must keep the old profile"
+        );
+    }
+
+    #[test]
+    fn one_host_cannot_fill_the_registry() {
+        let clients = ClientRegistry::new(Arc::default());
+        let (stream, _receiver) = mpsc::channel(1);
+        let connect = |id: &str, address: &str| {
+            let address = address.to_owned();
+            let mut profile = Profile { address, ..test_profile(ClientKind::Classic, &["g"]) };
+            profile.producer_groups.insert("x".repeat(PROFILE_BYTES_MAX * 2 / 15));
+            let is_accepted = clients.register(id, profile, None).is_ok();
+            clients.stream_opened(id, stream.clone());
+            is_accepted
+        };
+        assert!(
+            connect("a", "10.0.0.1:1") && !connect("b", "10.0.0.1:2") && connect("c", "10.0.0.2:1")
+        );
+    }
+}

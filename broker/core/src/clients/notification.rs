@@ -1,0 +1,69 @@
+//! The notifications that the broker pushes to clients, independent of the wire protocol.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::log::Record;
+
+/// A notification for a client. Each protocol encodes it in its wire format.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Notification {
+    /// A transaction check: the producer must report whether the transaction was committed.
+    CheckTransaction { transaction_id: String, message: Box<Record> },
+    /// Another client has taken over the named lite topic, so the recipient must not request it
+    /// again.
+    LiteTopicTaken(String),
+    /// The members or subscriptions of the named consumer group have changed.
+    MembersChanged(String),
+    /// The offsets of a consumer group were reset. `offsets` holds `(queue_id, offset)` pairs.
+    OffsetsReset { group: String, topic: String, offsets: Vec<(u32, u64)> },
+    /// A request to the client, whose response must carry `number` as its correlation ID.
+    Question { number: i32, question: ClientQuery },
+    /// The reply message of a request-reply exchange that the client started.
+    Reply { reply: Box<Record>, sent_ms: u64 },
+}
+
+/// An admin request to a remoting client, in the form of a remoting command.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ClientQuery {
+    pub code: i32,
+    pub fields: BTreeMap<String, String>,
+    pub body: Vec<u8>,
+}
+
+/// A remoting client's response to a [`Question`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ClientQueryResponse {
+    pub code: i32,
+    pub remark: String,
+    /// The response body, in JSON.
+    pub body: String,
+}
+
+impl Notification {
+    /// Returns the approximate memory usage of the notification while it is queued.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::CheckTransaction { message, .. } => message.bytes().len(),
+            Self::LiteTopicTaken(name) | Self::MembersChanged(name) => name.len(),
+            Self::OffsetsReset { group, topic, offsets } => {
+                group.len() + topic.len() + size_of_val(offsets.as_slice())
+            }
+            Self::Question { question, .. } => question.body.len(),
+            Self::Reply { reply, .. } => reply.bytes().len(),
+        }
+    }
+}
+
+/// The recipient of a notification.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Recipient {
+    /// The client with the given ID.
+    Client(String),
+    /// Any gRPC client that publishes to the given topic.
+    ProducerOf(String),
+    /// Any remoting client in the given producer group.
+    ProducerIn(String),
+}

@@ -1,0 +1,206 @@
+//! Delivery of notifications and admin queries to clients that are connected to this node.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+
+use super::ClientRegistry;
+use super::Profile;
+use crate::admission::memory::ResponsePermit;
+use crate::clients::notification::ClientQuery;
+use crate::clients::notification::ClientQueryResponse;
+use crate::clients::notification::Notification;
+use crate::clients::notification::Recipient;
+
+/// The timeout for a client's response to a query. Admin tools time out after 5 s.
+pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A queued notification and the permit for its memory.
+pub type QueuedNotification = (Notification, Arc<ResponsePermit>);
+
+/// A notification target: client ID, client address and stream.
+type Target = (String, String, mpsc::Sender<QueuedNotification>);
+
+/// The maximum number of producers of a topic or group that are tried for one notification.
+const CANDIDATES_MAX: usize = 16;
+/// The modulus for round-robin selection among a remoting producer's streams. It is prime, so that
+/// a fixed number of interleaved notifications never skips a stream.
+const STREAM_ROTATION: usize = 31;
+
+impl ClientRegistry {
+    /// Queues a notification for a local recipient. Returns `false` if no connected recipient
+    /// satisfies `is_eligible` and has capacity. Producers are selected round-robin.
+    pub fn notify(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+        is_eligible: impl Fn(&Profile) -> bool,
+    ) -> bool {
+        let first = self.next_id.fetch_add(1, Ordering::Relaxed) as usize;
+        let streams = self.streams(recipient, first, is_eligible);
+        let mut streams = streams.iter();
+        streams.any(|(id, address, stream)| {
+            self.try_enqueue(id, address, stream, notification.clone())
+        })
+    }
+
+    /// Returns the candidate streams for a recipient. For a topic or producer group, returns up to
+    /// `CANDIDATES_MAX` producers, starting at position `first`.
+    fn streams(
+        &self,
+        recipient: &Recipient,
+        first: usize,
+        is_eligible: impl Fn(&Profile) -> bool,
+    ) -> Vec<Target> {
+        let index = self.index.lock();
+        let stream = |id: &String| {
+            let client = index.by_id.peek(id)?;
+            let (_, stream) = match recipient {
+                // Rotate through the streams: they may lead to several processes, only one of which
+                // runs the producer.
+                Recipient::ProducerIn(_) => {
+                    client.streams.iter().cycle().nth(first % STREAM_ROTATION)?
+                }
+                _ => client.streams.last()?,
+            };
+            let target = || (id.clone(), client.profile.address.clone(), stream.clone());
+            is_eligible(&client.profile).then(target)
+        };
+        let ids = match recipient {
+            Recipient::Client(id) => return stream(id).into_iter().collect(),
+            Recipient::ProducerOf(topic) => index.by_topic.0.get(topic),
+            Recipient::ProducerIn(producer_group) => index.by_producer_group.0.get(producer_group),
+        };
+        let Some(ids) = ids else { return Vec::new() };
+        let rotated = ids.iter().cycle().skip(first % ids.len().max(1)).take(ids.len());
+        rotated.filter_map(stream).take(CANDIDATES_MAX).collect()
+    }
+
+    /// Sends a query to a remoting client. Returns `None` if the client is not connected to this
+    /// node or does not respond in time.
+    pub async fn query(&self, id: &str, question: ClientQuery) -> Option<ClientQueryResponse> {
+        let number = (self.next_id.fetch_add(1, Ordering::Relaxed) & i32::MAX as u64) as i32;
+        let (sender, receiver) = oneshot::channel();
+        {
+            let mut pending = self.pending_queries.lock();
+            // Remove queries that were cancelled or have timed out.
+            pending.retain(|_, sender| !sender.is_closed());
+            pending.insert((id.to_owned(), number), sender);
+        }
+        let notification = Notification::Question { number, question };
+        if !self.notify(&Recipient::Client(id.to_owned()), &notification, |_| true) {
+            return None;
+        }
+        tokio::time::timeout(CLIENT_QUERY_TIMEOUT, receiver).await.ok()?.ok()
+    }
+
+    /// Completes a pending query with the client's response.
+    pub fn complete_query(&self, id: String, number: i32, response: ClientQueryResponse) {
+        if let Some(sender) = self.pending_queries.lock().remove(&(id, number)) {
+            // An error means that the query was cancelled or has timed out.
+            let _ = sender.send(response);
+        }
+    }
+
+    /// Notifies the locally connected remoting members of `groups` that their group has changed.
+    pub fn notify_members(&self, groups: &BTreeSet<String>) {
+        let mut streams = Vec::new();
+        {
+            let index = self.index.lock();
+            for group in groups {
+                for (id, client) in index.remoting_members(group) {
+                    let address = &client.profile.address;
+                    let senders = client.streams.iter();
+                    streams.extend(
+                        senders.map(|(_, sender)| {
+                            (group, id.clone(), address.clone(), sender.clone())
+                        }),
+                    );
+                }
+            }
+        }
+        for (group, id, address, stream) in streams {
+            // If the stream is full, the client's periodic rebalance catches up within 20 s.
+            self.try_enqueue(&id, &address, &stream, Notification::MembersChanged(group.clone()));
+        }
+    }
+
+    fn try_enqueue(
+        &self,
+        id: &str,
+        address: &str,
+        stream: &mpsc::Sender<QueuedNotification>,
+        notification: Notification,
+    ) -> bool {
+        let permit = self.memory.response_permit(id, address);
+        let has_capacity = permit.has_capacity();
+        permit.resize(notification.bytes());
+        has_capacity && stream.try_send((notification, permit)).is_ok()
+    }
+
+    /// Attaches a notification stream to a client. Returns the stream ID, or `None` if the client
+    /// is not registered.
+    pub fn stream_opened(&self, id: &str, stream: mpsc::Sender<QueuedNotification>) -> Option<u64> {
+        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.index.lock().by_id.get_mut(id)?.streams.push((number, stream));
+        Some(number)
+    }
+
+    /// Detaches a stream and returns whether the client has no streams left on this node.
+    pub fn stream_closed(&self, id: &str, number: u64) -> bool {
+        let mut known = self.index.lock();
+        known.by_id.get_mut(id).is_none_or(|client| {
+            client.streams.retain(|(open, _)| *open != number);
+            client.streams.is_empty()
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ClientKind;
+    use super::super::profile::test_profile;
+    use super::*;
+
+    #[test]
+    fn producer_candidates_are_limited_and_rotate() {
+        let clients = ClientRegistry::new(Arc::default());
+        let (stream, _receiver) = mpsc::channel(1);
+        for id in 10..50 {
+            let id = format!("p{id}");
+            clients.register(&id, test_profile(ClientKind::Producer, &[]), None).unwrap();
+            clients.record_published_topics(&id, ["t".to_owned()]);
+            clients.stream_opened(&id, stream.clone());
+        }
+        let producers = Recipient::ProducerOf("t".to_owned());
+        let tried = |first| {
+            let streams = clients.streams(&producers, first, |_| true).into_iter();
+            Vec::from_iter(streams.map(|(id, ..)| id))
+        };
+        assert_eq!(tried(0).len(), CANDIDATES_MAX);
+        assert_eq!((tried(0)[0].as_str(), tried(79)[..2].join(" ")), ("p10", "p49 p10".to_owned()));
+    }
+
+    #[test]
+    fn remoting_producer_is_reachable_by_group_without_sending() {
+        let clients = ClientRegistry::new(Arc::default());
+        let mut producer = test_profile(ClientKind::Classic, &[]);
+        producer.producer_groups.insert("g".to_owned());
+        clients.register("p", producer.clone(), None).unwrap();
+        let (stream, mut receiver) = mpsc::channel(1);
+        clients.stream_opened("p", stream);
+        let notification = Notification::LiteTopicTaken("l".to_owned());
+        let notify = |producer_group: &str| {
+            clients
+                .notify(&Recipient::ProducerIn(producer_group.to_owned()), &notification, |_| true)
+        };
+        assert!(!notify("h") && notify("g") && receiver.try_recv().is_ok());
+        producer.producer_groups.clear();
+        clients.register("p", producer, None).unwrap();
+        assert!(!notify("g") && clients.index.lock().by_producer_group.0.is_empty());
+    }
+}

@@ -1,0 +1,167 @@
+//! Client profiles: the identity, groups and subscriptions that a client reports in its settings or
+//! heartbeats.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use serde::Deserialize;
+use serde::Serialize;
+
+/// The type of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClientKind {
+    Producer,
+    PushConsumer,
+    SimpleConsumer,
+    PullConsumer,
+    LitePushConsumer,
+    LiteSimpleConsumer,
+    /// A remoting client, which may be a producer and a consumer at the same time.
+    Classic,
+}
+
+impl ClientKind {
+    /// Returns the name that the admin API shows.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Producer => "PRODUCER",
+            Self::PushConsumer => "PUSH_CONSUMER",
+            Self::SimpleConsumer => "SIMPLE_CONSUMER",
+            Self::PullConsumer => "PULL_CONSUMER",
+            Self::LitePushConsumer => "LITE_PUSH_CONSUMER",
+            Self::LiteSimpleConsumer => "LITE_SIMPLE_CONSUMER",
+            Self::Classic => "CLASSIC",
+        }
+    }
+
+    /// Returns whether the client consumes lite topics.
+    pub fn is_lite(self) -> bool {
+        matches!(self, Self::LitePushConsumer | Self::LiteSimpleConsumer)
+    }
+
+    /// Returns whether this kind of client always consumes with pop instead of pulling from queues.
+    pub(super) fn uses_pop(self) -> bool {
+        !matches!(self, Self::Producer | Self::PullConsumer | Self::Classic)
+    }
+}
+
+/// The labels of the connection metrics: consumer group (empty if none), language and protocol.
+pub(crate) type ConnectionLabels = (String, String, &'static str);
+
+/// The self-reported description of a client.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Profile {
+    pub kind: ClientKind,
+    /// A recognized language name or `unknown`, because the value is used as a metric label.
+    pub language: String,
+    /// The `ip:port` of the client's connection.
+    pub address: String,
+    /// The numeric release of a remoting client.
+    pub version: i32,
+    /// The library version of a gRPC client.
+    pub release: String,
+    /// The client's membership in each of its consumer groups, by group name.
+    pub groups: BTreeMap<String, Member>,
+    /// The producer groups of a remoting client. A transaction check may go to any member of a
+    /// producer group.
+    pub producer_groups: BTreeSet<String>,
+    /// The user that owns the client ID, if access control is enabled.
+    pub user: Option<String>,
+}
+
+impl Profile {
+    /// Returns a copy with `groups` as its consumer groups. This avoids cloning the original
+    /// groups, which may subscribe to thousands of topics.
+    pub(super) fn with_groups(&self, groups: BTreeMap<String, Member>) -> Self {
+        Self {
+            language: self.language.clone(),
+            address: self.address.clone(),
+            release: self.release.clone(),
+            groups,
+            producer_groups: self.producer_groups.clone(),
+            user: self.user.clone(),
+            ..*self
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let groups = self.groups.iter().map(|(name, member)| name.len() + member.bytes());
+        let producers = self.producer_groups.iter().map(|name| name.len() + 32);
+        size_of::<Self>() + self.release.len() + groups.sum::<usize>() + producers.sum::<usize>()
+    }
+
+    /// Returns the sets of metric labels under which this client is counted.
+    pub(super) fn connection_labels(&self) -> impl Iterator<Item = ConnectionLabels> {
+        let protocol = if self.kind == ClientKind::Classic { "remoting" } else { "grpc" };
+        let no_group = self.groups.is_empty().then(String::new);
+        let groups = self.groups.keys().cloned().chain(no_group);
+        groups.map(move |group| (group, self.language.clone(), protocol))
+    }
+}
+
+/// A client's membership in a consumer group. Only remoting clients report non-default settings.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Member {
+    /// Whether the client is a push consumer, as opposed to one that the application polls.
+    pub pushes: bool,
+    /// Whether the client uses broadcasting mode, in which every member gets every message.
+    pub broadcasts: bool,
+    /// The start position in a queue for which the group has no committed offset.
+    pub start: ConsumeFrom,
+    /// The subscription filters, by topic.
+    pub filters: BTreeMap<String, TopicFilter>,
+    /// Whether the client consumes with pop instead of owning queues. Once set, the flag stays set
+    /// while the client is alive.
+    pub receives: bool,
+    /// The join time as Unix time in milliseconds, or 0 if no node has recorded it yet.
+    pub since_ms: u64,
+}
+
+impl Member {
+    fn bytes(&self) -> usize {
+        let filters =
+            self.filters.iter().map(|(topic, filter)| topic.len() + filter.expression.len() + 100);
+        size_of::<Self>() + filters.sum::<usize>()
+    }
+}
+
+/// The start position of a remoting consumer in a queue without a committed offset
+/// (`ConsumeFromWhere` in RocketMQ).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ConsumeFrom {
+    #[default]
+    Last,
+    First,
+    Timestamp,
+}
+
+/// A remoting client's subscription filter for one topic.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct TopicFilter {
+    /// Whether `expression` is an SQL92 condition instead of a list of tags.
+    pub is_sql: bool,
+    pub expression: String,
+    /// The subscription version, which increases with each change.
+    pub version: i64,
+}
+
+impl TopicFilter {
+    pub(super) fn has_same_expression(&self, other: &Self) -> bool {
+        (self.is_sql, &self.expression) == (other.is_sql, &other.expression)
+    }
+}
+
+/// Returns a test profile that is a member of the given consumer groups.
+#[cfg(any(test, feature = "test-util"))]
+pub fn test_profile(kind: ClientKind, groups: &[&str]) -> Profile {
+    Profile {
+        kind,
+        language: "JAVA".to_owned(),
+        address: String::new(),
+        version: 0,
+        release: String::new(),
+        groups: groups.iter().map(|group| ((*group).to_owned(), Member::default())).collect(),
+        producer_groups: BTreeSet::new(),
+        user: None,
+    }
+}

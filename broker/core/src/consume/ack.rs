@@ -1,0 +1,233 @@
+//! Requests that settle in-flight deliveries: acknowledge, change the invisible time, dead-letter,
+//! and release on client shutdown.
+//!
+//! Each request is replicated as commands. Repeating a request that succeeded succeeds again.
+
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::log::clock;
+use crate::metrics::SeriesKey;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
+use raftmq_state::CommandReply;
+use raftmq_state::RELEASE_BATCH_MAX;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+
+/// A request to acknowledge deliveries. Each one succeeds or fails independently.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Ack {
+    pub topic: String,
+    pub group: String,
+    pub receipt_handles: Vec<String>,
+}
+
+impl BrokerRequest for Ack {
+    const NAME: &'static str = "ack";
+    /// One result per receipt handle.
+    type Response = Vec<Result<(), RequestError>>;
+
+    fn is_multiplexed(&self) -> bool {
+        // Even a tiny handle can produce a full error message, so only small batches are sure to
+        // have a small response.
+        self.receipt_handles.len() <= 32
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let mut submitted = Vec::with_capacity(self.receipt_handles.len());
+        for receipt_handle in &self.receipt_handles {
+            submitted.push(match decode_receipt(node, ids, receipt_handle) {
+                Ok(receipt) => {
+                    let command = Command::Ack(wire::Ack { receipt: Some(receipt) });
+                    Ok(node.proposer.slot().await?.submit(&command))
+                }
+                Err(error) => Err(error),
+            });
+        }
+        let mut outcomes = Vec::with_capacity(submitted.len());
+        for submitted in submitted {
+            outcomes.push(match submitted {
+                Err(error) => Err(error),
+                Ok(submitted) => match submitted.outcome().await? {
+                    CommandReply::Rejected(rejection) => Err(rejection.into()),
+                    _ => Ok(()),
+                },
+            });
+        }
+        Ok(outcomes)
+    }
+}
+
+/// A request to change the time at which an in-flight message becomes visible again.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ChangeInvisible {
+    pub topic: String,
+    pub group: String,
+    pub receipt_handle: String,
+    pub invisible: Duration,
+    /// Whether the consumer did not process the message, so that the next delivery does not count
+    /// as another attempt.
+    pub suspend: bool,
+}
+
+impl BrokerRequest for ChangeInvisible {
+    const NAME: &'static str = "change-invisible";
+    /// The new receipt handle.
+    type Response = String;
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        let command = Command::ChangeInvisible(wire::ChangeInvisible {
+            receipt: Some(receipt),
+            visible_at_ms: now_ms + self.invisible.as_millis() as u64,
+            suspended: self.suspend,
+        });
+        match node.proposer.propose(&command).await? {
+            CommandReply::InvisibleTimeChanged { nonce } => {
+                Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
+            }
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
+            other => panic!("unexpected reply to an invisible time change: {other:?}"),
+        }
+    }
+}
+
+/// A request to move an in-flight message to its group's dead-letter topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ForwardToDeadLetter {
+    pub topic: String,
+    pub group: String,
+    pub receipt_handle: String,
+}
+
+impl BrokerRequest for ForwardToDeadLetter {
+    const NAME: &'static str = "give-up";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        let ids = resolve_ids(node, &self.group, &self.topic)?;
+        let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
+        let command =
+            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: false });
+        match node.proposer.propose(&command).await? {
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
+            _ => {
+                count_dead_letter(node, ids);
+                Ok(())
+            }
+        }
+    }
+}
+
+/// A notification that the client is shutting down. The deliveries that it owns become visible, and
+/// its lite topic subscriptions are removed.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ClientTermination;
+
+impl BrokerRequest for ClientTermination {
+    const NAME: &'static str = "leave";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    /// If a proposal fails, the remaining deliveries become visible when their invisible time
+    /// expires.
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
+        let client_id = &caller.client_id;
+        node.clients.touch(client_id, caller.access.user.as_deref())?;
+        node.clients.remove(client_id);
+        let command = Command::ReleaseClient(wire::ReleaseClient {
+            client_id: client_id.clone(),
+            visible_at_ms: clock::now_ms(),
+        });
+        loop {
+            // Avoid a log entry if the client holds nothing. That is the usual case, and many
+            // clients may shut down at once.
+            let count = node
+                .state
+                .read()
+                .consumer_states
+                .releasable_count(client_id)
+                .min(RELEASE_BATCH_MAX);
+            if count == 0 {
+                return Ok(());
+            }
+            let command = command::encode(&command).with_changes(count);
+            match node.proposer.propose_encoded(command).await? {
+                CommandReply::Processed { count } if count >= RELEASE_BATCH_MAX as u64 => (),
+                _ => return Ok(()),
+            }
+        }
+    }
+}
+
+pub(crate) fn count_dead_letter(node: &Node, ids: (u32, u32)) {
+    node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
+}
+
+fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), RequestError> {
+    let topic_id = node.topic_id(topic)?;
+    Ok((node.group_id(group)?, topic_id))
+}
+
+/// Decodes a receipt handle and checks that it belongs to this group, topic and broker group.
+/// Another broker group may use the same group and topic ids.
+fn decode_receipt(
+    node: &Node,
+    ids: (u32, u32),
+    receipt_handle: &str,
+) -> Result<wire::Receipt, RequestError> {
+    let found = handle::decode_with_issuer(receipt_handle).filter(|(receipt, issuer)| {
+        (receipt.group_id, receipt.topic_id) == ids && *issuer == node.raft.broker_group_id()
+    });
+    found.map(|(receipt, _)| receipt).ok_or(RequestError::ForeignReceipt)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn receipt_from_another_broker_group_is_rejected() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let issued = wire::Receipt { group_id: 1, topic_id: 2, ..Default::default() };
+        let broker_group_id = node.raft.broker_group_id();
+        let foreign = Err(RequestError::ForeignReceipt);
+        for (issuer, outcome) in [(broker_group_id, Ok(issued)), (broker_group_id + 1, foreign)] {
+            assert_eq!(decode_receipt(&node, (1, 2), &handle::encode(&issued, issuer)), outcome);
+        }
+        raft.shutdown().await;
+    }
+}

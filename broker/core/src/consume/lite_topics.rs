@@ -1,0 +1,472 @@
+//! The lifecycle of lite topics: creation on first use, subscriptions, and expiry when idle.
+//!
+//! A lite topic is a named queue inside a parent topic. Subscriptions are replicated, so a new
+//! leader knows them immediately. Clients resend their complete subscription set every 30 s; only
+//! the difference is written, split into several commands if it is large.
+//!
+//! The dispatcher selects the messages for each subscriber, and `state::apply` makes the
+//! authoritative quota checks.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::lite_start;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::clients::notification::Notification;
+use crate::clients::notification::Recipient;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::InvalidMessage;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::validate_label;
+use raftmq_state as state;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::State;
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::command::Command;
+
+/// The number of idle lite topics per parent at which a sweep stops searching.
+const EXPIRED_MAX: usize = 10_000;
+/// The maximum number of expiry commands per parent topic and sweep.
+const EXPIRE_COMMANDS_MAX: usize = 100;
+/// The maximum number of added subscriptions per command. The same limit applies to removed ones.
+const NAMES_MAX: usize = CHANGES_MAX / 2;
+/// The size in bytes of added names above which a request must reserve disk space, like a send. The
+/// disk reserve is meant only for small commands.
+const NAMES_BYTES_MAX: usize = 64 << 10;
+/// The maximum number of subscriptions across all clients. Each takes memory on every node, and a
+/// client can invent any number of client ids.
+const SUBSCRIPTIONS_MAX: usize = 1_000_000;
+/// The maximum number of departed clients whose subscriptions one sweep removes.
+const DEPARTED_CLIENTS_MAX: usize = 256;
+/// The time that a new leader waits before it removes subscriptions, because it does not yet know
+/// every live client.
+const NEW_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(30);
+
+/// Returns the queue ids of the named lite topics, and creates any that do not exist.
+///
+/// # Errors
+/// Returns `HandleError::Rejected` if the parent topic's quota would be exceeded. Returns
+/// `HandleError::RetryOnLeader` if a proposal fails; some lite topics may have been created by then, which
+/// is harmless.
+pub async fn queue_ids(
+    node: &Node,
+    topic_id: u32,
+    names: &BTreeSet<String>,
+) -> Result<BTreeMap<String, u32>, HandleError> {
+    // Fast path: almost no send names a lite topic.
+    if names.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    loop {
+        let (existing, mut new) = partition_existing(node, topic_id, names);
+        if new.is_empty() {
+            return Ok(existing);
+        }
+        check_topic_quota(node, topic_id, new.len())?;
+        new.truncate(CHANGES_MAX);
+        let command = Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names: new });
+        if let CommandReply::Rejected(rejection) = node.proposer.propose(&command).await? {
+            return Err(rejection.into());
+        }
+    }
+}
+
+/// Checks the quota for all new lite topics up front, so that a request that spans several commands
+/// is not partially applied.
+fn check_topic_quota(node: &Node, topic_id: u32, new: usize) -> Result<(), ApplyError> {
+    node.state.read().topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))
+}
+
+fn partition_existing(
+    node: &Node,
+    topic_id: u32,
+    names: &BTreeSet<String>,
+) -> (BTreeMap<String, u32>, Vec<String>) {
+    let state = node.state.read();
+    let topic = state.topics.get(&topic_id);
+    let (mut existing, mut new) = (BTreeMap::new(), Vec::new());
+    for name in names {
+        match topic.and_then(|topic| topic.lite.id(name)) {
+            Some(id) => drop(existing.insert(name.clone(), id)),
+            None => new.push(name.clone()),
+        }
+    }
+    (existing, new)
+}
+
+/// A request to update the caller's subscriptions to the lite topics of one parent topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SubscribeLite {
+    pub group: String,
+    pub topic: String,
+    /// Whether `added` is the client's complete subscription set.
+    pub complete: bool,
+    pub added: Vec<String>,
+    pub removed: Vec<String>,
+    /// The group's start position in the added lite topics. `None` keeps its current position.
+    pub start: Option<Start>,
+}
+
+/// A position in a lite topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Start {
+    Begin,
+    End,
+    Offset(u64),
+    /// The given number of messages before the end.
+    Last(u64),
+    /// The first message stored at or after this Unix time in milliseconds.
+    Time(u64),
+}
+
+impl From<Start> for wire::LiteStart {
+    fn from(start: Start) -> Self {
+        let from = match start {
+            Start::Begin => lite_start::From::First(lite_start::Empty {}),
+            Start::End => lite_start::From::End(lite_start::Empty {}),
+            Start::Offset(offset) => lite_start::From::Offset(offset),
+            Start::Last(count) => lite_start::From::LastCount(count),
+            Start::Time(time_ms) => lite_start::From::TimestampMs(time_ms),
+        };
+        Self { from: Some(from) }
+    }
+}
+
+impl BrokerRequest for SubscribeLite {
+    const NAME: &'static str = "subscribe-lite";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    fn validate(&self, _: &Node) -> Result<(), RequestError> {
+        let mut names = self.added.iter();
+        names
+            .try_for_each(|name| validate_label(name))
+            .map_err(|error| InvalidMessage::LiteTopic(error).into())
+    }
+
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
+        let change = diff_subscriptions(node, self, &caller.client_id)?;
+        let bytes: usize = change.added.iter().map(String::len).sum();
+        let _reservation =
+            (bytes > NAMES_BYTES_MAX).then(|| node.disk_budget.reserve(&[bytes])).transpose()?;
+        for command in split_into_commands(&change) {
+            match node.proposer.propose(&command).await? {
+                CommandReply::SubscribedLite { displaced } => {
+                    raftmq_env::task::spawn(notify_displaced(node.clone(), displaced));
+                }
+                CommandReply::Rejected(rejection) => {
+                    return Err(HandleError::Rejected(match rejection {
+                        ApplyError::TopicNotFound => {
+                            RequestError::TopicNotFound(self.topic.clone())
+                        }
+                        ApplyError::GroupNotFound => {
+                            RequestError::GroupNotFound(self.group.clone())
+                        }
+                        other => other.into(),
+                    }));
+                }
+                other => panic!("unexpected reply to a lite topic subscription: {other:?}"),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Computes the subscriptions to add and remove so that the state matches the request.
+///
+/// The state lock is released between steps, because a request can name many lite topics. The
+/// client's next periodic sync corrects the effects of a concurrent change.
+///
+/// # Errors
+/// Fails if the topic or group does not exist, if the topic is not a lite parent, or if the whole
+/// change exceeds a quota. The state machine cannot check the total, because it sees one command at
+/// a time.
+fn diff_subscriptions(
+    node: &Node,
+    request: &SubscribeLite,
+    client_id: &str,
+) -> Result<wire::SubscribeLite, RequestError> {
+    let (ids, is_exclusive, quota, before) = {
+        let state = node.state.read();
+        let (topic, group) = (&request.topic, &request.group);
+        let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
+        let group = state.group(group).ok_or_else(|| RequestError::GroupNotFound(group.clone()))?;
+        if !topic.is_lite() {
+            return Err(ApplyError::NotLite(request.topic.clone()).into());
+        }
+        let ids = (group.id, topic.record.id);
+        let before = subscriptions(&state, ids, client_id).map_or(0, BTreeSet::len);
+        (ids, group.lite_exclusive, state::lite_subscriptions_max(group), before)
+    };
+    let id_of = |state: &State, name: &str| state.topics.get(&ids.1)?.lite.id(name);
+    let is_subscribed = |state: &State, queue_id: u32| {
+        subscriptions(state, ids, client_id).is_some_and(|queue_ids| queue_ids.contains(&queue_id))
+    };
+    let mut to_remove = BTreeSet::from_iter(match request.complete {
+        true => copy_subscriptions(node, ids, client_id),
+        false => node.state.flat_map_in_steps(&request.removed, |state, name| {
+            id_of(state, name).filter(|queue_id| is_subscribed(state, *queue_id))
+        }),
+    });
+    let mut new = BTreeSet::new();
+    let added = node.state.flat_map_in_steps(&request.added, |state, name| {
+        let Some(queue_id) = id_of(state, name) else {
+            new.insert(name.clone());
+            return None;
+        };
+        to_remove.remove(&queue_id);
+        // In an exclusive group, a full sync must not reclaim a lite topic. The client may not yet
+        // know that another client has taken it over.
+        let is_taken = is_exclusive
+            && request.complete
+            && state
+                .consumer_states
+                .get(&ids)
+                .is_some_and(|consumer| consumer.lite.subscriber_count(queue_id) > 0);
+        (!is_taken && !is_subscribed(state, queue_id)).then(|| name.clone())
+    });
+    let new_count = new.len();
+    let added = BTreeSet::from_iter(added.into_iter().chain(new));
+    let count = (before + added.len()).saturating_sub(to_remove.len());
+    if count > before.max(quota as usize) {
+        return Err(ApplyError::TooManyLiteSubscriptions { count, quota }.into());
+    }
+    let total = node.state.read().consumer_states.lite_subscription_count;
+    if count > before && total + count - before > SUBSCRIPTIONS_MAX {
+        return Err(RequestError::over_limit(Limit::LiteSubscriptions { max: SUBSCRIPTIONS_MAX }));
+    }
+    check_topic_quota(node, ids.1, new_count)?;
+    Ok(wire::SubscribeLite {
+        added: Vec::from_iter(added),
+        start: request.start.map(Into::into),
+        ..unsubscribe_change(node, ids, client_id, &Vec::from_iter(to_remove))
+    })
+}
+
+/// Returns the queue ids of the lite topics that a client subscribes to.
+fn subscriptions<'a>(
+    state: &'a State,
+    ids: (u32, u32),
+    client_id: &str,
+) -> Option<&'a BTreeSet<u32>> {
+    state.consumer_states.get(&ids)?.lite.subscriptions(client_id)
+}
+
+/// Returns a copy of the queue ids of the lite topics that a client subscribes to.
+fn copy_subscriptions(node: &Node, ids: (u32, u32), client_id: &str) -> Vec<u32> {
+    let state = node.state.read();
+    subscriptions(&state, ids, client_id).into_iter().flatten().copied().collect()
+}
+
+/// Builds the change that unsubscribes a client from these lite topics.
+fn unsubscribe_change(
+    node: &Node,
+    ids: (u32, u32),
+    client_id: &str,
+    queue_ids: &[u32],
+) -> wire::SubscribeLite {
+    let (group_id, topic_id) = ids;
+    let removed = node.state.flat_map_in_steps(queue_ids, |state, queue_id| {
+        Some(state.topics.get(&topic_id)?.lite.get(*queue_id)?.name.to_string())
+    });
+    let client_id = client_id.to_owned();
+    wire::SubscribeLite { group_id, topic_id, client_id, removed, ..Default::default() }
+}
+
+/// Splits a subscription change into commands. Each command both adds and removes, so that a client
+/// that replaces subscriptions stays within its quota.
+fn split_into_commands(change: &wire::SubscribeLite) -> Vec<Command> {
+    let (mut added, mut removed) =
+        (change.added.chunks(NAMES_MAX), change.removed.chunks(NAMES_MAX));
+    let parts = (0..added.len().max(removed.len())).map(|_| wire::SubscribeLite {
+        client_id: change.client_id.clone(),
+        added: added.next().unwrap_or_default().to_vec(),
+        removed: removed.next().unwrap_or_default().to_vec(),
+        ..*change
+    });
+    parts.map(Command::SubscribeLite).collect()
+}
+
+/// Notifies clients that another client has taken over a lite topic, so that they do not subscribe
+/// to it again.
+async fn notify_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
+    for (client_id, lite_topic) in displaced {
+        let recipient = Recipient::Client(client_id.to_string());
+        node.notify(&recipient, &Notification::LiteTopicTaken(lite_topic)).await;
+    }
+}
+
+/// Removes the subscriptions of departed clients and expires idle lite topics.
+pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
+    if leading_for > NEW_LEADER_GRACE_PERIOD {
+        for (ids, client_id) in node.spawn_blocking(find_departed_clients).await.unwrap_or_default()
+        {
+            let change = unsubscribe_change(
+                node,
+                ids,
+                &client_id,
+                &copy_subscriptions(node, ids, &client_id),
+            );
+            for command in split_into_commands(&change) {
+                // The client may have reconnected. After a failed proposal, the next sweep retries.
+                if node.clients.is_alive(&client_id)
+                    || node.proposer.propose(&command).await.is_err()
+                {
+                    break;
+                }
+            }
+        }
+    }
+    for (topic_id, queue_ids) in node.spawn_blocking(find_idle).await.unwrap_or_default() {
+        let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids });
+        if let Ok(CommandReply::Processed { count }) = node.proposer.propose(&command).await {
+            metrics::counter!("raftmq_lite_topics_expired_total", node.labels()).increment(count);
+        }
+    }
+}
+
+fn find_departed_clients(node: &Node) -> Vec<((u32, u32), String)> {
+    let (mut departed, mut last) = (Vec::new(), Arc::<str>::default());
+    loop {
+        let state = node.state.read();
+        let is_done = state.step(state.consumer_states.clients_after(&last), |(client_id, all)| {
+            last = client_id.clone();
+            if node.clients.is_alive(client_id) {
+                return;
+            }
+            let subscribed = |ids: &&(u32, u32)| {
+                let consumer = state.consumer_states.get(ids);
+                consumer.is_some_and(|consumer| consumer.lite.subscriptions(client_id).is_some())
+            };
+            departed.extend(all.iter().filter(subscribed).map(|ids| (*ids, client_id.to_string())));
+        });
+        if is_done || departed.len() >= DEPARTED_CLIENTS_MAX {
+            departed.truncate(DEPARTED_CLIENTS_MAX);
+            return departed;
+        }
+    }
+}
+
+/// Returns the idle lite topics as (parent topic id, queue ids), in batches that each fit one
+/// command.
+fn find_idle(node: &Node) -> Vec<(u32, Vec<u32>)> {
+    let parents = node.state.filter_map_topics(|topic| topic.is_lite().then_some(topic.record.id));
+    let mut idle = Vec::new();
+    for topic_id in parents {
+        // Expiring a lite topic also deletes every group's cursor in it.
+        let changes = 1 + node.state.read().consumer_states.for_topic(topic_id).count();
+        let count = (CHANGES_MAX / changes).max(1);
+        let queue_ids = find_idle_in_topic(node, topic_id);
+        let parts = queue_ids.chunks(count).take(EXPIRE_COMMANDS_MAX);
+        idle.extend(parts.map(|part| (topic_id, part.to_vec())));
+    }
+    idle
+}
+
+fn find_idle_in_topic(node: &Node, topic_id: u32) -> Vec<u32> {
+    let (mut idle, mut from) = (Vec::new(), 0);
+    loop {
+        let state = node.state.read();
+        let Some(topic) = state.topics.get(&topic_id) else { return idle };
+        let now_ms = clock::not_before(state.time_ms);
+        let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
+            idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
+            from = queue_id.saturating_add(1);
+        });
+        if is_done || idle.len() >= EXPIRED_MAX {
+            return idle;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq::MessageType;
+
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    /// Creates parent topic `t` (id 1), which allows 1,000 lite topics and expires idle ones almost
+    /// immediately.
+    async fn create_parent(node: &Node) {
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            message_types: vec![MessageType::Lite.into()],
+            lite_topics_max: 1000,
+            lite_expiration_ms: 1,
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+    }
+
+    fn named(numbers: std::ops::Range<u32>) -> BTreeSet<String> {
+        numbers.map(|number| number.to_string()).collect()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn lite_topics_are_created_and_expired_in_batches() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        create_parent(&node).await;
+        assert!(queue_ids(&node, 1, &named(0..1001)).await.is_err());
+        assert_eq!(node.state.read().topics[&1].lite.len(), 0);
+        let created = queue_ids(&node, 1, &named(0..600)).await;
+        assert!(created.is_ok_and(|ids| ids.len() == 600));
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        assert_eq!(Vec::from_iter(find_idle(&node).iter().map(|(_, ids)| ids.len())), [500, 100]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn subscription_changes_are_batched_and_rejected_whole_over_quota() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        create_parent(&node).await;
+        let (name, lite_subscriptions_max) = ("g".to_owned(), 600);
+        let group = wire::CreateGroup { name, lite_subscriptions_max, ..Default::default() };
+        node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+        let commands = |numbers: std::ops::Range<u32>| {
+            let request = SubscribeLite {
+                group: "g".to_owned(),
+                topic: "t".to_owned(),
+                complete: true,
+                added: Vec::from_iter(named(numbers)),
+                removed: Vec::new(),
+                start: None,
+            };
+            diff_subscriptions(&node, &request, "c").ok().map(|change| split_into_commands(&change))
+        };
+        for (numbers, command_count) in [(0..600, 3), (0..600, 0), (300..900, 2), (0..0, 3)] {
+            let commands = commands(numbers.clone()).unwrap();
+            assert_eq!(commands.len(), command_count);
+            for command in commands {
+                node.proposer.propose(&command).await.unwrap();
+            }
+            let remaining =
+                unsubscribe_change(&node, (1, 1), "c", &copy_subscriptions(&node, (1, 1), "c"))
+                    .removed;
+            assert_eq!(node.state.read().consumer_states.lite_subscription_count, numbers.len());
+            assert_eq!(BTreeSet::from_iter(remaining), named(numbers));
+        }
+        assert!(commands(0..601).is_none(), "the per-client quota is exceeded");
+        assert!(commands(600..1001).is_none(), "the per-topic quota is exceeded");
+        node.state.write().consumer_states.lite_subscription_count = SUBSCRIPTIONS_MAX - 10;
+        assert!(commands(0..10).is_some());
+        assert!(commands(0..11).is_none(), "the global subscription limit is exceeded");
+        raft.shutdown().await;
+    }
+}

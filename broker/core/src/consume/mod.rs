@@ -1,0 +1,121 @@
+//! Request handlers for consumers, independent of the wire protocol.
+//!
+//! The broker supports two consumption models:
+//!
+//! - With [`Receive`] (pop), the broker assigns messages to the members of a group and tracks each
+//!   delivery until it is acknowledged ([`Ack`]) or dead-lettered.
+//! - With [`Pull`], the broker only reads. The consumer tracks its offset and commits it
+//!   ([`CommitOffset`]), locks queues for ordered consumption ([`LockQueues`]), and sends failed
+//!   messages back for a retry ([`SendBack`]).
+//!
+//! Each request type implements `Call` and is handled asynchronously on the leader; only pulls of a
+//! backlog can be read on a follower. Changes to consumer state are replicated through the Raft
+//! log. A request may be retried after a leader change, so every handler must tolerate duplicates.
+//!
+//! The dispatchers (`Lane`) decide which messages a receive request gets.
+
+pub(crate) mod ack;
+pub mod lite_topics;
+mod locks;
+mod offsets;
+mod pull;
+mod receive;
+mod send_back;
+
+use std::time::Duration;
+
+use raftmq_raft_store::commit_log::ReadError;
+use serde::Deserialize;
+use serde::Serialize;
+
+pub use self::ack::Ack;
+pub use self::ack::ChangeInvisible;
+pub use self::ack::ClientTermination;
+pub use self::ack::ForwardToDeadLetter;
+pub use self::lite_topics::SubscribeLite;
+pub use self::locks::LockQueues;
+pub use self::offsets::CommitOffset;
+pub use self::offsets::GetOffset;
+pub use self::offsets::Position;
+pub use self::offsets::QueryOffset;
+pub(crate) use self::offsets::flush_buffered_commits;
+pub use self::pull::Pull;
+pub use self::pull::Pulled;
+pub(crate) use self::pull::ReportPull;
+pub use self::receive::Delivered;
+pub use self::receive::Receive;
+pub use self::receive::confirm_deliveries;
+#[cfg(test)]
+pub(crate) use self::receive::tests::fill;
+#[cfg(test)]
+pub(crate) use self::receive::tests::recreate_topic;
+pub use self::send_back::DELAY_LEVELS;
+pub use self::send_back::SendBack;
+pub(crate) use self::send_back::ensure_internal_topic;
+use crate::log::Record;
+use crate::metrics::SeriesKey;
+use crate::node::Node;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use raftmq_state::IndexEntry;
+
+/// The time that a long-polling request reserves before its deadline for the response to reach the
+/// client.
+pub const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
+
+/// A message together with its position in a queue.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct QueuedMessage {
+    pub message: Record,
+    pub queue_id: u32,
+    pub offset: u64,
+    /// The time at which the message entered the queue, as Unix time in milliseconds.
+    pub stored_ms: u64,
+    /// Whether the message is in a group's dead-letter topic and was originally sent to another
+    /// topic.
+    pub is_dead_letter: bool,
+}
+
+impl QueuedMessage {
+    pub fn new(message: Record, queue_id: u32, offset: u64, entry: &IndexEntry) -> Self {
+        let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
+        Self { message, queue_id, offset, stored_ms, is_dead_letter }
+    }
+}
+
+/// Returns the requested long-polling time, capped so that the response arrives before the
+/// deadline.
+fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
+    requested.min(caller.remaining().saturating_sub(RESPONSE_MARGIN))
+}
+
+/// Records metrics for delivered messages. `ids` is (group id, topic id), and `messages` yields the
+/// size of each message in bytes.
+fn record_delivery_metrics(
+    node: &Node,
+    ids: (u32, u32),
+    is_retry: bool,
+    messages: impl Iterator<Item = u64>,
+) {
+    let (count, bytes) = messages.fold((0, 0), |(count, sum), bytes| (count + 1, sum + bytes));
+    if count == 0 {
+        return;
+    }
+    let counted =
+        SeriesKey::consumed(ids).with_label("is_retry", if is_retry { "true" } else { "false" });
+    let counts = [("rocketmq_messages_out_total", count), ("rocketmq_throughput_out_total", bytes)];
+    node.counters.add(counted, &counts);
+    node.throughput.record_delivery(ids, count, bytes);
+}
+
+/// Converts a failure to read the message at `offset` into the error for the consumer, and logs
+/// local failures.
+fn map_read_error(error: &ReadError, offset: u64) -> RequestError {
+    if let ReadError::Remote(text) = error {
+        // The node reports an object store failure once, rather than for every message.
+        return RequestError::Unavailable(text.clone());
+    }
+    tracing::error!(%error, offset, "failed to read a message");
+    metrics::counter!("raftmq_unreadable_messages_total").increment(1);
+    RequestError::Unreadable(offset)
+}

@@ -1,0 +1,354 @@
+//! Offset requests of pull consumers: queue bounds, and reading and committing a group's offsets.
+
+use futures::future::join_all;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::state::StateStore;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::clients::ConsumeFrom;
+use crate::dispatch::pulls::BufferedOffsets;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::Queue;
+use raftmq_state::command::Command;
+
+/// A queue that was resolved from its topic name and queue id.
+pub(super) struct ResolvedQueue {
+    pub(super) topic_id: u32,
+    pub(super) queue_id: u32,
+    pub(super) queue: Queue,
+}
+
+pub(super) fn find_queue(
+    node: &Node,
+    topic: &str,
+    queue_id: i64,
+) -> Result<ResolvedQueue, RequestError> {
+    let state = node.state.read();
+    let found = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
+    let queue = usize::try_from(queue_id).ok().and_then(|id| found.queues.get(id)).copied();
+    let queue = queue.ok_or_else(|| {
+        let last = found.queues.len().saturating_sub(1);
+        RequestError::NoQueue { topic: topic.to_owned(), queue_id, last }
+    })?;
+    Ok(ResolvedQueue { topic_id: found.record.id, queue_id: queue_id as u32, queue })
+}
+
+/// Checks that `offset` is within the queue or at its end, and returns it.
+pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<u64, RequestError> {
+    let Queue { min, max, .. } = queue;
+    let found = u64::try_from(offset).ok().filter(|offset| (min..=max).contains(offset));
+    found.ok_or(RequestError::OffsetOutside { offset, min, max })
+}
+
+/// Confirms leadership with a quorum, so that subsequent reads reflect every acknowledged write.
+async fn confirm_leadership(node: &Node) -> Result<(), HandleError> {
+    let confirmed = node.raft.confirm_leadership().await;
+    confirmed.map_err(|_| HandleError::RetryOnLeader(ProposeError::NotLeader))
+}
+
+/// A request for the offset at which a consumer group resumes in a queue.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetOffset {
+    pub topic: String,
+    pub group: String,
+    pub queue_id: i64,
+    /// Whether a group without an offset starts at 0 if the topic is not older than the group,
+    /// regardless of its start position. Such a topic has no messages that predate the group.
+    pub whole_if_younger: bool,
+}
+
+impl BrokerRequest for GetOffset {
+    const NAME: &'static str = "get-offset";
+    /// This is the first request of a remoting consumer, also for its group's retry topic, so the
+    /// topic and group may not exist yet.
+    const AUTO_CREATE: bool = true;
+    type Response = u64;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<u64, HandleError> {
+        self.store_initial_offsets(node, caller).await?;
+        confirm_leadership(node).await?;
+        let ResolvedQueue { topic_id, queue_id, .. } =
+            find_queue(node, &self.topic, self.queue_id)?;
+        let group_id = node.group_id(&self.group)?;
+        // Flush the offsets buffered from pulls, so that a member that takes over the queue resumes
+        // at the latest one.
+        if let Some(buffered) = node.pull_commits.take((group_id, topic_id)) {
+            commit_buffered(node, (group_id, topic_id), buffered).await?;
+        }
+        let state = node.state.read();
+        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
+        let is_newer_topic = || {
+            let (topic, group) = (state.topics.get(&topic_id), state.groups.get(&group_id));
+            topic
+                .zip(group)
+                .is_some_and(|(topic, group)| topic.record.created_ms >= group.created_ms)
+        };
+        match cursor {
+            Some(cursor) => Ok(cursor.commit_offset()),
+            None if self.whole_if_younger && is_newer_topic() => Ok(0),
+            None => {
+                let (group, topic) = (self.group.clone(), self.topic.clone());
+                Err(RequestError::NoOffset { group, topic, queue_id }.into())
+            }
+        }
+    }
+}
+
+impl GetOffset {
+    /// Stores the group's initial offsets in all queues of the topic before any remoting member
+    /// reads one. A member that takes over a queue before the first commit then starts at the same
+    /// offset.
+    async fn store_initial_offsets(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<(), HandleError> {
+        let Some(start) = node.clients.consume_from(&caller.client_id, &self.group) else {
+            return Ok(());
+        };
+        let Some(initial) = self.initial_offsets(node, start) else { return Ok(()) };
+        let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
+        let ids = (initial.group_id, initial.topic_id);
+        let dispatcher = node.dispatchers.get_or_create(term, ids);
+        // Serialize with other members that are doing the same. Acquiring fails only if the
+        // semaphore is closed, which never happens.
+        let _permit = dispatcher.index_read_permit.acquire().await;
+        if let Some(offsets) = self.initial_offsets(node, start) {
+            node.proposer.propose(&Command::SetOffsets(offsets)).await?;
+            // Pull consumers do not need the dispatcher.
+            node.dispatchers.remove(ids);
+        }
+        Ok(())
+    }
+
+    /// Returns the initial offsets for the queues in which the group has none. Returns `None` if
+    /// the requested queue already has an offset, or if the group starts at a timestamp that only
+    /// the client knows.
+    fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
+        let state = node.state.read();
+        let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
+        let (group_id, topic_id) = (group.id, topic.record.id);
+        let from_first = start == ConsumeFrom::First || topic.record.created_ms >= group.created_ms;
+        if topic.is_lite() || !from_first && start == ConsumeFrom::Timestamp {
+            return None;
+        }
+        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let has_offset =
+            |queue_id| consumer.is_some_and(|consumer| consumer.cursor(queue_id).is_some());
+        let new = (0..).zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
+        let queues = Vec::from_iter(new.map(|(queue_id, queue)| wire::QueueOffset {
+            queue_id,
+            offset: if from_first { queue.min } else { queue.max },
+        }));
+        let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
+        is_new.then_some(wire::SetOffsets { group_id, topic_id, queues })
+    }
+}
+
+/// A request to set a group's offset in a queue. Moving the offset backwards discards the group's
+/// in-flight deliveries in that queue.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct CommitOffset {
+    pub topic: String,
+    pub group: String,
+    pub queue_id: i64,
+    pub offset: i64,
+    /// Whether the caller is a remoting client that is or was a member of the group, as opposed to
+    /// an admin tool.
+    pub has_joined: bool,
+}
+
+impl BrokerRequest for CommitOffset {
+    const NAME: &'static str = "commit-offset";
+    type Response = ();
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
+        if self.is_stale(node, caller) {
+            return Ok(());
+        }
+        let found = find_queue(node, &self.topic, self.queue_id)?;
+        let group_id = node.group_id(&self.group)?;
+        let offset = check_offset(self.offset, found.queue)?;
+        node.pull_commits.discard((group_id, found.topic_id), found.queue_id);
+        let Some(command) = commit_command(node, group_id, &found, offset) else { return Ok(()) };
+        match node.proposer.propose(&command).await? {
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl CommitOffset {
+    /// Returns whether the commit must be ignored: either another member now holds the queue lock,
+    /// or the caller has left the group and would rewind the remaining members.
+    fn is_stale(&self, node: &Node, caller: &RequestContext) -> bool {
+        let state = node.state.read();
+        let group_id = state.group(&self.group).map(|group| group.id);
+        let ids = group_id.zip(state.topic(&self.topic).map(|topic| topic.record.id));
+        let consumer = ids.and_then(|ids| state.consumer_states.get(&ids));
+        let lock = consumer.and_then(|consumer| consumer.locks.get(&(self.queue_id as u32)));
+        let is_locked = |lock: &wire::LockRecord| {
+            lock.client_id != caller.client_id && lock.until_ms > clock::not_before(state.time_ms)
+        };
+        if node.clients.is_member(&caller.client_id, &self.group) {
+            return lock.is_some_and(is_locked);
+        }
+        let cursor = consumer.and_then(|consumer| consumer.cursor(self.queue_id as u32));
+        let rewinds = cursor.is_some_and(|cursor| (self.offset as u64) < cursor.commit_offset());
+        // Admin tools are not members either, but they may rewind a group.
+        self.has_joined && rewinds && node.clients.uses_client_rebalance(&self.group)
+    }
+}
+
+/// Builds the command that sets a group's offset. Returns `None` if the offset is unchanged, which
+/// is common because most consumers commit the same offset repeatedly.
+fn commit_command(
+    node: &Node,
+    group_id: u32,
+    found: &ResolvedQueue,
+    offset: u64,
+) -> Option<Command> {
+    let ResolvedQueue { topic_id, queue_id, .. } = *found;
+    let rewinds = {
+        let state = node.state.read();
+        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
+        if cursor.is_some_and(|cursor| cursor.next_offset == offset && cursor.inflight.is_empty()) {
+            return None;
+        }
+        cursor.is_some_and(|cursor| offset < cursor.next_offset)
+    };
+    let queues = vec![wire::QueueOffset { queue_id, offset }];
+    Some(match rewinds {
+        true => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
+        false => advance_command((group_id, topic_id), queues),
+    })
+}
+
+/// Builds the command that advances a group's offsets.
+fn advance_command((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffset>) -> Command {
+    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
+}
+
+/// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log entry
+/// per pull would cost more than the pull itself.
+///
+/// The group's first offset in a queue is stored immediately. Without it, a member that takes over
+/// the queue would start at the end.
+pub(super) async fn buffer_commit(
+    node: &Node,
+    group_id: u32,
+    found: &ResolvedQueue,
+    offset: u64,
+) -> Result<(), HandleError> {
+    let ResolvedQueue { topic_id, queue_id, queue: Queue { min, max, .. } } = *found;
+    if !(min..=max).contains(&offset) {
+        return Ok(());
+    }
+    let ids = (group_id, topic_id);
+    let stored = node.state.read().consumer_states.get(&ids).and_then(|consumer| {
+        Some((consumer.cursor(queue_id)?.next_offset, consumer.last_reset_index))
+    });
+    match stored {
+        Some((stored, _)) if stored >= offset => (),
+        Some((_, reset_at)) => node.pull_commits.record(ids, reset_at, queue_id, offset),
+        None => {
+            let first = advance_command(ids, vec![wire::QueueOffset { queue_id, offset }]);
+            node.proposer.propose(&first).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Commits the offsets buffered from pull requests, with one command per group and topic. Failures
+/// are ignored, because later pulls send the offsets again.
+pub(crate) async fn flush_buffered_commits(node: &Node) {
+    let all = node.pull_commits.take_all().into_iter();
+    join_all(all.map(|(ids, buffered)| commit_buffered(node, ids, buffered))).await;
+}
+
+async fn commit_buffered(
+    node: &Node,
+    ids: (u32, u32),
+    buffered: BufferedOffsets,
+) -> Result<(), HandleError> {
+    let queues = node.state.read().consumer_states.get(&ids).map_or(Vec::new(), |consumer| {
+        // Discard offsets that were buffered before a reset, because they would undo it.
+        let offsets =
+            buffered.offsets.into_iter().filter(|_| consumer.last_reset_index == buffered.reset_at);
+        let is_ahead = |(queue_id, offset): &(u32, u64)| {
+            consumer.cursor(*queue_id).is_some_and(|cursor| cursor.next_offset < *offset)
+        };
+        let ahead = offsets.filter(is_ahead);
+        ahead.map(|(queue_id, offset)| wire::QueueOffset { queue_id, offset }).collect()
+    });
+    if !queues.is_empty() {
+        node.proposer.propose(&advance_command(ids, queues)).await?;
+    }
+    Ok(())
+}
+
+/// A position in a queue.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Position {
+    Begin,
+    End,
+    /// The first message stored at or after this Unix time in milliseconds.
+    Time(u64),
+}
+
+/// A request for the offset that corresponds to a position in a queue.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct QueryOffset {
+    pub topic: String,
+    pub queue_id: i64,
+    pub position: Position,
+}
+
+impl BrokerRequest for QueryOffset {
+    const NAME: &'static str = "query-offset";
+    type Response = u64;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<u64, HandleError> {
+        confirm_leadership(node).await?;
+        let ResolvedQueue { topic_id, queue_id, queue } =
+            find_queue(node, &self.topic, self.queue_id)?;
+        Ok(match self.position {
+            Position::Begin => queue.min,
+            Position::End => queue.max,
+            Position::Time(time_ms) => {
+                let look_up = move |store: &StateStore| {
+                    state::offset_at(store, topic_id, queue_id, queue, time_ms)
+                };
+                node.raft.query_state(look_up).await
+            }
+        })
+    }
+}

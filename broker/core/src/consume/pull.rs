@@ -1,0 +1,645 @@
+//! Pull consumption: the consumer tracks its offsets and reads a queue from an offset that it
+//! chooses.
+//!
+//! A pull creates no in-flight deliveries. Any number of consumers may read the same messages, and
+//! only an offset commit moves a group's cursor. Broadcast consumption relies on this.
+//!
+//! A follower serves a backlog from its local log and only reports the read to the leader
+//! ([`ReportPull`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_raft_store::Leadership;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::commit_log::ReadError;
+use raftmq_raft_store::state::StateStore;
+use serde::Deserialize;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::QueuedMessage;
+use super::long_poll_timeout;
+use super::map_read_error;
+use super::offsets;
+use super::offsets::ResolvedQueue;
+use super::receive::THROTTLE_PAUSE_MIN;
+use crate::admission::memory::ResponsePermit;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::evaluate_all;
+use crate::dispatch::is_quick;
+use crate::log::Record;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use raftmq_filter::Filter;
+use raftmq_state as state;
+use raftmq_state::IndexEntry;
+use raftmq_state::Queue;
+use raftmq_state::Topic;
+
+/// The maximum interval between polls of a waiting pull. New messages wake it earlier.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The maximum number of index entries that one read scans.
+const SCANNED_MAX: usize = 2048;
+/// The size in bytes at which no more messages are added to a response.
+const RESPONSE_BYTES_MAX: usize = 2 << 20;
+/// The timeout for a read on a follower.
+const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_millis(200);
+/// The period for which a follower forwards all pulls to the leader after a read has timed out.
+const FOLLOWER_READ_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A request to read messages starting at an offset. It long-polls if there are none.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Pull {
+    pub topic: String,
+    pub group: String,
+    pub queue_id: i64,
+    pub offset: i64,
+    pub filter: Filter,
+    /// The maximum number of messages, from 1 to 32.
+    pub count: usize,
+    /// The maximum time to wait for the first message.
+    pub wait: Duration,
+    /// The group's commit offset in this queue, if the consumer piggybacks one on the pull.
+    pub commit: Option<u64>,
+    /// The applied log index of the receiving node when the request arrived. A pull is retried on
+    /// the next leader, and its commit must not undo an offset reset that happened after this
+    /// index.
+    pub commit_at: Option<u64>,
+}
+
+/// The response to a pull request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Pulled {
+    pub messages: Vec<QueuedMessage>,
+    /// The offset at which the next pull starts.
+    pub next_offset: u64,
+    pub topic_id: u32,
+    /// The first offset of the queue.
+    pub min_offset: u64,
+    /// The end offset of the queue (exclusive).
+    pub max_offset: u64,
+}
+
+impl Pulled {
+    /// Returns the size of each message in bytes.
+    fn sizes(&self) -> impl Iterator<Item = u64> {
+        self.messages.iter().map(|queued| queued.message.bytes().len() as u64)
+    }
+}
+
+/// A follower's report to the leader of the messages that it read for a pull. The response is
+/// whether the follower may deliver them, since it may not yet know that the topic was recreated or
+/// that the group has a rate limit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ReportPull {
+    pull: Pull,
+    topic_id: u32,
+    /// The size of each message in bytes.
+    pub sizes: Vec<u64>,
+}
+
+impl ReportPull {
+    /// Returns the consumer group, topic id and queue id of the pull.
+    pub(crate) fn reader_key(&self) -> (String, u32, i64) {
+        (self.pull.group.clone(), self.topic_id, self.pull.queue_id)
+    }
+
+    /// Returns a report of further messages from the same queue, without a commit offset.
+    pub(crate) fn with_more_messages(self, sizes: Vec<u64>) -> Self {
+        Self { pull: Pull { commit: None, ..self.pull }, sizes, ..self }
+    }
+}
+
+impl BrokerRequest for ReportPull {
+    const NAME: &'static str = "note-pull";
+    type Response = bool;
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        self.pull.resources()
+    }
+
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<bool, HandleError> {
+        let resolved = self
+            .pull
+            .resolve_if_unthrottled(node)
+            .filter(|(_, queue)| queue.topic_id == self.topic_id);
+        let Some((group_id, found)) = resolved else { return Ok(false) };
+        if let Some(offset) = self.pull.offset_to_commit(node, caller) {
+            offsets::buffer_commit(node, group_id, &found, offset).await?;
+        }
+        super::record_delivery_metrics(
+            node,
+            (group_id, found.topic_id),
+            false,
+            self.sizes.iter().copied(),
+        );
+        Ok(true)
+    }
+}
+
+impl BrokerRequest for Pull {
+    const NAME: &'static str = "pull";
+    const AUTO_CREATE: bool = true;
+    type Response = Pulled;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        self.filter.bytes()
+    }
+
+    fn empty_response(&self) -> Option<Pulled> {
+        let offset = self.offset.max(0) as u64;
+        Some(Pulled {
+            messages: Vec::new(),
+            next_offset: offset,
+            topic_id: 0,
+            min_offset: offset,
+            max_offset: offset,
+        })
+    }
+
+    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<Pulled, HandleError> {
+        let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
+        let poll_deadline = Instant::now() + long_poll_timeout(caller, self.wait);
+        let mut commit = self.offset_to_commit(node, caller);
+        let (mut offset, mut topic_id) = (self.offset, None);
+        loop {
+            if node.state.read().topic(&self.topic).is_some_and(Topic::is_lite) {
+                return Err(RequestError::OnlyLiteConsumers(self.topic.clone()).into());
+            }
+            let found = offsets::find_queue(node, &self.topic, self.queue_id)?;
+            if *topic_id.get_or_insert(found.topic_id) != found.topic_id {
+                // The topic was recreated, so the consumer's offset does not refer to its messages.
+                let Queue { min, max, .. } = found.queue;
+                return Err(RequestError::OffsetOutside { offset, min, max }.into());
+            }
+            let waiters = node.pulls.register((found.topic_id, found.queue_id));
+            // Register before reading the queue, so that no wakeup is lost.
+            let arrived = waiters.arrived.notified();
+            let group_id = node.group_id(&self.group)?;
+            if let Some(offset) = commit.take() {
+                offsets::buffer_commit(node, group_id, &found, offset).await?;
+            }
+            let rate_max =
+                node.state.read().groups.get(&group_id).map_or(0, |group| group.receive_rate_max);
+            let allowed = match caller.response_permit.has_capacity() {
+                true => node.rate_limiter.try_acquire_receive(group_id, rate_max, self.count),
+                false => Err(THROTTLE_PAUSE_MIN),
+            };
+            let count = *allowed.as_ref().unwrap_or(&0);
+            let get_dispatcher =
+                || node.dispatchers.get_or_create(term, (group_id, found.topic_id));
+            let filter_dispatcher = self.filter.needs_properties().then(get_dispatcher);
+            let pulled = self
+                .read(
+                    node,
+                    &caller.response_permit,
+                    filter_dispatcher.as_deref(),
+                    &found,
+                    offset,
+                    count,
+                )
+                .await;
+            let read_count = pulled.as_ref().map_or(0, |pulled| pulled.messages.len());
+            node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
+            let pulled = pulled?;
+            let now = Instant::now();
+            if !pulled.messages.is_empty() || now >= poll_deadline {
+                super::record_delivery_metrics(
+                    node,
+                    (group_id, found.topic_id),
+                    false,
+                    pulled.sizes(),
+                );
+                return Ok(pulled);
+            }
+            caller.response_permit.resize(0);
+            // Do not rescan messages that the filter rejected.
+            offset = pulled.next_offset as i64;
+            if allowed.is_ok() && pulled.next_offset < found.queue.max {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let pause = match allowed {
+                Ok(_) => POLL_INTERVAL,
+                Err(pause) => pause.max(THROTTLE_PAUSE_MIN),
+            };
+            tokio::select! {
+                () = arrived, if allowed.is_ok() => (),
+                () = tokio::time::sleep_until(poll_deadline.min(now + pause)) => (),
+                () = node.wait_for_leadership_loss(term) => {
+                    return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
+                }
+            }
+        }
+    }
+}
+
+/// The messages selected for one response, based only on their index entries.
+#[derive(Default)]
+struct Batch {
+    entries: Vec<(u64, IndexEntry)>,
+    bytes: usize,
+    scanned: usize,
+    /// The offset at which reading resumes.
+    next_offset: u64,
+}
+
+impl Batch {
+    /// Charges the messages to the response memory budget. If other requests have exhausted the
+    /// budget, drops the messages and resumes at `from`.
+    fn reserve_memory(&mut self, response_permit: &ResponsePermit, from: u64) {
+        if !self.entries.is_empty() && !response_permit.try_reserve(self.bytes) {
+            *self = Self { next_offset: from, ..Self::default() };
+        }
+    }
+
+    fn is_full(&self, count: usize) -> bool {
+        self.entries.len() >= count
+            || self.bytes >= RESPONSE_BYTES_MAX
+            || self.scanned >= SCANNED_MAX
+    }
+
+    fn add(&mut self, filter: &Filter, offset: u64, entry: IndexEntry) {
+        self.scanned += 1;
+        self.next_offset = offset + 1;
+        if filter.may_match(entry.tag_hash) {
+            self.bytes += entry.length as usize;
+            self.entries.push((offset, entry));
+        }
+    }
+}
+
+impl Pull {
+    /// Serves the pull from a follower's local log. Returns the messages and the report that the
+    /// leader must approve before they are delivered.
+    ///
+    /// Returns `None` unless this node is a follower and has more messages than fit in one
+    /// response, because near the end of a queue the leader may have newer ones.
+    pub(crate) async fn read_at_follower(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Option<(Pulled, ReportPull)> {
+        let is_follower = matches!(*node.leadership.borrow(), Leadership::Remote { .. });
+        // SQL92 filters are evaluated on the leader, whose dispatchers limit their concurrency.
+        if !is_follower || self.filter.needs_properties() || node.raft.is_quarantined() {
+            return None;
+        }
+        if node.last_slow_read.lock().is_some_and(|at| at.elapsed() < FOLLOWER_READ_BACKOFF) {
+            return None;
+        }
+        let (_, found) = self.resolve_if_unthrottled(node)?;
+        if self.offset >= found.queue.max as i64 - self.count as i64
+            || !caller.response_permit.has_capacity()
+        {
+            return None;
+        }
+        // Use a separate memory permit: after a timeout the read keeps running on its thread, while
+        // the caller's permit accounts for the leader's response.
+        let read_permit = node.memory.response_permit(&caller.client_id, &caller.address);
+        let read = self.read(node, &read_permit, None, &found, self.offset, self.count);
+        let Ok(pulled) = tokio::time::timeout(FOLLOWER_READ_TIMEOUT, read).await else {
+            *node.last_slow_read.lock() = Some(Instant::now());
+            return None;
+        };
+        let pulled = pulled.ok()?;
+        let sizes = Vec::from_iter(pulled.sizes());
+        caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
+        // Drop the filter to keep the report small, so that the response memory stays accounted for
+        // while the report is forwarded.
+        let pull = Self { filter: Filter::All, ..self.clone() };
+        let report = ReportPull { pull, topic_id: found.topic_id, sizes };
+        (!report.sizes.is_empty() && pulled.next_offset < found.queue.max)
+            .then_some((pulled, report))
+    }
+
+    /// Returns the group id and the queue if both exist and the group has no rate limit.
+    fn resolve_if_unthrottled(&self, node: &Node) -> Option<(u32, ResolvedQueue)> {
+        let group_id =
+            node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id;
+        Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
+    }
+
+    /// Returns the offset that this pull commits: the piggybacked offset, or the pull's start
+    /// offset if the group has no offset in the queue yet.
+    ///
+    /// `GetOffset` normally stores the initial offset, but cannot if the group starts at a
+    /// timestamp that only its members know. Storing it before the first commit prevents a member
+    /// that takes over the queue from starting at a later timestamp and skipping messages.
+    fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<u64> {
+        let reset_at = {
+            let state = node.state.read();
+            let ids = state.group(&self.group).zip(state.topic(&self.topic));
+            let consumer = ids
+                .and_then(|(group, topic)| state.consumer_states.get(&(group.id, topic.record.id)));
+            consumer
+                .filter(|consumer| consumer.cursor(self.queue_id as u32).is_some())
+                .map(|consumer| consumer.last_reset_index)
+        };
+        if self.commit.is_some() {
+            return self.commit.filter(|_| self.commit_at.is_none() || self.commit_at >= reset_at);
+        }
+        if reset_at.is_some() || node.clients.consume_from(&caller.client_id, &self.group).is_none()
+        {
+            return None;
+        }
+        u64::try_from(self.offset).ok()
+    }
+
+    /// Selects at most `count` messages starting at offset `from`, and reads them. The index
+    /// entries of recent messages come from memory, and the rest from the state store.
+    async fn fetch_batch(
+        &self,
+        node: &Node,
+        response_permit: &Arc<ResponsePermit>,
+        found: &ResolvedQueue,
+        from: u64,
+        count: usize,
+    ) -> (Batch, Vec<Result<Record, ReadError>>) {
+        let ResolvedQueue { topic_id, queue_id, queue } = *found;
+        let mut batch = Batch { next_offset: from, ..Batch::default() };
+        {
+            let state = node.state.read();
+            let recent =
+                |offset| state.index_cache.get(state.topics.get(&topic_id)?, queue_id, offset);
+            while batch.next_offset < queue.max
+                && !batch.is_full(count)
+                && let Some(entry) = recent(batch.next_offset)
+            {
+                batch.add(&self.filter, batch.next_offset, entry);
+            }
+        }
+        if batch.next_offset >= queue.max || batch.is_full(count) {
+            batch.reserve_memory(response_permit, from);
+            let read = node.read_all(batch.entries.iter().map(|(_, entry)| entry)).await;
+            return (batch, read);
+        }
+        let (filter, response_permit) = (self.filter.clone(), response_permit.clone());
+        let look_up = move |store: &StateStore| {
+            let next = batch.next_offset;
+            state::index_entries(store, topic_id, queue_id, next, queue.max, |offset, entry| {
+                batch.add(&filter, offset, entry);
+                !batch.is_full(count)
+            });
+            if !batch.is_full(count) {
+                // The remaining offsets have no index entry, because their messages were removed.
+                batch.next_offset = queue.max;
+            }
+            batch.reserve_memory(&response_permit, from);
+            let locations = Vec::from_iter(batch.entries.iter().map(|(_, entry)| entry.record()));
+            (batch, locations)
+        };
+        node.look_up_all(look_up).await
+    }
+
+    /// Reads and filters at most `count` messages. A SQL92 filter first waits for a permit from
+    /// `filter_dispatcher`, and may process fewer messages within its time budget.
+    async fn read(
+        &self,
+        node: &Node,
+        response_permit: &Arc<ResponsePermit>,
+        filter_dispatcher: Option<&Dispatcher>,
+        found: &ResolvedQueue,
+        offset: i64,
+        count: usize,
+    ) -> Result<Pulled, RequestError> {
+        let ResolvedQueue { topic_id, queue_id, queue } = *found;
+        let from = offsets::check_offset(offset, queue)?;
+        let (Batch { entries, mut next_offset, .. }, read) =
+            self.fetch_batch(node, response_permit, found, from, count).await;
+        let is_quick = is_quick([&self.filter], read.iter().flatten());
+        let read = entries.iter().map(|(_, entry)| entry.dead_letter).zip(read).collect();
+        let permits = match filter_dispatcher.filter(|_| !entries.is_empty()) {
+            Some(dispatcher) => {
+                node.dispatchers.acquire_filter_permits(dispatcher, None, is_quick).await
+            }
+            None => Vec::new(),
+        };
+        let evaluated = evaluate_all(&self.filter, read, permits).await;
+        if let Some((offset, _)) = entries.get(evaluated.len()) {
+            next_offset = *offset;
+        }
+        let mut messages = Vec::with_capacity(evaluated.len());
+        for ((offset, entry), (is_match, message)) in entries.iter().zip(evaluated) {
+            match message {
+                Ok(message) if is_match => {
+                    messages.push(QueuedMessage::new(message, queue_id, *offset, entry));
+                }
+                Ok(_) => (),
+                Err(error) => {
+                    let request_error = map_read_error(&error, *offset);
+                    if messages.is_empty() {
+                        return Err(request_error);
+                    }
+                    next_offset = *offset;
+                    break;
+                }
+            }
+        }
+        let Queue { min: min_offset, max: max_offset, .. } = queue;
+        Ok(Pulled { messages, next_offset, topic_id, min_offset, max_offset })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use crate::clients::ClientKind;
+    use crate::clients::ConsumeFrom;
+    use crate::clients::Member;
+    use crate::clients::test_profile;
+    use crate::consume::GetOffset;
+    use crate::consume::flush_buffered_commits;
+    use crate::consume::receive::tests::fill;
+    use crate::consume::receive::tests::recreate_topic;
+    use crate::log::clock;
+    use crate::node::test_util::single_node_fixture;
+    use raftmq_state::command::Command;
+    use raftmq_state::command::NewMessage;
+
+    impl Pull {
+        /// Returns a pull by group `g` from the first queue of topic `t`.
+        pub(crate) fn for_test(offset: i64, wait: Duration) -> Self {
+            Self {
+                topic: "t".to_owned(),
+                group: "g".to_owned(),
+                queue_id: 0,
+                offset,
+                filter: Filter::All,
+                count: 32,
+                wait,
+                commit: None,
+                commit_at: None,
+            }
+        }
+    }
+
+    /// Registers the caller as a remoting member of the group that uses client-side rebalancing.
+    fn join(node: &Node, caller: &RequestContext, group: &str, start: ConsumeFrom) {
+        let mut profile = test_profile(ClientKind::Classic, &[group]);
+        let member = Member { pushes: true, start, ..Member::default() };
+        profile.groups.insert(group.to_owned(), member);
+        node.clients.register(&caller.client_id, profile, None).unwrap();
+    }
+
+    fn get_offset(group: &str, queue_id: i64) -> GetOffset {
+        let (topic, group) = ("t".to_owned(), group.to_owned());
+        GetOffset { topic, group, queue_id, whole_if_younger: true }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn waiting_pull_is_rejected_when_its_topic_is_recreated() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let (pull, caller) =
+            (Pull::for_test(1, Duration::from_secs(5)), RequestContext::for_test(&node));
+        let mut pulling = Box::pin(pull.handle(&node, &caller));
+        assert!(pulling.as_mut().now_or_never().is_none(), "there is no second message");
+        let message = |message_id: &'static str| NewMessage {
+            message_id: message_id.into(),
+            ..NewMessage::default()
+        };
+        recreate_topic(&node, vec![message("1"), message("2")]).await;
+        node.pulls.wake(&[(1, 0)]);
+        let pulled = pulling.await;
+        let is_out_of_range =
+            matches!(pulled, Err(HandleError::Rejected(RequestError::OffsetOutside { .. })));
+        assert!(is_out_of_range, "{pulled:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pull_from_a_lite_parent_topic_is_rejected() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            queue_count: 1,
+            message_types: vec![wire::MessageType::Lite.into()],
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let caller = RequestContext::for_test(&node);
+        let pulled = Pull::for_test(0, Duration::ZERO).handle(&node, &caller).await;
+        let is_rejected =
+            matches!(pulled, Err(HandleError::Rejected(RequestError::OnlyLiteConsumers(_))));
+        assert!(is_rejected, "{pulled:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn takeover_before_the_first_commit_resumes_at_the_initial_offset() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let caller = RequestContext::for_test(&node);
+        join(&node, &caller, "g", ConsumeFrom::Timestamp);
+        Pull::for_test(1, Duration::ZERO).handle(&node, &caller).await.unwrap();
+        let offset = get_offset("g", 0).handle(&node, &caller).await;
+        assert!(matches!(offset, Ok(1)), "{offset:?}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn pull_commits_are_batched_and_do_not_undo_a_reset() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let message =
+            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
+        fill(&node, false, (0..9).map(message).collect()).await;
+        let caller = RequestContext::for_test(&node);
+        let commit = async |offset| {
+            let pull = Pull { commit: Some(offset), ..Pull::for_test(9, Duration::ZERO) };
+            pull.handle(&node, &caller).await.unwrap();
+        };
+        let stored =
+            || node.state.read().consumer_states.get(&(1, 1)).unwrap().queues[&0].next_offset;
+        for offset in 1..=4 {
+            commit(offset).await;
+        }
+        assert_eq!(stored(), 1, "the first offset is stored immediately");
+        flush_buffered_commits(&node).await;
+        assert_eq!(stored(), 4);
+        commit(5).await;
+        assert!(matches!(get_offset("g", 0).handle(&node, &caller).await, Ok(5)));
+        commit(6).await;
+        let queues = vec![wire::QueueOffset { queue_id: 0, offset: 2 }];
+        let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues };
+        node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
+        flush_buffered_commits(&node).await;
+        assert_eq!(stored(), 2);
+        let before_reset =
+            Pull { commit: Some(7), commit_at: Some(1), ..Pull::for_test(9, Duration::ZERO) };
+        before_reset.handle(&node, &caller).await.unwrap();
+        flush_buffered_commits(&node).await;
+        assert_eq!(stored(), 2, "a retried pull must not undo the reset");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn initial_offsets_are_stored_for_all_queues_at_once() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node, false, vec![NewMessage::default()]).await;
+        let name = "t".to_owned();
+        let update = wire::UpdateTopic { name, queue_count: Some(2), ..Default::default() };
+        let message = NewMessage { queue_id: 1, message_id: "1".into(), ..Default::default() };
+        let send = state::command::Send { topic_id: 1, messages: vec![message] };
+        for command in [Command::UpdateTopic(update), Command::Send(send)] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        // Wait for the clock to advance, because a group that is not newer than the topic starts at
+        // its beginning.
+        let filled_ms = node.state.read().time_ms;
+        while clock::now_ms() <= filled_ms {
+            tokio::task::yield_now().await;
+        }
+        let caller = RequestContext::for_test(&node);
+        for (group, start, begins_at) in
+            [("first", ConsumeFrom::First, 0), ("last", ConsumeFrom::Last, 1)]
+        {
+            let create = wire::CreateGroup { name: group.to_owned(), ..Default::default() };
+            node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
+            join(&node, &caller, group, start);
+            let offset = get_offset(group, 1).handle(&node, &caller).await;
+            assert!(matches!(offset, Ok(offset) if offset == begins_at), "{group}: {offset:?}");
+            let ids = (node.group_id(group).unwrap(), 1);
+            let state = node.state.read();
+            let queues = state.consumer_states.get(&ids).unwrap().queues.values();
+            assert_eq!(Vec::from_iter(queues.map(|cursor| cursor.next_offset)), [begins_at; 2]);
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn concurrent_pulls_stay_within_the_memory_budget() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        // The record is an encoded message with topic `t`.
+        let message = NewMessage { record: "\n\u{1}t".into(), ..NewMessage::default() };
+        fill(&node, false, vec![message]).await;
+        let pull = Pull::for_test(0, Duration::ZERO);
+        let (caller, found) =
+            (RequestContext::for_test(&node), offsets::find_queue(&node, "t", 0).unwrap());
+        let read =
+            async || pull.read(&node, &caller.response_permit, None, &found, 0, 32).await.unwrap();
+        assert_eq!(read().await.messages.len(), 1);
+        let other = node.memory.response_permit(&caller.client_id, &caller.address);
+        other.resize(32 << 20);
+        let pulled = read().await;
+        assert_eq!((pulled.messages.len(), pulled.next_offset), (0, 0));
+        raft.shutdown().await;
+    }
+}

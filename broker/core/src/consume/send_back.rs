@@ -1,0 +1,222 @@
+//! Retries for messages that a remoting consumer failed to process (`CONSUMER_SEND_MSG_BACK` in
+//! RocketMQ).
+//!
+//! The message goes to the group's retry topic with a delay that grows with each attempt, and
+//! finally to the dead-letter topic. Each retry is stored as a new message with a copy of the
+//! record, because the consumer has already moved past the original offset.
+
+use std::time::Duration;
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::ack::count_dead_letter;
+use crate::log::Record;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Visibility;
+
+/// The delays that remoting clients select by level, starting at level 1. These are the defaults of
+/// RocketMQ's `messageDelayLevel`.
+pub const DELAY_LEVELS: [Duration; 18] = {
+    const fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+    [
+        seconds(1),
+        seconds(5),
+        seconds(10),
+        seconds(30),
+        seconds(60),
+        seconds(120),
+        seconds(180),
+        seconds(240),
+        seconds(300),
+        seconds(360),
+        seconds(420),
+        seconds(480),
+        seconds(540),
+        seconds(600),
+        seconds(1200),
+        seconds(1800),
+        seconds(3600),
+        seconds(7200),
+    ]
+};
+
+/// The delay level of the first retry (10 s).
+const FIRST_LEVEL: usize = 3;
+
+/// A request to retry or dead-letter a message. It is idempotent unless the leader changes between
+/// attempts.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SendBack {
+    pub group: String,
+    /// The topic from which the message was consumed.
+    pub topic: String,
+    pub queue_id: u32,
+    pub offset: u64,
+    /// The retry delay as a level in [`DELAY_LEVELS`]. With 0, the delay grows with the retry
+    /// count. A negative level dead-letters the message.
+    pub delay_level: i32,
+    /// The number of retries after which the message is dead-lettered. `None` uses the group's
+    /// limit.
+    pub retries_max: Option<u32>,
+}
+
+impl BrokerRequest for SendBack {
+    const NAME: &'static str = "give-back";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        let topic_id = node.topic_id(&self.topic)?;
+        let (group_id, attempts_max, reset_at) = {
+            let state = node.state.read();
+            let group = state.group(&self.group);
+            let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
+            let consumer = state.consumer_states.get(&(group.id, topic_id));
+            (group.id, group.max_attempts, consumer.map_or(0, |consumer| consumer.last_reset_index))
+        };
+        let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
+        if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
+            // Compaction replaced the message with a newer one that has the same key.
+            return Ok(());
+        }
+        // If retention has deleted the message, the client sends it to the retry topic itself.
+        let entry = entry.ok_or(RequestError::Unreadable(self.offset))?;
+        let read = node.read_one(&entry).await;
+        let message = read.map_err(|_| RequestError::Unreadable(self.offset))?.into_message();
+        // Ignore the count outside retry topics: a redriven message still has the count from before
+        // it was dead-lettered.
+        let previous_retries =
+            if self.topic.starts_with(names::RETRY_PREFIX) { message.retries } else { 0 };
+        let retries = previous_retries.saturating_add(1);
+        let retries_max = self.retries_max.unwrap_or(attempts_max.saturating_sub(1));
+        let delay = (retries <= retries_max).then(|| self.delay(previous_retries)).flatten();
+        let target_topic = match delay {
+            Some(_) => names::retry_topic(&self.group),
+            None => names::dead_letter_topic(&self.group),
+        };
+        let target_topic_id = ensure_internal_topic(node, &target_topic).await?;
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        let release = delay.map_or(Visibility::Immediate, |delay| {
+            Visibility::Delayed(now_ms + delay.as_millis() as u64)
+        });
+        let key_hashes = command::key_hashes(&message.keys);
+        // The id deduplicates repeated requests for the same attempt, and changes after an offset
+        // reset. `reset_at` differs on nodes that have restarted, so a request that is retried on
+        // the next leader may add a second retry. That is less harmful than losing the retry.
+        let (queue_id, offset) = (self.queue_id, self.offset);
+        let message_id = format!("{topic_id}-{queue_id}-{offset}-{reset_at}").into();
+        let record = Record::new(wire::Message { retries, ..message });
+        let _reservation = node.disk_budget.reserve(&[record.bytes().len()])?;
+        let command = Command::Send(command::Send {
+            topic_id: target_topic_id,
+            messages: vec![NewMessage {
+                queue_id: 0,
+                tag_hash: entry.tag_hash,
+                message_group_hash: entry.message_group_hash,
+                key_hashes,
+                visibility: release,
+                message_id,
+                record: record.bytes().clone(),
+                record_offset: 0,
+            }],
+        });
+        match node.proposer.propose(&command).await? {
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
+            _ => {
+                if delay.is_none() {
+                    count_dead_letter(node, (group_id, topic_id));
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+impl SendBack {
+    fn delay(&self, retries: u32) -> Option<Duration> {
+        let level = match usize::try_from(self.delay_level).ok()? {
+            0 => FIRST_LEVEL + retries as usize,
+            level => level,
+        };
+        Some(DELAY_LEVELS[level.min(DELAY_LEVELS.len()) - 1])
+    }
+}
+
+/// Returns the id of a topic whose name is reserved for the broker, such as a retry or dead-letter
+/// topic, and creates the topic if necessary. Must run on the leader.
+///
+/// # Errors
+/// Returns `HandleError::Rejected` if the creation is rejected, or `HandleError::RetryOnLeader` if the proposal
+/// fails, in which case the topic may have been created.
+pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<u32, HandleError> {
+    if let Ok(topic_id) = node.topic_id(name) {
+        return Ok(topic_id);
+    }
+    let command = Command::CreateTopic(wire::CreateTopic {
+        name: name.to_owned(),
+        queue_count: 1,
+        message_types: vec![MessageType::Normal.into()],
+        ..Default::default()
+    });
+    match node.proposer.propose(&command).await? {
+        CommandReply::Topic(topic) => Ok(topic.id),
+        // A concurrent request created the topic first.
+        CommandReply::Rejected(ApplyError::Exists(_)) => Ok(node.topic_id(name)?),
+        CommandReply::Rejected(rejection) => Err(rejection.into()),
+        other => panic!("unexpected reply to a topic creation: {other:?}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SendBack;
+
+    #[test]
+    fn retry_delay_follows_the_delay_levels() {
+        let seconds = |delay_level: i32, previous_retries: u32| {
+            let request = SendBack {
+                group: "g".to_owned(),
+                topic: "t".to_owned(),
+                queue_id: 0,
+                offset: 0,
+                delay_level,
+                retries_max: None,
+            };
+            request.delay(previous_retries).map(|delay| delay.as_secs())
+        };
+        let minutes = [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 20, 30, 60, 120, 120];
+        for (previous_retries, expected) in
+            (0..).zip([10, 30].into_iter().chain(minutes.map(|minute| minute * 60)))
+        {
+            assert_eq!(
+                seconds(0, previous_retries),
+                Some(expected),
+                "after {previous_retries} retries"
+            );
+        }
+        // An explicit level overrides the retry count, and a negative level dead-letters the
+        // message.
+        let explicit = [1, 5, 18, 19, -1].map(|level| seconds(level, 7));
+        assert_eq!(explicit, [Some(1), Some(60), Some(7200), Some(7200), None]);
+    }
+}

@@ -1,0 +1,223 @@
+//! Filter evaluation for messages whose tag hash does not decide the match.
+//!
+//! SQL92 conditions can be slow, so they are evaluated in time-limited rounds on a blocking thread,
+//! never during selection.
+
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::log::Record;
+use raftmq_filter::Filter;
+use raftmq_state::IndexEntry;
+
+/// The maximum number of messages that one evaluation round reads.
+pub(super) const ROUND_MESSAGES_MAX: usize = 256;
+/// The size in bytes at which no more messages are added to an evaluation round.
+pub(super) const ROUND_BYTES_MAX: u64 = 4 << 20;
+/// The time budget of one evaluation round. A condition can take milliseconds per message.
+const ROUND_TIME_BUDGET: Duration = Duration::from_millis(50);
+/// The maximum number of concurrent slow evaluations. Some conditions are expensive, and one CPU
+/// core must stay free for other work.
+pub(super) const SLOW_EVALUATIONS_MAX: usize = 1;
+/// The maximum cost (condition bytes times message bytes) of a quick evaluation, which takes up to
+/// about a millisecond.
+const QUICK_COST_MAX: usize = 100_000_000;
+/// The fixed cost of evaluating a message without properties, expressed in message bytes.
+const MESSAGE_BASE_COST: usize = 512;
+
+/// Returns whether evaluating these filters on these messages is estimated to be quick.
+pub(crate) fn is_quick<'a>(
+    filters: impl IntoIterator<Item = &'a Filter>,
+    messages: impl Iterator<Item = &'a Record>,
+) -> bool {
+    let conditions: usize = filters.into_iter().map(Filter::condition_bytes).sum();
+    let properties = |record: &Record| {
+        MESSAGE_BASE_COST + record.bytes().len().saturating_sub(record.body.len())
+    };
+    conditions.saturating_mul(messages.map(properties).sum()) <= QUICK_COST_MAX
+}
+
+/// Evaluates `filter` on each message in order, and returns the messages with whether they match.
+///
+/// The flag in the input marks a dead letter. An unreadable message counts as a match. The result
+/// covers only a prefix of `messages` if the time budget runs out. `permits` comes from
+/// [`super::Dispatchers::acquire_filter_permits`].
+pub(crate) async fn evaluate_all<E: Send + 'static>(
+    filter: &Filter,
+    messages: Vec<(bool, Result<Record, E>)>,
+    permits: Vec<OwnedSemaphorePermit>,
+) -> Vec<(bool, Result<Record, E>)> {
+    let needs_properties = filter.needs_properties();
+    let filter = filter.clone();
+    let evaluate = move || {
+        let (_permits, started) = (permits, std::time::Instant::now());
+        let results =
+            messages.into_iter().enumerate().map_while(|(index, (dead_letter, message))| {
+                // Always evaluate the first message, so that the reader makes progress.
+                if index > 0 && started.elapsed() > ROUND_TIME_BUDGET {
+                    return None;
+                }
+                let is_match = |record: &Record| filter.matches_message(record, dead_letter);
+                Some((message.as_ref().map_or(true, is_match), message))
+            });
+        results.collect()
+    };
+    if !needs_properties {
+        return evaluate();
+    }
+    // Joining fails if the node is shutting down.
+    raftmq_env::task::spawn_blocking(evaluate).await.unwrap_or_default()
+}
+
+/// The results of the SQL92 filter evaluations for one receive request.
+#[derive(Debug, Default)]
+pub(crate) struct FilterResults {
+    /// The filters of the group's other subscriptions. The results are valid only for this list.
+    pub(super) other_filters: Vec<Filter>,
+    /// The results, by (queue id, offset).
+    pub(super) matches: HashMap<(u32, u64), FilterMatch>,
+    /// Messages that could not be read and so were not evaluated. They may be selected, but must
+    /// not be delivered.
+    pub(crate) unreadable: HashSet<(u32, u64)>,
+    /// The message at which the last round stopped, and the number of filters that had already
+    /// rejected it.
+    unfinished: Option<((u32, u64), usize)>,
+}
+
+/// Messages that must be evaluated before selection can continue, with the filters of the group's
+/// other subscriptions.
+pub(crate) struct PendingFilter {
+    pub entries: Vec<((u32, u64), IndexEntry)>,
+    pub(crate) other_filters: Vec<Filter>,
+}
+
+impl FilterResults {
+    /// Runs one evaluation round, which blocks the thread. `messages` has one item per pending
+    /// entry, `None` if it could not be read.
+    pub(crate) fn evaluate(
+        &mut self,
+        own_filter: &Filter,
+        pending: PendingFilter,
+        messages: &[Option<Record>],
+    ) {
+        let started = std::time::Instant::now();
+        self.evaluate_until(own_filter, pending, messages, || {
+            started.elapsed() > ROUND_TIME_BUDGET
+        });
+    }
+
+    fn evaluate_until(
+        &mut self,
+        own_filter: &Filter,
+        pending: PendingFilter,
+        messages: &[Option<Record>],
+        is_out_of_time: impl Fn() -> bool,
+    ) {
+        if self.other_filters != pending.other_filters {
+            *self = Self { other_filters: pending.other_filters, ..Self::default() };
+        }
+        // Evaluate at least one filter, so that the receive makes progress.
+        let mut has_evaluated = false;
+        for ((position, entry), message) in pending.entries.iter().zip(messages) {
+            if message.is_none() {
+                self.unreadable.insert(*position);
+            }
+            let resumed = self.unfinished.filter(|(at, _)| at == position);
+            let filters = std::iter::once(own_filter).chain(&self.other_filters).enumerate();
+            let mut filter_match = FilterMatch::Unmatched;
+            for (index, filter) in filters.skip(resumed.map_or(0, |(_, count)| count)) {
+                if has_evaluated && is_out_of_time() {
+                    // Yield to other requests; the next round resumes here.
+                    self.unfinished = Some((*position, index));
+                    return;
+                }
+                has_evaluated = true;
+                // An unreadable message counts as a match. The caller pops it but postpones its
+                // delivery.
+                if message
+                    .as_ref()
+                    .is_none_or(|record| filter.matches_message(record, entry.dead_letter))
+                {
+                    filter_match =
+                        if index == 0 { FilterMatch::Requester } else { FilterMatch::OtherMember };
+                    break;
+                }
+            }
+            self.matches.insert(*position, filter_match);
+        }
+    }
+}
+
+/// The subscription of a consumer group that a message matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FilterMatch {
+    /// The filter of the requesting member matches.
+    Requester,
+    /// Only the filter of another member matches.
+    OtherMember,
+    /// No filter matches, so the message counts as consumed.
+    Unmatched,
+}
+
+impl FilterMatch {
+    pub(super) fn classify(
+        own_filter: &Filter,
+        other_filters: &[Filter],
+        is_match: impl Fn(&Filter) -> bool,
+    ) -> Self {
+        if is_match(own_filter) {
+            Self::Requester
+        } else if other_filters.iter().any(is_match) {
+            Self::OtherMember
+        } else {
+            Self::Unmatched
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+
+    const ENTRY: IndexEntry = IndexEntry {
+        log_index: 1,
+        offset: 0,
+        length: 0,
+        tag_hash: 0,
+        message_group_hash: 0,
+        stored_ms: 0,
+        dead_letter: false,
+        requeued_index: None,
+    };
+
+    #[test]
+    fn unreadable_message_is_recorded_and_counts_as_a_match() {
+        let position = (0, 1);
+        let own_filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+        let pending = PendingFilter { entries: vec![(position, ENTRY)], other_filters: Vec::new() };
+        let mut results = FilterResults::default();
+        results.evaluate(&own_filter, pending, &[None]);
+        assert_eq!(results.matches[&position], FilterMatch::Requester);
+        assert!(results.unreadable.contains(&position));
+    }
+
+    #[test]
+    fn round_resumes_at_the_filter_where_the_previous_one_stopped() {
+        let filter = |tag: &str| Filter::parse(wire::FilterType::Tag, tag).unwrap();
+        let message = wire::Message { tag: Some("d".to_owned()), ..Default::default() };
+        let messages = [Some(Record::new(message))];
+        let mut results = FilterResults::default();
+        for _ in 0..4 {
+            assert!(results.matches.is_empty());
+            let other_filters = ["b", "c", "d"].map(filter).into();
+            let pending = PendingFilter { entries: vec![((0, 1), ENTRY)], other_filters };
+            results.evaluate_until(&filter("a"), pending, &messages, || true);
+        }
+        assert_eq!(results.matches[&(0, 1)], FilterMatch::OtherMember);
+    }
+}

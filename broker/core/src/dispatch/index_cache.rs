@@ -1,0 +1,199 @@
+//! A per-request cache of index entries for message selection.
+//!
+//! Selection must not read from disk, because it blocks the dispatcher's other receive requests.
+//! The index entries of the newest messages are always in memory. For any other entry, selection
+//! records a cache miss; the caller reads the entry on a blocking thread and selects again. For new
+//! messages the caller reads more entries than it needs, and the dispatcher keeps the rest as
+//! read-ahead for later requests.
+
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::ops::Range;
+
+use raftmq_raft_store::state::StateStore;
+
+use super::select::SCANNED_MAX;
+use raftmq_filter::Filter;
+use raftmq_state as state;
+use raftmq_state::Candidate;
+use raftmq_state::IndexEntry;
+use raftmq_state::PopReader;
+
+/// Data that a selection needs from the state store.
+pub(crate) enum CacheMiss {
+    /// The index entry at a queue id and offset.
+    Entry(u32, u64),
+    /// The deferred messages that are queued behind a message: (queue id, message group hash,
+    /// offset of that message).
+    DeferredBehind(u32, u64, u64),
+    /// A range of new messages: (queue id, offsets, number of entries in the previous read). The
+    /// next read may fetch twice that number.
+    New(u32, Range<u64>, usize),
+}
+
+/// The index entries of a range of new messages in one queue.
+pub(super) struct NewEntries {
+    /// The range for which `entries` is complete.
+    offsets: Range<u64>,
+    /// The entries, sorted by offset.
+    entries: Vec<(u64, IndexEntry)>,
+}
+
+impl NewEntries {
+    pub(super) fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Returns whether `offset` is in the range or directly follows it.
+    fn reaches(&self, offset: u64) -> bool {
+        (self.offsets.start..=self.offsets.end).contains(&offset)
+    }
+}
+
+/// The index entries that were read for one receive request.
+#[derive(Default)]
+pub(crate) struct IndexCache {
+    /// Entries by (queue id, offset). `None` means that the entry does not exist.
+    entries: BTreeMap<(u32, u64), Option<IndexEntry>>,
+    /// The offsets of the deferred messages that are queued behind a message, keyed like
+    /// [`CacheMiss::DeferredBehind`].
+    deferred_behind: HashMap<(u32, u64, u64), Vec<u64>>,
+    /// The entries of new messages, by queue id.
+    pub(super) new: BTreeMap<u32, NewEntries>,
+}
+
+impl IndexCache {
+    /// Returns the number of cached entries, excluding entries of new messages.
+    pub fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// Reads the cache misses of a request for `count` messages from the state store. Stops after
+    /// `matches_max` entries that may match the filter, or later for new messages (see
+    /// [`CacheMiss::New`]). `ids` is (group id, topic id).
+    pub fn read(
+        store: &StateStore,
+        ids: (u32, u32),
+        misses: Vec<CacheMiss>,
+        filter: &Filter,
+        count: usize,
+        matches_max: usize,
+    ) -> Self {
+        let (mut cache, mut matches, mut scanned) = (Self::default(), 0, 0);
+        let mut should_stop = |entry: &IndexEntry, matches_max: usize| {
+            matches += usize::from(filter.may_match(entry.tag_hash));
+            scanned += 1;
+            matches >= matches_max || scanned >= SCANNED_MAX
+        };
+        for miss in misses {
+            let is_done = match miss {
+                CacheMiss::Entry(queue_id, offset) => {
+                    let entry = state::index_entry(store, ids.1, queue_id, offset);
+                    cache.entries.insert((queue_id, offset), entry);
+                    entry.is_some_and(|entry| should_stop(&entry, matches_max))
+                }
+                CacheMiss::DeferredBehind(queue_id, message_group_hash, offset) => {
+                    let behind = state::blocked_offsets(
+                        store,
+                        ids,
+                        queue_id,
+                        message_group_hash,
+                        offset,
+                        count,
+                    );
+                    for offset in &behind {
+                        let entry = state::index_entry(store, ids.1, queue_id, *offset);
+                        cache.entries.insert((queue_id, *offset), entry);
+                    }
+                    cache.deferred_behind.insert((queue_id, message_group_hash, offset), behind);
+                    false
+                }
+                CacheMiss::New(queue_id, mut offsets, last_count) => {
+                    let matches_max = matches_max.max(2 * last_count);
+                    let (mut entries, mut end) = (Vec::new(), None);
+                    let add = |offset: u64, entry: IndexEntry| {
+                        entries.push((offset, entry));
+                        end = should_stop(&entry, matches_max).then_some(offset + 1);
+                        end.is_none()
+                    };
+                    state::index_entries(store, ids.1, queue_id, offsets.start, offsets.end, add);
+                    offsets.end = end.unwrap_or(offsets.end);
+                    cache.new.insert(queue_id, NewEntries { offsets, entries });
+                    end.is_some()
+                }
+            };
+            if is_done {
+                break;
+            }
+        }
+        cache
+    }
+
+    /// Adds the result of a later read.
+    pub fn extend(&mut self, next: Self) {
+        self.entries.extend(next.entries);
+        self.deferred_behind.extend(next.deferred_behind);
+        self.new.extend(next.new);
+    }
+
+    /// Returns the candidate's index entry, or `Some(None)` if it does not exist. On a cache miss,
+    /// records the miss and returns `None`.
+    pub(super) fn entry(
+        &self,
+        misses: &mut Vec<CacheMiss>,
+        candidate: &Candidate,
+    ) -> Option<Option<IndexEntry>> {
+        let read = || self.entries.get(&candidate.position()).copied();
+        let found = candidate.entry.map(Some).or_else(read);
+        if found.is_none() {
+            misses.push(CacheMiss::Entry(candidate.queue_id, candidate.offset));
+        }
+        found
+    }
+
+    /// Returns the cached entries of new messages from `offset` on, taken from this cache or from
+    /// the dispatcher's read-ahead, whichever reaches further.
+    pub(super) fn new_entries<'a>(
+        &'a self,
+        queue_id: u32,
+        offset: u64,
+        read_ahead: Option<&'a NewEntries>,
+    ) -> Option<&'a NewEntries> {
+        let read = self.new.get(&queue_id).into_iter().chain(read_ahead);
+        read.filter(|read| read.reaches(offset)).max_by_key(|read| read.offsets.end)
+    }
+
+    /// Returns the offsets of the deferred messages that are queued behind a message, up to the
+    /// request's count. On a cache miss, records the miss and returns `None`.
+    pub(super) fn deferred_behind(
+        &self,
+        misses: &mut Vec<CacheMiss>,
+        (queue_id, offset): (u32, u64),
+        message_group_hash: u64,
+    ) -> Option<&[u64]> {
+        let behind = self.deferred_behind.get(&(queue_id, message_group_hash, offset));
+        if behind.is_none() {
+            misses.push(CacheMiss::DeferredBehind(queue_id, message_group_hash, offset));
+        }
+        behind.map(Vec::as_slice)
+    }
+}
+
+/// Returns the new messages of a queue in offset order, using the entries from
+/// [`IndexCache::new_entries`]. Selection must stop at the first candidate without an index entry, and
+/// read the entries from there on.
+pub(super) fn new_candidates<'a>(
+    state: PopReader<'a>,
+    queue_id: u32,
+    new: Range<u64>,
+    read: Option<&'a NewEntries>,
+) -> impl Iterator<Item = Candidate> {
+    let (cached, cached_end) = read.map_or((&[][..], new.start), |read| {
+        let first = read.entries.partition_point(|(offset, _)| *offset < new.start);
+        (&read.entries[first..], read.offsets.end)
+    });
+    let cached = cached.iter().map(move |(offset, entry)| ((queue_id, *offset), Some(*entry)));
+    state.candidates_with_entries(
+        cached.chain((cached_end..new.end).map(move |offset| ((queue_id, offset), None))),
+    )
+}

@@ -1,0 +1,568 @@
+//! Message selection for lite topics, which are named queues inside a parent topic.
+//!
+//! A member receives only from the lite topics that it subscribes to. It may subscribe to
+//! thousands, so they are not scanned for each message. Instead, an event on a lite topic marks it
+//! as ready for a member, and the member polls its ready lite topics round-robin. Only one
+//! subscriber can get the next messages of a lite topic, so only one waiting subscriber is woken.
+//!
+//! Invariants:
+//!
+//! - The messages of a lite topic are delivered in order, and no further ones are delivered while
+//!   any is in flight.
+//! - A lite topic has at most one pending pop. Pops of different lite topics may overlap.
+//! - A shared lite topic is marked as ready for every subscriber that is not in
+//!   [`SharedLiteTopic::unnotified`].
+//!
+//! Lock order: the dispatcher's member table first, then the state.
+
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::ops::Bound;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use tokio::sync::Notify;
+
+use super::dispatcher::Dispatcher;
+use super::dispatcher::SelectOutcome;
+use super::dispatcher::submit;
+use super::index_cache::CacheMiss;
+use super::index_cache::new_candidates;
+use super::select::SelectQuery;
+use super::select::Selection;
+use crate::log::proposer::Slot;
+use raftmq_env::sync::Mutex;
+use raftmq_state::Candidate;
+use raftmq_state::ConsumerState;
+use raftmq_state::Delivery;
+use raftmq_state::DeliveryStatus;
+use raftmq_state::PopReader;
+use raftmq_state::QueueCursor;
+use raftmq_state::SharedState;
+use raftmq_state::Topic;
+
+/// The interval between full scans of a client's subscriptions. Between scans, events on its lite
+/// topics wake the client.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between full scans while deliveries are expiring. If many expire at once, not every
+/// eligible subscriber is woken.
+const EXPIRED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A dispatcher's state for the lite topics of its parent topic.
+#[derive(Default)]
+pub(super) struct LiteDispatcher(Mutex<Members>);
+
+#[derive(Default)]
+struct Members {
+    by_client: HashMap<String, Member>,
+    /// The lite topics that have a pending pop, each with the client that submitted it and the
+    /// clients that have polled the lite topic since.
+    busy: HashMap<u32, HashSet<String>>,
+    shared: HashMap<u32, SharedLiteTopic>,
+}
+
+/// A lite topic with several subscribers.
+#[derive(Default)]
+struct SharedLiteTopic {
+    subscriber_count: usize,
+    /// The subscribers that have polled the lite topic since it was last marked as ready for them.
+    unnotified: BTreeSet<Arc<str>>,
+    /// The subscriber that was notified last.
+    last_notified: Option<Arc<str>>,
+}
+
+impl SharedLiteTopic {
+    /// Removes and returns the next subscriber to notify, in round-robin order.
+    fn next(&mut self) -> Option<Arc<str>> {
+        let from = self.last_notified.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+        let after = self.unnotified.range::<Arc<str>, _>((from, Bound::Unbounded)).next();
+        let next = after.or_else(|| self.unnotified.first()).cloned()?;
+        self.unnotified.remove(&next);
+        self.last_notified = Some(next.clone());
+        Some(next)
+    }
+}
+
+/// A client that receives from lite topics.
+#[derive(Default)]
+struct Member {
+    /// The lite topics that may have messages for this client.
+    ready: BTreeSet<u32>,
+    /// The queue id at which polling resumes. It rotates for fairness.
+    first: u32,
+    /// The time of the last full scan of the client's subscriptions.
+    last_full_scan: Option<Instant>,
+    /// Wakes the client's receive requests. Each request holds a strong reference, and also a weak
+    /// one while it waits for messages.
+    notifier: Arc<Notify>,
+    /// Lite topics for which this client is the only subscriber that was woken.
+    woken_for: BTreeSet<u32>,
+}
+
+impl Member {
+    /// Removes and returns the next ready lite topic, in round-robin order.
+    fn next(&mut self) -> Option<u32> {
+        let next = self.ready.range(self.first..).next().or_else(|| self.ready.first()).copied()?;
+        self.ready.remove(&next);
+        self.first = next.wrapping_add(1);
+        Some(next)
+    }
+}
+
+impl LiteDispatcher {
+    /// Returns the notifier that wakes this client's receive requests.
+    pub(super) fn notifier(&self, client_id: &str) -> Arc<Notify> {
+        let mut members = self.0.lock();
+        if let Some(member) = members.by_client.get(client_id) {
+            return member.notifier.clone();
+        }
+        members.by_client.entry(client_id.to_owned()).or_default().notifier.clone()
+    }
+
+    /// Wakes a subscriber of a lite topic that may have deliverable messages.
+    pub(super) fn notify_ready(&self, state: &SharedState, ids: (u32, u32), queue_id: u32) {
+        let mut members = self.0.lock();
+        let subscriber_count = {
+            let state = state.read();
+            let Some(consumer) = state.consumer_states.get(&ids) else { return };
+            let subscriber_count = consumer.lite.subscriber_count(queue_id);
+            let shared = members.shared.entry(queue_id).or_default();
+            if shared.subscriber_count != subscriber_count {
+                // The subscribers changed and it is unknown which have polled, so treat all as not
+                // notified.
+                shared.subscriber_count = subscriber_count;
+                shared.unnotified = consumer.lite.subscribers(queue_id).cloned().collect();
+            }
+            subscriber_count
+        };
+        members.wake_one(queue_id);
+        if subscriber_count <= 1 {
+            members.shared.remove(&queue_id);
+        }
+    }
+
+    /// Releases these lite topics after their pop has completed, and wakes the clients that waited
+    /// for it.
+    pub(super) fn complete_pop(&self, queue_ids: &[u32]) {
+        let Members { by_client, busy, .. } = &mut *self.0.lock();
+        for queue_id in queue_ids {
+            for client_id in busy.remove(queue_id).into_iter().flatten() {
+                if let Some(member) = by_client.get_mut(&client_id) {
+                    member.ready.insert(*queue_id);
+                    member.notifier.notify_one();
+                }
+            }
+        }
+    }
+
+    /// Removes clients that have neither subscriptions nor an active receive request.
+    pub(super) fn remove_inactive(&self, state: &SharedState, ids: (u32, u32)) {
+        let is_receiving = |member: &Member| Arc::strong_count(&member.notifier) > 1;
+        let idle = {
+            let members = self.0.lock();
+            let idle = members.by_client.iter().filter(|(_, member)| !is_receiving(member));
+            Vec::from_iter(idle.map(|(client_id, _)| client_id.clone()))
+        };
+        // Search without the member lock, which receive requests need.
+        let inactive = state.flat_map_in_steps(&idle, |state, client_id| {
+            let consumer = state.consumer_states.get(&ids);
+            let subscribes =
+                consumer.is_some_and(|consumer| consumer.lite.subscriptions(client_id).is_some());
+            (!subscribes).then(|| client_id.clone())
+        });
+        let by_client = &mut self.0.lock().by_client;
+        for client_id in inactive {
+            // Removal is safe even if the client has subscribed again, because a new member starts
+            // with a full scan.
+            if by_client.get(&client_id).is_some_and(|member| !is_receiving(member)) {
+                by_client.remove(&client_id);
+            }
+        }
+    }
+}
+
+impl Dispatcher {
+    /// Selects messages from the client's lite topics and submits their pop, like [`Dispatcher::select_and_pop`].
+    pub(crate) fn select_and_pop_lite(
+        &self,
+        state: &SharedState,
+        request: &SelectQuery<'_>,
+        slot: Slot,
+    ) -> SelectOutcome {
+        let mut members = self.lite.0.lock();
+        let mut selection = Selection::default();
+        members.select_reread(request.receivable(state), request, &mut selection);
+        if !selection.misses.is_empty() {
+            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
+        }
+        if selection.queues.is_empty() {
+            members.select(state, request, &mut selection);
+        }
+        if selection.queues.is_empty() && !selection.misses.is_empty() {
+            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
+        }
+        members.forward_wakeups(request.client_id);
+        if selection.queues.is_empty() {
+            return SelectOutcome::Empty;
+        }
+        // Submit under the lock, so that a lite topic is busy exactly while its pop is pending.
+        let pending = submit(selection, request, slot);
+        let requester = || HashSet::from([request.client_id.to_owned()]);
+        let queue_ids = pending.reservation.queue_ids.iter();
+        members.busy.extend(queue_ids.map(|queue_id| (*queue_id, requester())));
+        SelectOutcome::Submitted(pending)
+    }
+
+    /// Wakes another subscriber of each lite topic that this client was woken for but cannot
+    /// receive from now.
+    pub(crate) fn forward_lite_wakeups(&self, client_id: &str) {
+        self.lite.0.lock().forward_wakeups(client_id);
+    }
+}
+
+impl Members {
+    /// Marks a lite topic as ready for one subscriber after another, and stops at the first one
+    /// that is waiting for messages.
+    fn wake_one(&mut self, queue_id: u32) {
+        let Some(shared) = self.shared.get_mut(&queue_id) else { return };
+        while let Some(client_id) = shared.next() {
+            let Some(member) = self.by_client.get_mut(&*client_id) else { continue };
+            member.ready.insert(queue_id);
+            member.notifier.notify_one();
+            if Arc::weak_count(&member.notifier) > 0 {
+                member.woken_for.insert(queue_id);
+                break;
+            }
+        }
+    }
+
+    /// Wakes another subscriber of each lite topic that only this client was woken for and that it
+    /// has not polled.
+    fn forward_wakeups(&mut self, client_id: &str) {
+        let Some(member) = self.by_client.get_mut(client_id) else { return };
+        let unpolled = &std::mem::take(&mut member.woken_for) & &member.ready;
+        unpolled.into_iter().for_each(|queue_id| self.wake_one(queue_id));
+    }
+
+    /// Selects the messages of an earlier request with the same attempt id, whose response was
+    /// lost.
+    fn select_reread(
+        &self,
+        state: PopReader<'_>,
+        request: &SelectQuery<'_>,
+        selection: &mut Selection,
+    ) {
+        let mut positions = Vec::new();
+        for candidate in state.candidates(state.positions_for_attempt(request.attempt_hash)) {
+            let Candidate { queue_id, offset, status, .. } = candidate;
+            let first = state.with_cursor(queue_id, QueueCursor::commit_offset);
+            let in_order =
+                first.is_some_and(|head| head == offset || positions.contains(&(queue_id, head)));
+            // A position without a delivery is a stale entry that an offset reset left behind.
+            if status == DeliveryStatus::None || !in_order || self.busy.contains_key(&queue_id) {
+                continue;
+            }
+            positions.push((queue_id, offset));
+            if let Some(entry) =
+                request.index_cache.entry(&mut selection.misses, &candidate).flatten()
+            {
+                selection.add_reread(queue_id, offset, entry);
+            }
+        }
+    }
+
+    /// Marks all of the client's lite topics as ready if a full scan is due.
+    fn mark_all_ready_if_due(&mut self, state: &SharedState, request: &SelectQuery<'_>) {
+        let member = self.by_client.entry(request.client_id.to_owned()).or_default();
+        let age = member.last_full_scan.map_or(Duration::MAX, |at| at.elapsed());
+        let state = state.read();
+        let Some(consumer) = state.consumer_states.get(&request.ids) else { return };
+        let Some(subscribed) = consumer.lite.subscriptions(request.client_id) else { return };
+        if is_full_scan_due(consumer, age, request.now_ms) {
+            member.ready.clone_from(subscribed);
+            member.last_full_scan = Some(Instant::now());
+        }
+    }
+
+    fn select(
+        &mut self,
+        state: &SharedState,
+        request: &SelectQuery<'_>,
+        selection: &mut Selection,
+    ) {
+        self.mark_all_ready_if_due(state, request);
+        let mut uncached = Vec::new();
+        while let Some(deliverable) = self.next(state, request) {
+            let queue_id = deliverable.queue_id;
+            if !select_deliverable(request.receivable(state), request, deliverable, selection) {
+                uncached.push(queue_id);
+            }
+            // Some clients process a response sequentially, so a failing message would block other
+            // lite topics in the same response.
+            let has_lite_topic = !selection.queues.is_empty() || !uncached.is_empty();
+            let should_stop = selection.is_full(request) || uncached.len() >= request.count;
+            if should_stop || (request.one_lite_topic && has_lite_topic) {
+                break;
+            }
+        }
+        if let Some(member) = self.by_client.get_mut(request.client_id) {
+            // The next selection starts with the lite topics whose index entries must be read
+            // first.
+            member.first = uncached.first().copied().unwrap_or(member.first);
+            member.ready.extend(uncached);
+            selection.has_more |= !member.ready.is_empty();
+        }
+    }
+
+    /// Returns the deliverable messages of the client's next ready lite topic.
+    fn next(&mut self, state: &SharedState, request: &SelectQuery<'_>) -> Option<Deliverable> {
+        let Self { by_client, busy, shared } = self;
+        let member = by_client.entry(request.client_id.to_owned()).or_default();
+        loop {
+            let state = state.read();
+            let topic = state.topics.get(&request.ids.1)?;
+            let consumer = state.consumer_states.get(&request.ids)?;
+            let subscribed = consumer.lite.subscriptions(request.client_id)?;
+            loop {
+                let queue_id = member.next()?;
+                if let Some(shared) = shared.get_mut(&queue_id) {
+                    shared.unnotified.insert(request.client_id.into());
+                }
+                if let Some(waiting) = busy.get_mut(&queue_id) {
+                    waiting.insert(request.client_id.to_owned());
+                } else if subscribed.contains(&queue_id)
+                    && let Some(deliverable) = Deliverable::find(topic, consumer, queue_id, request)
+                {
+                    return Some(deliverable);
+                }
+                if state.should_yield() {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether a full scan of a client's subscriptions is due, given that the last one was
+/// `age` ago.
+fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now_ms: u64) -> bool {
+    let since_ms = now_ms.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
+    let expired = || consumer.unowned(.., (since_ms, 0, 0)..(now_ms + 1, 0, 0)).next();
+    age >= FULL_SCAN_INTERVAL || (age >= EXPIRED_SCAN_INTERVAL && expired().is_some())
+}
+
+/// The deliverable messages of one lite topic: either expired deliveries, starting with the oldest,
+/// or new messages.
+struct Deliverable {
+    queue_id: u32,
+    redeliveries: Vec<u64>,
+    new: Range<u64>,
+}
+
+impl Deliverable {
+    fn find(
+        topic: &Topic,
+        consumer: &ConsumerState,
+        queue_id: u32,
+        request: &SelectQuery<'_>,
+    ) -> Option<Self> {
+        let (cursor, queue) = (consumer.cursor(queue_id)?, topic.queue(queue_id)?);
+        let is_deliverable = |delivery: &Delivery| {
+            DeliveryStatus::from_delivery(delivery, request.now_ms, request.max_attempts)
+                != DeliveryStatus::Inflight
+        };
+        let redeliveries =
+            cursor.inflight.iter().take_while(|(_, delivery)| is_deliverable(delivery));
+        let redeliveries =
+            Vec::from_iter(redeliveries.take(request.count).map(|(offset, _)| *offset));
+        let new = match cursor.inflight.is_empty() {
+            true => cursor.next_offset.max(queue.min)..queue.max,
+            false => 0..0,
+        };
+        (!redeliveries.is_empty() || !new.is_empty()).then_some(Self {
+            queue_id,
+            redeliveries,
+            new,
+        })
+    }
+}
+
+/// Selects the deliverable messages of one lite topic. Returns `false` if its index entries must be
+/// read first.
+fn select_deliverable(
+    state: PopReader<'_>,
+    request: &SelectQuery<'_>,
+    deliverable: Deliverable,
+    selection: &mut Selection,
+) -> bool {
+    let Deliverable { queue_id, redeliveries, new } = deliverable;
+    let candidates = state.candidates(redeliveries.iter().map(|offset| (queue_id, *offset)));
+    // Look up every entry before returning, so that all misses are read in one batch.
+    let entries = Vec::from_iter(
+        candidates.map(|candidate| request.index_cache.entry(&mut selection.misses, &candidate)),
+    );
+    if entries.iter().any(Option::is_none) {
+        return false;
+    }
+    for (offset, entry) in redeliveries.into_iter().zip(entries) {
+        let entry = entry.flatten().filter(|_| !selection.is_full(request));
+        let Some(entry) = entry else { return true };
+        selection.add_redelivery(queue_id, offset, entry);
+    }
+    if new.is_empty() {
+        return true;
+    }
+    let mut queue_pop = wire::QueuePop {
+        queue_id,
+        from_offset: new.start,
+        next_offset: new.end,
+        ..Default::default()
+    };
+    let cached = request.index_cache.new_entries(queue_id, new.start, None);
+    for Candidate { offset, entry, .. } in new_candidates(state, queue_id, new.clone(), cached) {
+        if entry.is_none() {
+            selection.misses.push(CacheMiss::New(queue_id, new.clone(), 0));
+        }
+        let Some(entry) = entry.filter(|_| !selection.is_full(request)) else {
+            queue_pop.next_offset = offset;
+            break;
+        };
+        queue_pop.taken.push(offset);
+        queue_pop.taken_message_groups.push(entry.message_group_hash);
+        selection.add(queue_id, offset, entry);
+    }
+    let has_advanced = queue_pop.next_offset > new.start;
+    if has_advanced {
+        selection.queues.insert(queue_id, queue_pop);
+    }
+    has_advanced
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::dispatch::FilterResults;
+    use crate::dispatch::IndexCache;
+    use raftmq_filter::Filter;
+    use raftmq_state::ConsumerStates;
+    use raftmq_state::LiteTopics;
+    use raftmq_state::Queue;
+
+    #[test]
+    fn ready_lite_topics_are_polled_round_robin() {
+        let mut member = Member::default();
+        member.ready.extend([3, 5, 7]);
+        assert_eq!(member.next(), Some(3));
+        member.ready.insert(3);
+        assert_eq!((member.next(), member.next(), member.next()), (Some(5), Some(7), Some(3)));
+        assert_eq!(member.next(), None);
+    }
+
+    #[test]
+    fn owned_deliveries_are_not_redelivered_until_abandoned() {
+        let (ids, filter_results, index_cache) =
+            ((1, 2), FilterResults::default(), IndexCache::default());
+        let request = SelectQuery {
+            ids,
+            filter: &Filter::All,
+            filter_hash: 0,
+            count: 1,
+            now_ms: 50_000,
+            visible_at_ms: 80_000,
+            client_id: "another",
+            renew: true,
+            max_attempts: 2,
+            fifo: true,
+            attempt_hash: 0,
+            by_priority: false,
+            one_lite_topic: true,
+            one_per_message_group: false,
+            filter_results: &filter_results,
+            index_cache: &index_cache,
+        };
+        let (record, queues) = (wire::TopicRecord::default().into(), vec![Queue::default()]);
+        let topic = Topic { record, queues, lite: LiteTopics::default(), moved_to: 0 };
+        let is_deliverable = |abandoned| {
+            let record = wire::InflightRecord {
+                attempt: 1,
+                // The invisible time expired long ago, as after a restart.
+                visible_at_ms: 1,
+                renew_client_id: "owner".to_owned(),
+                abandoned,
+                ..Default::default()
+            };
+            let mut all = ConsumerStates::default();
+            all.get_or_insert(ids);
+            all.insert_delivery(ids, 0, 0, record.into());
+            Deliverable::find(&topic, all.get(&ids).unwrap(), 0, &request).is_some()
+        };
+        assert_eq!([false, true].map(is_deliverable), [false, true]);
+    }
+
+    #[test]
+    fn full_scan_runs_early_when_a_wakeup_may_have_been_missed() {
+        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        all.get_or_insert(ids);
+        let record =
+            wire::InflightRecord { attempt: 1, visible_at_ms: 50_000, ..Default::default() };
+        all.insert_delivery(ids, 0, 0, record.into());
+        let consumer = all.get(&ids).unwrap();
+        let is_due = |age_s, now_ms| is_full_scan_due(consumer, Duration::from_secs(age_s), now_ms);
+        // Check before the delivery expires, when it expires, and after a regular full scan must
+        // have covered it.
+        assert_eq!([49_999, 50_000, 60_001].map(|now_ms| is_due(1, now_ms)), [false, true, false]);
+        assert!(!is_due(0, 50_000) && is_due(10, 49_999));
+    }
+
+    #[test]
+    fn message_wakes_one_subscriber_which_can_forward_the_wakeup() {
+        let (dispatcher, ids, state) = (LiteDispatcher::default(), (1, 2), SharedState::default());
+        let client_ids = ["a", "b", "c"];
+        let mut changed = state.write();
+        changed.consumer_states.get_or_insert(ids);
+        for client_id in client_ids {
+            changed.consumer_states.subscribe_lite(ids, client_id, 9);
+        }
+        drop(changed);
+        let notifiers = client_ids.map(|client_id| dispatcher.notifier(client_id));
+        let woken =
+            || notifiers.each_ref().map(|notifier| notifier.notified().now_or_never().is_some());
+        let waiting = notifiers.each_ref().map(Arc::downgrade);
+        dispatcher.notify_ready(&state, ids, 9);
+        assert_eq!(woken(), [true, false, false]);
+        dispatcher.0.lock().forward_wakeups("a");
+        assert_eq!(woken(), [false, true, false]);
+        drop(waiting);
+        dispatcher.notify_ready(&state, ids, 9);
+        assert_eq!(woken(), [false, false, true], "the other subscribers were already notified");
+    }
+
+    #[test]
+    fn subscribers_are_woken_and_inactive_clients_are_removed() {
+        let dispatcher = LiteDispatcher::default();
+        let (ids, state) = ((1, 2), SharedState::default());
+        let mut changed = state.write();
+        changed.consumer_states.get_or_insert(ids);
+        changed.consumer_states.subscribe_lite(ids, "a", 9);
+        drop(changed);
+        drop(dispatcher.notifier("a"));
+        drop(dispatcher.notifier("b"));
+        let waiting = dispatcher.notifier("c");
+        dispatcher.notify_ready(&state, ids, 9);
+        assert!(dispatcher.0.lock().by_client["a"].ready.contains(&9));
+        assert!(dispatcher.0.lock().by_client["b"].ready.is_empty());
+        dispatcher.remove_inactive(&state, ids);
+        let mut remaining: Vec<_> = dispatcher.0.lock().by_client.keys().cloned().collect();
+        remaining.sort();
+        assert_eq!(remaining, ["a", "c"]);
+        drop(waiting);
+        dispatcher.remove_inactive(&SharedState::default(), ids);
+        assert!(dispatcher.0.lock().by_client.is_empty());
+    }
+}

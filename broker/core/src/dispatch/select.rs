@@ -1,0 +1,854 @@
+//! The algorithm that selects messages for one receive request.
+//!
+//! Expired deliveries (whose invisible time has run out) come first, then deferred messages, then
+//! new messages. A message is *deferred* when the cursor passes it but the requesting member may
+//! not have it yet: an earlier message of its message group is not yet consumed (FIFO groups), or
+//! only another member's filter matches it.
+//!
+//! Selection works on copies and does not hold the state lock, so the state may change
+//! concurrently; the state machine validates every pop. Selection does no I/O: it records the index
+//! entries that are not in memory, and the caller reads them and selects again. Reservations change
+//! only when a selection is used ([`Reservations::advance`]).
+//!
+//! Lite topics have a separate algorithm in `lite`. The dispatcher manages waiting requests and
+//! pending pops.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::collections::HashSet;
+
+use raftmq_proto::raftmq as wire;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::filter_eval::FilterMatch;
+use super::filter_eval::FilterResults;
+use super::filter_eval::ROUND_BYTES_MAX;
+use super::filter_eval::ROUND_MESSAGES_MAX;
+use super::index_cache::CacheMiss;
+use super::index_cache::IndexCache;
+use super::index_cache::NewEntries;
+use super::index_cache::new_candidates;
+use raftmq_filter::Filter;
+use raftmq_state::Candidate;
+use raftmq_state::CursorSnapshot;
+use raftmq_state::DeliveryStatus;
+use raftmq_state::IndexEntry;
+use raftmq_state::PopReader;
+use raftmq_state::QueueCursor;
+use raftmq_state::SharedState;
+
+/// The maximum number of index entries that one selection scans, so that a rarely matching filter
+/// yields to other requests.
+pub(super) const SCANNED_MAX: usize = 2048;
+/// The maximum number of in-flight messages per queue, consumer group and filter.
+pub const INFLIGHT_MAX: usize = 20_000;
+/// The maximum number of in-flight messages per queue and consumer group across all filters,
+/// including expired deliveries that await redelivery. Each takes about 300 bytes of memory on
+/// every node.
+const TOTAL_INFLIGHT_MAX: usize = 100_000;
+/// The maximum number of deferred messages per queue and consumer group. Only the first message of
+/// each message group counts. Each takes about 100 bytes of memory on every node.
+const DEFERRED_MAX: usize = 500_000;
+/// The size in bytes at which no more messages are added to a response. Clients buffer the whole
+/// response, and some accept little more than 4 MiB.
+const RESPONSE_BYTES_MAX: u64 = 2 << 20;
+/// The maximum number of expired deliveries that one selection scans.
+const EXPIRED_SCANNED_MAX: usize = 512;
+/// The minimum pause between two passes over all expired deliveries. Within a pass, selections
+/// follow each other immediately. The pause avoids a busy loop when most deliveries belong to other
+/// filters or wait for an earlier message of their message group. It grows with the number of
+/// selections in the pass.
+const PASS_PAUSE_MIN_MS: u64 = 1_000;
+const PASS_PAUSE_MAX_MS: u64 = 5_000;
+const PASS_PAUSE_PER_SELECTION_MS: u64 = 10;
+
+/// Index entries by queue id and offset.
+pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
+
+/// The parameters of one selection.
+pub(crate) struct SelectQuery<'a> {
+    /// The group id and the topic id.
+    pub ids: (u32, u32),
+    pub filter: &'a Filter,
+    /// The hash of `filter`, as stored with the group's deliveries.
+    pub(crate) filter_hash: u64,
+    pub count: usize,
+    pub now_ms: u64,
+    pub(crate) visible_at_ms: u64,
+    pub client_id: &'a str,
+    /// Whether the broker keeps the messages invisible while the client is alive.
+    pub renew: bool,
+    pub max_attempts: u32,
+    /// Whether the messages of a message group must be delivered in order.
+    pub fifo: bool,
+    /// The hash of the attempt id, or 0 if the request has none.
+    pub attempt_hash: u64,
+    /// Whether queues with a higher id are served first.
+    pub(crate) by_priority: bool,
+    /// Whether the response may contain messages of only one lite topic.
+    pub(crate) one_lite_topic: bool,
+    /// Whether the response may contain only one message per message group.
+    pub one_per_message_group: bool,
+    /// The results of the SQL92 filters that were evaluated for this request.
+    pub(crate) filter_results: &'a FilterResults,
+    /// The index entries that were read for this request.
+    pub(crate) index_cache: &'a IndexCache,
+}
+
+impl SelectQuery<'_> {
+    /// Returns a view of the messages that this request may receive.
+    pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> PopReader<'a> {
+        let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
+        PopReader { state, ids, now_ms, max_attempts, count, fifo }
+    }
+}
+
+/// The read-only inputs of one selection.
+pub(super) struct SelectContext<'a> {
+    pub(super) state: PopReader<'a>,
+    pub(super) cursors: &'a CursorSnapshot,
+    pub(super) request: &'a SelectQuery<'a>,
+    pub(super) other_filters: &'a [Filter],
+}
+
+/// The reservation state of one queue.
+#[derive(Clone, Default)]
+pub(super) struct QueueReservation {
+    /// The next offset to select.
+    next: u64,
+    /// The number of pending pops.
+    pending_pops: usize,
+    /// The number of pending pops that advance the cursor.
+    advancing_pops: usize,
+    /// Whether the next offset is invalid after a mismatched pop or a reset. Selection restarts at
+    /// the replicated cursor once no pending pop advances it.
+    stale: bool,
+}
+
+/// The resources that one pop reserves until its outcome is known.
+pub(super) struct Reservation {
+    pub(super) queue_ids: Vec<u32>,
+    /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
+    pub(super) advanced_queue_ids: Vec<u32>,
+    /// The (queue id, offset) of each expired or deferred message in the pop.
+    pub(super) redeliveries: Vec<(u32, u64)>,
+    /// The hash of the request's attempt id, or 0 if it has none.
+    pub(super) attempt_hash: u64,
+}
+
+/// The reservations of a dispatcher's pending pops, and the positions at which its scans resume.
+#[derive(Default)]
+pub(super) struct Reservations {
+    /// The state of each queue, indexed by queue id.
+    pub(super) queues: Vec<QueueReservation>,
+    /// Read-ahead index entries of new messages by queue id, with their share of the read-ahead
+    /// budget.
+    pub(super) read_ahead: BTreeMap<u32, (NewEntries, OwnedSemaphorePermit)>,
+    /// The (queue id, offset) of each expired or deferred message in a pending pop.
+    pub(super) redeliveries: HashSet<(u32, u64)>,
+    /// The attempt id hashes of pending pops.
+    pub(super) attempts: Vec<u64>,
+    /// The queue to scan first. It rotates for fairness.
+    pub(super) first_queue: usize,
+    /// For each filter, the sequence number in the list of ready deferred messages at which its
+    /// scan resumes. The filter matches no earlier entry.
+    pub(super) ready_from: Vec<(Filter, u64)>,
+    /// The log index of the subscription change for which `ready_from` is valid.
+    pub(super) ready_as_of: u64,
+    /// The number of selections since the last pass over the expired deliveries ended.
+    pass_selections: u64,
+    /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
+    /// rotates for fairness.
+    pub(super) expired_from: (u64, u32, u64),
+    /// The earliest start of the next pass over the expired deliveries, as Unix time in
+    /// milliseconds.
+    next_pass_ms: u64,
+    /// The log index of the last offset reset that `queues` reflects.
+    pub(super) reset_at: u64,
+}
+
+impl SelectContext<'_> {
+    /// Returns whose filter matches the message. Returns `None` if a SQL92 filter must be evaluated
+    /// first, and queues the message for evaluation if the batch is not full.
+    fn match_filters(
+        &self,
+        selection: &mut Selection,
+        position: (u32, u64),
+        entry: &IndexEntry,
+    ) -> Option<FilterMatch> {
+        let (own_filter, other_filters) = (self.request.filter, self.other_filters);
+        let by_tag = FilterMatch::classify(own_filter, other_filters, |filter| {
+            !filter.needs_properties() && filter.may_match(entry.tag_hash)
+        });
+        // Other members' SQL92 filters need no evaluation if the tag hash already decides.
+        let is_decided = match by_tag {
+            FilterMatch::Requester => true,
+            FilterMatch::OtherMember => !own_filter.needs_properties(),
+            FilterMatch::Unmatched => {
+                !own_filter.needs_properties()
+                    && !other_filters.iter().any(Filter::needs_properties)
+            }
+        };
+        if is_decided {
+            return Some(by_tag);
+        }
+        let filter_results = self.request.filter_results;
+        let cached = filter_results
+            .matches
+            .get(&position)
+            .filter(|_| filter_results.other_filters == self.other_filters);
+        if cached.is_none() && !selection.is_filter_batch_full(self.request) {
+            selection.pending_filter_bytes += u64::from(entry.length);
+            selection.pending_filter.push((position, *entry));
+        }
+        cached.copied()
+    }
+
+    /// Returns whether all earlier messages of the candidate's message group are consumed or
+    /// selected. Checking the previous message is enough, because it was selected only if it passed
+    /// this check.
+    fn is_next_in_order(&self, selection: &Selection, candidate: &Candidate) -> bool {
+        let allows_batch = !self.request.one_per_message_group;
+        let is_selected = |offset| selection.entries.contains_key(&(candidate.queue_id, offset));
+        let previous = candidate.previous.filter(|_| self.request.fifo);
+        previous.is_none_or(|previous| allows_batch && is_selected(previous))
+    }
+}
+
+/// The numbers of in-flight and deferred messages of one consumer group in one queue.
+#[derive(Default)]
+struct InflightCounts {
+    total_inflight: usize,
+    deferred: usize,
+    /// The number of in-flight messages that were delivered with the request's filter.
+    filter_inflight: usize,
+    /// The number of expired deliveries with the request's filter, counted only until the limit
+    /// check is decided.
+    expired: usize,
+}
+
+impl InflightCounts {
+    /// Computes the counts, treating reserved offsets below `next` as in flight.
+    fn new(cursor: &QueueCursor, next: u64, now_ms: u64, filter_hash: u64) -> Self {
+        let reserved = next.saturating_sub(cursor.next_offset) as usize;
+        let total_inflight = cursor.inflight.len() - cursor.deferred_count + reserved;
+        let deadlines = cursor.deadlines_by_filter.get(&filter_hash);
+        let filter_inflight = deadlines.map_or(0, BTreeSet::len) + reserved;
+        // Stop counting early: there may be many expired deliveries, and every poll repeats this
+        // while the limit is reached.
+        let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
+        let past = deadlines.into_iter().flat_map(|positions| positions.range(..(now_ms + 1, 0)));
+        let expired = past.take(count_limit).count();
+        Self { total_inflight, deferred: cursor.deferred_count, filter_inflight, expired }
+    }
+
+    fn is_full(&self) -> bool {
+        self.filter_inflight - self.expired >= INFLIGHT_MAX
+            || self.total_inflight >= TOTAL_INFLIGHT_MAX
+            || self.deferred >= DEFERRED_MAX
+    }
+}
+
+/// The result of one selection.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) queues: HashMap<u32, wire::QueuePop>,
+    pub(super) entries: IndexEntries,
+    /// The (queue id, hash) of each message group from which no further new message may be
+    /// selected.
+    blocked: HashSet<(u32, u64)>,
+    bytes: u64,
+    pub(super) has_more: bool,
+    /// Whether the scan of expired or deferred messages stopped early and the next selection will
+    /// get further.
+    pub(super) scan_incomplete: bool,
+    pub(super) pending_filter: Vec<((u32, u64), IndexEntry)>,
+    pending_filter_bytes: u64,
+    pub(super) misses: Vec<CacheMiss>,
+    /// The new value for [`Reservations::expired_from`].
+    expired_from: Option<(u64, u32, u64)>,
+    /// The new value of the request's filter in [`Reservations::ready_from`].
+    ready_from: Option<u64>,
+}
+
+impl Selection {
+    /// Returns whether the selection has reached the requested count or the response size limit.
+    pub(super) fn is_full(&self, request: &SelectQuery<'_>) -> bool {
+        self.entries.len() >= request.count || self.bytes >= RESPONSE_BYTES_MAX
+    }
+
+    /// Returns whether the batch of messages to evaluate is full. Each must be read, so the first
+    /// batch holds only the requested count, and each later batch doubles the total.
+    fn is_filter_batch_full(&self, request: &SelectQuery<'_>) -> bool {
+        let count = request.filter_results.matches.len().max(request.count).min(ROUND_MESSAGES_MAX);
+        self.pending_filter.len() >= count || self.pending_filter_bytes >= ROUND_BYTES_MAX
+    }
+
+    /// Returns whether scanning should stop because the selection, the evaluation batch or the list
+    /// of cache misses is full. That list starts at the requested count and grows with the number
+    /// of entries already read.
+    fn should_stop(&self, request: &SelectQuery<'_>) -> bool {
+        self.is_full(request)
+            || self.is_filter_batch_full(request)
+            || self.misses.len() > request.count.max(request.index_cache.count())
+    }
+
+    /// Returns whether index entries must be read before the selection can be used. Otherwise a
+    /// steady supply of newer messages, which are in memory, would starve the older ones.
+    pub(super) fn has_misses(&self) -> bool {
+        !self.misses.is_empty()
+    }
+
+    pub(super) fn add(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.bytes += u64::from(entry.length);
+        self.entries.insert((queue_id, offset), entry);
+    }
+
+    pub(super) fn add_reread(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.queue(queue_id).reread.push(offset);
+        self.add(queue_id, offset, entry);
+    }
+
+    pub(super) fn add_redelivery(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.queue(queue_id).again.push(offset);
+        self.add(queue_id, offset, entry);
+    }
+
+    fn queue(&mut self, queue_id: u32) -> &mut wire::QueuePop {
+        self.queues
+            .entry(queue_id)
+            .or_insert_with(|| wire::QueuePop { queue_id, ..Default::default() })
+    }
+}
+
+impl Reservations {
+    /// Moves the next offset of each queue to its replicated cursor, unless a pending pop advances
+    /// that cursor. Only such pops put the reservations ahead of the cursor. Redeliveries are
+    /// ignored, because some may be pending at all times.
+    pub(super) fn sync_cursors(&mut self, cursors: &CursorSnapshot) {
+        let is_reset = std::mem::replace(&mut self.reset_at, cursors.last_reset_index)
+            != cursors.last_reset_index;
+        self.queues.resize(cursors.queues.len(), QueueReservation::default());
+        for (queue, reservation) in cursors.queues.iter().zip(&mut self.queues) {
+            reservation.stale |= is_reset;
+            if reservation.advancing_pops == 0 {
+                (reservation.next, reservation.stale) = (queue.next_offset, false);
+            }
+        }
+        if self.ready_as_of != cursors.subscriptions_revision {
+            // A message that was skipped for another filter may now match no filter.
+            self.ready_as_of = cursors.subscriptions_revision;
+            self.ready_from.clear();
+        }
+    }
+
+    /// Returns whether selection must skip the queue. In a FIFO group, a pending pop may block any
+    /// message that is selected now. A queue that was added after the selection began is skipped
+    /// too.
+    fn is_busy(&self, request: &SelectQuery<'_>, queue_id: u32) -> bool {
+        self.queues
+            .get(queue_id as usize)
+            .is_none_or(|queue| request.fifo && queue.pending_pops > 0)
+    }
+
+    /// Selects messages for one receive request.
+    pub(super) fn select(&self, view: &SelectContext<'_>) -> Selection {
+        let (mut selection, request) = (Selection::default(), view.request);
+        let retried = view.state.positions_for_attempt(request.attempt_hash);
+        // The request is a retry. Select nothing while the earlier pop with this attempt id is
+        // pending, or while one of its queues is busy.
+        if self.attempts.contains(&request.attempt_hash)
+            || retried.iter().any(|(queue_id, _)| self.is_busy(request, *queue_id))
+        {
+            return selection;
+        }
+        select_reread(view, retried, &mut selection);
+        if selection.queues.is_empty() && selection.misses.is_empty() {
+            self.select_expired(view, &mut selection);
+            self.select_ready(view, &mut selection);
+            self.select_new(view, &mut selection);
+        }
+        selection
+    }
+
+    /// Advances the scan positions, so that the next selection resumes where `selection` stopped.
+    pub(super) fn advance(&mut self, selection: &Selection, request: &SelectQuery<'_>) {
+        let queues = selection.queues.values();
+        for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {
+            self.queues[queue.queue_id as usize].next = queue.next_offset;
+        }
+        self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
+        if let Some(next) = selection.expired_from {
+            self.pass_selections += 1;
+            if next <= self.expired_from && request.now_ms >= self.next_pass_ms {
+                let pause_ms =
+                    std::mem::take(&mut self.pass_selections) * PASS_PAUSE_PER_SELECTION_MS;
+                self.next_pass_ms =
+                    request.now_ms + pause_ms.clamp(PASS_PAUSE_MIN_MS, PASS_PAUSE_MAX_MS);
+            }
+            self.expired_from = next;
+        }
+        let own_filter = request.filter;
+        let Some(next) = selection.ready_from else { return };
+        match self.ready_from.iter_mut().find(|(filter, _)| filter == own_filter) {
+            Some((_, sequence)) => *sequence = next,
+            None => self.ready_from.push((own_filter.clone(), next)),
+        }
+    }
+
+    /// Records the reservation of a submitted pop.
+    pub(super) fn begin(&mut self, pop: &Reservation) {
+        self.redeliveries.extend(&pop.redeliveries);
+        if pop.attempt_hash != 0 {
+            self.attempts.push(pop.attempt_hash);
+        }
+        for queue_id in &pop.queue_ids {
+            self.queues[*queue_id as usize].pending_pops += 1;
+        }
+        for queue_id in &pop.advanced_queue_ids {
+            self.queues[*queue_id as usize].advancing_pops += 1;
+        }
+    }
+
+    /// Releases the reservation of a completed pop. `matched` is whether the outcome equals the
+    /// selection.
+    pub(super) fn end(&mut self, pop: &Reservation, matched: bool) {
+        for position in &pop.redeliveries {
+            self.redeliveries.remove(position);
+        }
+        // An attempt id has at most one pending pop.
+        self.attempts.retain(|hash| *hash != pop.attempt_hash);
+        for queue_id in &pop.queue_ids {
+            self.queues[*queue_id as usize].pending_pops -= 1;
+        }
+        for queue_id in &pop.advanced_queue_ids {
+            let queue = &mut self.queues[*queue_id as usize];
+            queue.advancing_pops -= 1;
+            queue.stale |= !matched;
+        }
+    }
+
+    /// Returns the sequence number at which this filter's scan of ready deferred messages resumes.
+    fn ready_from(&self, filter: &Filter) -> u64 {
+        self.ready_from
+            .iter()
+            .find(|(candidate, _)| candidate == filter)
+            .map_or(0, |(_, sequence)| *sequence)
+    }
+
+    /// Returns the ids of `count` queues in scan order.
+    fn queues(
+        &self,
+        count: usize,
+        request: &SelectQuery<'_>,
+    ) -> impl Iterator<Item = usize> + use<> {
+        let (first, by_priority) = (self.first_queue, request.by_priority);
+        (0..count).map(move |step| match by_priority {
+            true => count - 1 - step,
+            false => (first + step) % count,
+        })
+    }
+
+    /// Selects expired deliveries. Deliveries made with the request's filter are scanned first,
+    /// because there may be many that match only other filters.
+    fn select_expired(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        let SelectContext { state, request, .. } = *view;
+        let mut scanned = HashSet::new();
+        if !view.other_filters.is_empty() {
+            let queue_ids = self.queues(self.queues.len(), request).map(|id| id as u32);
+            let expired = state.due_for_filter(request.filter_hash, queue_ids, EXPIRED_SCANNED_MAX);
+            for candidate in state.candidates(expired) {
+                if selection.should_stop(request) {
+                    break;
+                }
+                scanned.insert(candidate.position());
+                self.select_expired_candidate(view, &candidate, selection);
+            }
+        }
+        let expired = state.due(self.expired_from, EXPIRED_SCANNED_MAX + 1);
+        let candidates =
+            state.candidates(expired.iter().map(|(_, queue_id, offset)| (*queue_id, *offset)));
+        for (index, candidate) in candidates.enumerate() {
+            if selection.should_stop(request) || index >= EXPIRED_SCANNED_MAX {
+                selection.has_more = true;
+                let may_skip = request.fifo || !view.other_filters.is_empty();
+                selection.scan_incomplete = may_skip && request.now_ms >= self.next_pass_ms;
+                selection.expired_from = Some(expired[index]);
+                break;
+            }
+            if !scanned.contains(&candidate.position()) {
+                self.select_expired_candidate(view, &candidate, selection);
+            }
+        }
+    }
+
+    /// Selects one expired delivery if it is eligible.
+    fn select_expired_candidate(
+        &self,
+        view: &SelectContext<'_>,
+        candidate: &Candidate,
+        selection: &mut Selection,
+    ) {
+        let Candidate { queue_id, offset, message_group_hash, .. } = *candidate;
+        if !self.can_redeliver(view.request, candidate)
+            || !view.is_next_in_order(selection, candidate)
+            || selection.entries.contains_key(&(queue_id, offset))
+        {
+            return;
+        }
+        let Some(entry) = view.request.index_cache.entry(&mut selection.misses, candidate) else {
+            return;
+        };
+        let Some(entry) = entry else {
+            // Compaction replaced the message.
+            selection.queue(queue_id).dropped.push(offset);
+            return;
+        };
+        match view.match_filters(selection, (queue_id, offset), &entry) {
+            Some(FilterMatch::Requester) => {
+                selection.add_redelivery(queue_id, offset, entry);
+                self.select_successors(view, queue_id, offset, message_group_hash, selection);
+            }
+            // The message was delivered with a filter that no longer exists.
+            Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset),
+            Some(FilterMatch::OtherMember) | None => (),
+        }
+    }
+
+    /// Returns whether a previously delivered message may be redelivered now.
+    fn can_redeliver(&self, request: &SelectQuery<'_>, candidate: &Candidate) -> bool {
+        candidate.status == DeliveryStatus::Redeliverable && !self.is_reserved(request, candidate)
+    }
+
+    fn is_reserved(&self, request: &SelectQuery<'_>, candidate: &Candidate) -> bool {
+        self.redeliveries.contains(&candidate.position())
+            || self.is_busy(request, candidate.queue_id)
+    }
+
+    /// Selects the eligible messages that follow a selected message in its message group.
+    fn select_successors(
+        &self,
+        view: &SelectContext<'_>,
+        queue_id: u32,
+        offset: u64,
+        message_group_hash: u64,
+        selection: &mut Selection,
+    ) {
+        let SelectContext { state, request, .. } = *view;
+        if message_group_hash == 0 || request.one_per_message_group || selection.is_full(request) {
+            return;
+        }
+        let position = (queue_id, offset);
+        let Some((successors, has_behind)) = state.successors(position, message_group_hash) else {
+            return;
+        };
+        let behind = match has_behind {
+            true => request.index_cache.deferred_behind(
+                &mut selection.misses,
+                position,
+                message_group_hash,
+            ),
+            false => Some(&[][..]),
+        };
+        if behind.is_none_or(|behind| !behind.is_empty()) {
+            // Some deferred messages may remain, and new messages of this message group must not
+            // overtake them.
+            selection.blocked.insert((queue_id, message_group_hash));
+        }
+        let successors = successors.iter().chain(behind.into_iter().flatten()).take(request.count);
+        let mut all_cached = true;
+        for candidate in state.candidates(successors.map(|offset| (queue_id, *offset))) {
+            let was_delivered = matches!(
+                candidate.status,
+                DeliveryStatus::Inflight | DeliveryStatus::Redeliverable
+            );
+            if (was_delivered && !self.can_redeliver(request, &candidate))
+                || selection.is_full(request)
+            {
+                break;
+            }
+            let entry = request.index_cache.entry(&mut selection.misses, &candidate);
+            all_cached &= entry.is_some();
+            if !all_cached {
+                // Keep recording cache misses, so that all entries are read in one batch.
+                continue;
+            }
+            let Some(entry) = entry.flatten() else { break };
+            match view.match_filters(selection, candidate.position(), &entry) {
+                Some(FilterMatch::Requester) => {
+                    selection.add_redelivery(queue_id, candidate.offset, entry)
+                }
+                _ => break,
+            }
+        }
+    }
+
+    /// Selects deferred messages in the order in which they became ready. Messages that match only
+    /// other filters are scanned just once, because there may be many.
+    fn select_ready(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        let from = self.ready_from(view.request.filter);
+        let (mut next, mut only_others) = (from, true);
+        let ready = view.state.ready(from, SCANNED_MAX + 1);
+        let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
+        for (index, candidate) in candidates.enumerate() {
+            let (sequence, (queue_id, offset)) = ready[index];
+            if selection.should_stop(view.request) || index >= SCANNED_MAX {
+                selection.has_more = true;
+                selection.scan_incomplete |= next > from;
+                break;
+            }
+            if candidate.status == DeliveryStatus::None {
+                // An offset reset left this stale entry in the ready list, possibly with many
+                // others.
+                if only_others {
+                    next = sequence + 1;
+                }
+                continue;
+            }
+            let reserved = self.is_reserved(view.request, &candidate);
+            // With a single filter, the request that reserved the message will take it.
+            let entry = match reserved && view.other_filters.is_empty() {
+                true => None,
+                false => view.request.index_cache.entry(&mut selection.misses, &candidate),
+            };
+            let Some(entry) = entry else {
+                only_others = false;
+                continue;
+            };
+            let Some(entry) = entry else {
+                if !reserved {
+                    // Compaction replaced the message.
+                    selection.queue(queue_id).dropped.push(offset);
+                }
+                only_others = false;
+                continue;
+            };
+            let filter_match = view.match_filters(selection, (queue_id, offset), &entry);
+            only_others &= filter_match == Some(FilterMatch::OtherMember);
+            if only_others {
+                next = sequence + 1;
+            }
+            match filter_match {
+                Some(FilterMatch::Requester)
+                    if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
+                {
+                    let message_group_hash =
+                        if view.request.fifo { entry.message_group_hash } else { 0 };
+                    selection.add_redelivery(queue_id, offset, entry);
+                    self.select_successors(view, queue_id, offset, message_group_hash, selection);
+                }
+                // The message was deferred for a filter that no longer exists.
+                Some(FilterMatch::Unmatched) if !reserved => {
+                    selection.queue(queue_id).dropped.push(offset);
+                }
+                _ => (),
+            }
+        }
+        selection.ready_from = Some(next);
+    }
+
+    fn select_new(&self, view: &SelectContext<'_>, selection: &mut Selection) {
+        let queues = &view.cursors.queues;
+        let mut scanned = 0;
+        for queue_id in self.queues(queues.len(), view.request) {
+            let reservation = &self.queues[queue_id];
+            let is_eligible = !reservation.stale && !self.is_busy(view.request, queue_id as u32);
+            if !is_eligible || reservation.next >= queues[queue_id].max {
+                continue;
+            }
+            if selection.is_full(view.request) || scanned >= SCANNED_MAX {
+                selection.has_more = true;
+                break;
+            }
+            self.select_new_from_queue(view, queue_id, &mut scanned, selection);
+        }
+    }
+
+    fn select_new_from_queue(
+        &self,
+        view: &SelectContext<'_>,
+        queue_id: usize,
+        scanned: &mut usize,
+        selection: &mut Selection,
+    ) {
+        let request = view.request;
+        let queue = view.cursors.queues[queue_id];
+        let (from, max) = (self.queues[queue_id].next, queue.max);
+        let id = queue_id as u32;
+        let compute_counts = |cursor: &QueueCursor| {
+            InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
+        };
+        let mut counts = view.state.with_cursor(id, compute_counts).unwrap_or_default();
+        if counts.is_full() {
+            metrics::counter!("raftmq_inflight_limit_reached_total").increment(1);
+            return;
+        }
+        // Set at the first message that awaits filter evaluation. Later messages cannot be selected
+        // before it, so they are only queued for evaluation.
+        let mut awaits_filter = false;
+        let mut queue_pop =
+            wire::QueuePop { queue_id: id, from_offset: from, ..Default::default() };
+        // Advance to the end unless the loop stops early. Offsets without a candidate were removed
+        // from the queue.
+        queue_pop.next_offset = max;
+        // Read-ahead entries may be stale in a queue whose messages can be replaced or removed.
+        let read_ahead = self.read_ahead.get(&id).filter(|_| queue.is_contiguous);
+        let cached =
+            request.index_cache.new_entries(id, from, read_ahead.map(|(read_ahead, _)| read_ahead));
+        for candidate in new_candidates(view.state, id, from..max, cached) {
+            let Candidate { offset, entry, .. } = candidate;
+            let should_stop =
+                selection.is_full(request) || *scanned >= SCANNED_MAX || counts.is_full();
+            let Some(entry) = entry else {
+                if !awaits_filter {
+                    queue_pop.next_offset = offset;
+                }
+                if !should_stop && !selection.is_filter_batch_full(request) {
+                    let last_count = cached.map_or(0, NewEntries::count);
+                    selection.misses.push(CacheMiss::New(id, from..max, last_count));
+                }
+                break;
+            };
+            *scanned += 1;
+            let filter_match = match awaits_filter || !should_stop {
+                true => view.match_filters(selection, (id, offset), &entry),
+                false => None,
+            };
+            if awaits_filter {
+                if should_stop || selection.is_filter_batch_full(request) {
+                    break;
+                }
+                continue;
+            }
+            let Some(filter_match) = filter_match else {
+                queue_pop.next_offset = offset;
+                if should_stop {
+                    break;
+                }
+                awaits_filter = true;
+                continue;
+            };
+            if filter_match == FilterMatch::Unmatched {
+                continue;
+            }
+            let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
+            let in_order = !selection.blocked.contains(&(id, message_group_hash))
+                && view.is_next_in_order(selection, &candidate);
+            if in_order && filter_match == FilterMatch::Requester {
+                counts.total_inflight += 1;
+                counts.filter_inflight += 1;
+                queue_pop.taken.push(offset);
+                if request.fifo {
+                    queue_pop.taken_message_groups.push(message_group_hash);
+                }
+                selection.add(id, offset, entry);
+                if request.one_per_message_group && message_group_hash != 0 {
+                    selection.blocked.insert((id, message_group_hash));
+                }
+            } else {
+                let is_first =
+                    message_group_hash == 0 || selection.blocked.insert((id, message_group_hash));
+                counts.deferred += usize::from(is_first);
+                queue_pop.held.push(offset);
+                if request.fifo {
+                    queue_pop.held_message_groups.push(message_group_hash);
+                }
+            }
+        }
+        selection.has_more |= queue_pop.next_offset < max;
+        // Another member's filter may match the deferred messages.
+        selection.has_more |= !queue_pop.held.is_empty() && !view.other_filters.is_empty();
+        if queue_pop.next_offset > from {
+            let queue = selection.queue(id);
+            *queue = wire::QueuePop {
+                again: std::mem::take(&mut queue.again),
+                dropped: std::mem::take(&mut queue.dropped),
+                ..queue_pop
+            };
+        }
+    }
+}
+
+/// Selects the messages of an earlier request with the same attempt id, whose response was lost.
+fn select_reread(view: &SelectContext<'_>, positions: Vec<(u32, u64)>, selection: &mut Selection) {
+    for candidate in view
+        .state
+        .candidates(positions)
+        .filter(|candidate| candidate.status != DeliveryStatus::None)
+    {
+        // Look up every entry, even for blocked messages, so that all misses are read in one batch.
+        let entry = view.request.index_cache.entry(&mut selection.misses, &candidate);
+        if let Some(entry) =
+            entry.flatten().filter(|_| view.is_next_in_order(selection, &candidate))
+        {
+            selection.add_reread(candidate.queue_id, candidate.offset, entry);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use raftmq_state::ConsumerStates;
+
+    const IDS: (u32, u32) = (1, 2);
+
+    #[test]
+    fn continuous_redeliveries_do_not_block_new_messages() {
+        let mut cursors =
+            CursorSnapshot { queues: vec![Default::default()], ..CursorSnapshot::default() };
+        let pop = |advanced_queue_ids| Reservation {
+            queue_ids: vec![0],
+            advanced_queue_ids,
+            redeliveries: Vec::new(),
+            attempt_hash: 0,
+        };
+        let (new, redelivery) = (pop(vec![0]), pop(Vec::new()));
+        let mut reservations = Reservations::default();
+        reservations.sync_cursors(&cursors);
+        reservations.begin(&new);
+        reservations.begin(&redelivery);
+        cursors.queues[0].next_offset = 5;
+        reservations.end(&new, false);
+        assert!(reservations.queues[0].stale);
+        reservations.sync_cursors(&cursors);
+        assert_eq!((reservations.queues[0].next, reservations.queues[0].stale), (5, false));
+        reservations.end(&redelivery, false);
+        assert!(!reservations.queues[0].stale, "a redelivery does not advance the cursor");
+    }
+
+    /// Adds `INFLIGHT_MAX` in-flight deliveries with this filter to queue 0.
+    fn fill_inflight(all: &mut ConsumerStates, from: u64, visible_at_ms: u64, filter_hash: u64) {
+        let attempt = 1;
+        let record =
+            wire::InflightRecord { attempt, visible_at_ms, filter_hash, ..Default::default() };
+        for offset in from..from + INFLIGHT_MAX as u64 {
+            all.insert_delivery(IDS, 0, offset, record.clone().into());
+        }
+    }
+
+    fn is_full(all: &ConsumerStates, now_ms: u64, filter_hash: u64) -> bool {
+        InflightCounts::new(&all.get(&IDS).unwrap().queues[&0], 0, now_ms, filter_hash).is_full()
+    }
+
+    #[test]
+    fn inflight_limit_applies_per_filter() {
+        let mut all = ConsumerStates::default();
+        all.get_or_insert(IDS);
+        fill_inflight(&mut all, 0, 100, 7);
+        assert_eq!([7, 8].map(|filter_hash| is_full(&all, 50, filter_hash)), [true, false]);
+        assert!(!is_full(&all, 100, 7));
+    }
+
+    #[test]
+    fn deliveries_expired_before_a_reset_free_no_inflight_capacity() {
+        let mut all = ConsumerStates::default();
+        all.get_or_insert(IDS);
+        fill_inflight(&mut all, 0, 10, 0);
+        assert!(!is_full(&all, 50, 0));
+        all.reset(IDS, 0, 0);
+        fill_inflight(&mut all, INFLIGHT_MAX as u64, 100, 0);
+        assert!(is_full(&all, 50, 0));
+    }
+}

@@ -1,0 +1,366 @@
+//! Protocol-independent request errors. Each protocol maps them to its status codes.
+
+use std::net::IpAddr;
+use std::time::Duration;
+use std::time::SystemTime;
+
+use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::limits::KEYS_MAX;
+use raftmq_proto::limits::LABEL_BYTES_MAX;
+use raftmq_proto::limits::MESSAGE_ID_BYTES_MAX;
+use raftmq_proto::limits::PROPERTY_BYTES_MAX;
+use raftmq_proto::names::NameError;
+use raftmq_proto::names::shell_quote;
+use raftmq_proto::names::topic_not_found_message;
+use raftmq_raft_store::ProposeError;
+use serde::Deserialize;
+use serde::Serialize;
+
+use raftmq_filter::FilterError;
+use raftmq_state::ApplyError;
+
+/// The reason why a request was rejected. The message is for users and names the limit or the
+/// remedy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum RequestError {
+    #[error("{}", topic_not_found_message(.0))]
+    TopicNotFound(String),
+    #[error(
+        "consumer group {0} does not exist; create it with: raftmq group create {word}",
+        word = shell_quote(.0)
+    )]
+    GroupNotFound(String),
+    /// The topic name is invalid. The string describes the violated rule.
+    #[error("{0}")]
+    TopicName(String),
+    /// The consumer group name is invalid. The string describes the violated rule.
+    #[error("{0}")]
+    GroupName(String),
+    #[error("the request has no client id")]
+    NoClientId,
+    #[error("the client id is {0} bytes long; the limit is {LABEL_BYTES_MAX}")]
+    LongClientId(usize),
+    #[error("client {0} has not sent its settings to this node")]
+    UnknownClient(String),
+    #[error("client id {0} belongs to another user; use a unique id for each client")]
+    ForeignClient(String),
+    #[error("authentication required; sign the request with an access key and a secret key")]
+    NotSigned,
+    #[error("authentication failed for user {0}: unknown user or wrong secret key")]
+    WrongSignature(String),
+    #[error("user {0} is disabled")]
+    UserDisabled(String),
+    #[error(
+        "permission denied: user {user} needs {actions} on {resource}, but no policy allows it \
+         from {from} or a policy denies it"
+    )]
+    NotAllowed { user: String, actions: String, resource: String, from: IpAddr },
+    #[error("permission denied: user {0} is not a super user")]
+    NotSuper(String),
+    /// A message failed validation.
+    #[error(transparent)]
+    Message(#[from] InvalidMessage),
+    #[error(
+        "topic {topic} accepts {taken} messages, not {message_type}; use a topic created with \
+         --type {}",
+        message_type.to_lowercase()
+    )]
+    MessageType { topic: String, message_type: String, taken: String },
+    #[error("topic {topic} has no queue {queue_id}; valid queue ids are 0 to {last}")]
+    NoQueue { topic: String, queue_id: i64, last: usize },
+    #[error("offset {offset} is outside the queue's range of {min} to {max}")]
+    OffsetOutside { offset: i64, min: u64, max: u64 },
+    #[error("group {group} has no committed offset for queue {queue_id} of topic {topic}")]
+    NoOffset { group: String, topic: String, queue_id: u32 },
+    #[error("the message at offset {0} cannot be read on this node")]
+    Unreadable(u64),
+    #[error("the receipt handle does not belong to this group and topic")]
+    ForeignReceipt,
+    #[error("the recall handle does not belong to a message of topic {0}")]
+    ForeignRecallHandle(String),
+    #[error("the transaction id must not be blank")]
+    NoTransactionId,
+    #[error("transaction {transaction_id} was {how} at {}", format_time(*ended_ms))]
+    TransactionEnded { transaction_id: String, how: String, ended_ms: u64 },
+    /// The filter expression is invalid. The string describes the problem.
+    #[error("{0}")]
+    Filter(String),
+    #[error("the invisible duration must be between {min_s} s and {max_s} s")]
+    InvisibleDuration { min_s: u64, max_s: u64 },
+    #[error("long polling for {asked_ms} ms exceeds the {available_ms} ms left by the deadline")]
+    PollingTime { available_ms: u64, asked_ms: u64 },
+    #[error("invalid start position {0} for a lite topic")]
+    LiteStart(i64),
+    #[error("topic {0} has type LITE; only lite consumers can receive from it")]
+    OnlyLiteConsumers(String),
+    #[error(
+        "consumer group {0} has both gRPC and remoting members, which cannot share queues; the \
+         members that joined first keep the queues, so move the others to a separate group"
+    )]
+    MixedGroup(String),
+    /// An invalid argument that no other variant covers.
+    #[error("{0}")]
+    Invalid(String),
+    /// A resource limit was reached; a retry may succeed. Construct it with [`Self::over_limit`].
+    #[error(transparent)]
+    OverLimit(Limit),
+    /// A disk is nearly full. The string identifies the disk.
+    #[error("{0}")]
+    DiskFull(String),
+    #[error("{0}")]
+    TooLarge(String),
+    /// The request cannot be served now: there is no leader, a node runs too old a version, or the
+    /// object store is unreachable.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The state machine rejected the command.
+    #[error(transparent)]
+    Rejected(#[from] ApplyError),
+}
+
+/// The resource limit that a request exceeded. The values come from the rejecting node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum Limit {
+    #[error("send rate limit exceeded for topic {topic} ({max} messages/s); retry with backoff")]
+    SendRate { topic: String, max: u32 },
+    #[error("long-polling limit reached for consumer group {group} on topic {topic} ({max})")]
+    WaitingReceives { group: String, topic: String, max: usize },
+    #[error("this node is at its limit of {max} concurrent receives and pulls")]
+    Polls { max: usize },
+    #[error("this node is at its limit of {max} concurrent requests")]
+    Requests { max: usize },
+    /// The request memory budget is exhausted. There is no fixed limit to report, because a
+    /// client's share depends on the usage of other clients.
+    #[error(
+        "request memory limit reached for this node, this client or its source IP; retry with \
+         backoff"
+    )]
+    RequestBytes,
+    /// The response memory budget is exhausted. A client's share depends on the usage of other
+    /// clients.
+    #[error("memory limit for unread responses reached on this node; retry with backoff")]
+    Answers,
+    #[error(
+        "client limit reached for this node or source IP ({count} clients, {} MiB of client data)",
+        *bytes >> 20
+    )]
+    Clients { count: usize, bytes: usize },
+    #[error(
+        "auto-creation limit reached ({topics} topics, {groups} consumer groups); delete unused \
+         ones, or create the topic or group with raftmq"
+    )]
+    Topics { topics: usize, groups: usize },
+    #[error(
+        "memory limit of {} MiB reached for filters longer than {short_bytes} bytes; use a \
+         shorter filter or delete unused consumer groups",
+        *max_bytes >> 20
+    )]
+    FilterBytes { max_bytes: usize, short_bytes: usize },
+    #[error(
+        "lite subscription limit reached ({max} across all clients); unsubscribe from unused \
+         lite topics"
+    )]
+    LiteSubscriptions { max: usize },
+}
+
+impl Limit {
+    /// Returns the `cause` label for `raftmq_requests_refused_total`.
+    fn cause(&self) -> &'static str {
+        match self {
+            Self::SendRate { .. } => "send_rate",
+            Self::WaitingReceives { .. } => "waiting_receives",
+            Self::Polls { .. } => "polls",
+            Self::Requests { .. } => "requests",
+            Self::RequestBytes => "request_bytes",
+            Self::Answers => "answers",
+            Self::Clients { .. } => "clients",
+            Self::Topics { .. } => "topics",
+            Self::FilterBytes { .. } => "filter_bytes",
+            Self::LiteSubscriptions { .. } => "lite_subscriptions",
+        }
+    }
+}
+
+/// The reason why a message failed validation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum InvalidMessage {
+    #[error("a send request must contain at least one message")]
+    NoMessage,
+    #[error("the messages of the request have {0} keys in total; the limit is {KEYS_MAX}")]
+    ManyKeys(usize),
+    #[error("all messages of a request must have the same topic")]
+    SeveralTopics,
+    #[error("the message body must not be empty")]
+    NoBody,
+    #[error("the message body is {0} bytes; the limit is {BODY_BYTES_MAX}")]
+    LargeBody(usize),
+    #[error("the property name {0} is reserved")]
+    ReservedProperty(String),
+    #[error("a property must not contain control characters")]
+    Property,
+    #[error("the message properties are {0} bytes; the limit is {PROPERTY_BYTES_MAX}")]
+    LargeProperties(usize),
+    #[error("a message tag {0}")]
+    Tag(InvalidLabel),
+    #[error("a message key must not be blank or contain control characters")]
+    Key,
+    #[error("topic {topic} is compacted, so each message must have exactly one key, not {count}")]
+    KeyCount { topic: String, count: usize },
+    #[error("the message id must not be blank or contain control characters")]
+    NoId,
+    #[error("the message id is {0} bytes long; the limit is {MESSAGE_ID_BYTES_MAX}")]
+    LongId(usize),
+    #[error("a message group {0}")]
+    MessageGroup(InvalidLabel),
+    #[error("a lite topic name {0}")]
+    LiteTopic(InvalidLabel),
+    #[error("a priority must not be negative")]
+    Priority,
+    #[error("the transaction recovery duration is {seconds} s; the limit is {seconds_max} s")]
+    RecoveryDuration { seconds: u64, seconds_max: u64 },
+    #[error("the creation time is after the year 9999; check for milliseconds given as seconds")]
+    CreationTime,
+    #[error("the delivery time is more than {0} s in the future")]
+    DeliveryTime(u64),
+    #[error("a message cannot have both {0} and {1}")]
+    Conflict(String, String),
+    #[error("failed to decompress the message body: {0}")]
+    Compression(String),
+}
+
+/// The reason why a label, such as a tag or a message group, is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum InvalidLabel {
+    #[error("must not be blank")]
+    Blank,
+    #[error("must not contain control characters")]
+    Control,
+    #[error("must not contain '|'")]
+    Bar,
+}
+
+/// Validates a label that is used to order, route or look up messages.
+///
+/// # Errors
+/// Returns [`InvalidLabel::Blank`] if `text` is blank, or [`InvalidLabel::Control`] if it contains control
+/// characters.
+pub(crate) fn validate_label(text: &str) -> Result<(), InvalidLabel> {
+    if text.trim().is_empty() {
+        Err(InvalidLabel::Blank)
+    } else if has_control_chars(text) {
+        Err(InvalidLabel::Control)
+    } else {
+        Ok(())
+    }
+}
+
+pub fn has_control_chars(text: &str) -> bool {
+    text.chars().any(char::is_control)
+}
+
+impl RequestError {
+    pub(crate) fn topic_name(error: &NameError) -> Self {
+        Self::TopicName(error.to_string())
+    }
+
+    pub fn group_name(error: &NameError) -> Self {
+        Self::GroupName(error.to_string())
+    }
+
+    /// Returns whether a node with stale state could return this error for a valid request.
+    pub(crate) fn depends_on_state(&self) -> bool {
+        matches!(
+            self,
+            Self::TopicNotFound(_)
+                | Self::GroupNotFound(_)
+                | Self::MessageType { .. }
+                | Self::NoQueue { .. }
+                | Self::OffsetOutside { .. }
+        )
+    }
+
+    /// Creates an error for an exceeded limit and increments `raftmq_requests_refused_total`.
+    pub fn over_limit(limit: Limit) -> Self {
+        metrics::counter!("raftmq_requests_refused_total", "cause" => limit.cause()).increment(1);
+        Self::OverLimit(limit)
+    }
+}
+
+/// Formats a Unix time in milliseconds as an RFC 3339 timestamp in UTC.
+fn format_time(ms: u64) -> String {
+    prost_types::Timestamp::from(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+}
+
+/// The error of a request handler: either a final rejection or a signal to retry on the leader.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum HandleError {
+    /// The request is rejected, and the error is returned to the client.
+    #[error(transparent)]
+    Rejected(#[from] RequestError),
+    /// This node is not the leader, or the outcome of the proposal is unknown.
+    #[error(transparent)]
+    RetryOnLeader(ProposeError),
+}
+
+impl From<ProposeError> for HandleError {
+    fn from(error: ProposeError) -> Self {
+        match error {
+            ProposeError::NotLeader | ProposeError::OutcomeUnknown | ProposeError::Stopped(_) => {
+                Self::RetryOnLeader(error)
+            }
+            ProposeError::TooLarge { .. } => {
+                Self::Rejected(RequestError::TooLarge(error.to_string()))
+            }
+            ProposeError::UnsupportedFeatureLevel { .. } => {
+                Self::Rejected(RequestError::Unavailable(error.to_string()))
+            }
+        }
+    }
+}
+
+impl From<ApplyError> for HandleError {
+    fn from(error: ApplyError) -> Self {
+        Self::Rejected(error.into())
+    }
+}
+
+impl From<InvalidMessage> for HandleError {
+    fn from(error: InvalidMessage) -> Self {
+        Self::Rejected(error.into())
+    }
+}
+
+impl From<FilterError> for RequestError {
+    fn from(error: FilterError) -> Self {
+        Self::Filter(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn type_mismatch_error_names_the_topic_type_to_create() {
+        let [topic, message_type, taken] = ["t", "FIFO", "NORMAL"].map(str::to_owned);
+        let text = RequestError::MessageType { topic, message_type, taken }.to_string();
+        assert!(text.ends_with("--type fifo"), "{text}");
+    }
+
+    #[test]
+    fn limit_error_round_trips_with_its_values() {
+        let error = RequestError::OverLimit(Limit::Clients { count: 7, bytes: 3 << 20 });
+        let bytes = rmp_serde::to_vec_named(&error).unwrap();
+        assert_eq!(rmp_serde::from_slice::<RequestError>(&bytes).unwrap(), error);
+        let text = error.to_string();
+        assert!(text.ends_with("(7 clients, 3 MiB of client data)"), "{text}");
+    }
+
+    #[test]
+    fn transaction_end_time_is_formatted_as_rfc_3339() {
+        let (transaction_id, how) = ("7".to_owned(), "committed".to_owned());
+        let ended =
+            RequestError::TransactionEnded { transaction_id, how, ended_ms: 1_797_888_226_922 };
+        assert_eq!(ended.to_string(), "transaction 7 was committed at 2026-12-21T21:23:46.922Z");
+    }
+}

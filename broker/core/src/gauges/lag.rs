@@ -1,0 +1,121 @@
+//! Consumer lag gauges.
+
+use crate::log::clock::now_ms;
+use crate::metrics::MetricsPage;
+use crate::metrics::SERIES_MAX;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::Queue;
+use raftmq_state::QueueCursor;
+
+/// The maximum number of lagging queues per group and topic that are inspected for the time lag.
+/// With more queues, as with many lite topics, only the first ones count.
+const LAGGING_QUEUES_MAX: usize = 256;
+
+/// The lag of a consumer group in one topic.
+#[derive(Default)]
+pub struct Lag {
+    pub group: String,
+    pub topic: String,
+    pub ready: u64,
+    pub inflight: u64,
+    /// The number of messages that the queue cursors have passed.
+    pub passed: u64,
+    /// The number of messages that retention deleted before the group consumed them, since this
+    /// node became the leader.
+    expired: u64,
+    /// The lagging queues, as `(queue ID, first unconsumed offset, first undelivered offset)`.
+    queues: Vec<(u32, u64, u64)>,
+}
+
+impl Lag {
+    /// Computes the lag for `(group_id, topic_id)`. Releases the state lock between batches,
+    /// because there may be millions of lite topics.
+    pub fn compute(node: &Node, ids: (u32, u32)) -> Option<Self> {
+        let (mut lag, mut from) = (Self::default(), 0);
+        let term = node.leading_term().unwrap_or_default();
+        loop {
+            let state = node.state.read();
+            let (consumer_state, topic) =
+                (state.consumer_states.get(&ids)?, state.topics.get(&ids.1)?);
+            let is_complete =
+                state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
+                    from = queue_id.saturating_add(1);
+                    if let Some(queue) = topic.queue(queue_id) {
+                        lag.add(queue_id, cursor, queue);
+                    }
+                });
+            if is_complete {
+                lag.group = state.groups.get(&ids.0)?.name.clone();
+                lag.topic = topic.record.name.clone();
+                lag.expired = consumer_state.expired_count(term);
+                return Some(lag);
+            }
+        }
+    }
+
+    fn add(&mut self, queue_id: u32, cursor: &QueueCursor, queue: &Queue) {
+        self.ready += queue.count_from(cursor.next_offset);
+        self.inflight += cursor.unconsumed_count();
+        self.passed += cursor.next_offset;
+        if cursor.commit_offset() < queue.max && self.queues.len() < LAGGING_QUEUES_MAX {
+            self.queues.push((queue_id, cursor.commit_offset(), cursor.next_offset));
+        }
+    }
+
+    /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
+    pub fn oldest_age_ms(&self, node: &Node, topic_id: u32, now_ms: u64) -> u64 {
+        let ages = self.queues.iter().filter_map(|(queue_id, commit, _)| {
+            age_ms(node, topic_id, (*queue_id, *commit), now_ms)
+        });
+        ages.max().unwrap_or(0)
+    }
+}
+
+fn age_ms(node: &Node, topic_id: u32, (queue_id, offset): (u32, u64), now_ms: u64) -> Option<u64> {
+    let store = node.raft.store();
+    let entry = state::index_entry(store, topic_id, queue_id, offset).or_else(|| {
+        // In a compacted topic an offset may have no message.
+        let next = state::first_index_entry(store, topic_id, queue_id, offset, u64::MAX);
+        next.map(|(_, entry)| entry)
+    })?;
+    Some(now_ms.saturating_sub(entry.stored_ms))
+}
+
+/// Writes the lag gauges. If there are more than [`SERIES_MAX`] group and topic pairs, the pairs
+/// without lag are omitted first.
+pub(super) fn write(node: &Node, page: &mut MetricsPage) {
+    let now_ms = now_ms();
+    let all = node.state.consumer_state_ids();
+    let is_within_limit = all.len() <= SERIES_MAX;
+    let (mut written, mut is_truncated) = (0, false);
+    for ids in all {
+        let Some(lag) = Lag::compute(node, ids) else { continue };
+        let is_included = is_within_limit || lag.ready + lag.inflight > 0;
+        if !is_included || written >= SERIES_MAX {
+            is_truncated = true;
+            continue;
+        }
+        written += 1;
+        let lag_ms = lag.oldest_age_ms(node, ids.1, now_ms);
+        let oldest_ready = lag
+            .queues
+            .iter()
+            .filter_map(|(queue_id, _, next)| age_ms(node, ids.1, (*queue_id, *next), now_ms));
+        let queueing_ms = oldest_ready.max().unwrap_or(0);
+        let labels = [
+            ("consumer_group", lag.group.as_str()),
+            ("topic", lag.topic.as_str()),
+            ("is_retry", "false"),
+            ("is_system", "false"),
+        ];
+        page.add_gauge("rocketmq_consumer_lag_messages", &labels, lag.ready + lag.inflight);
+        page.add_gauge("rocketmq_consumer_inflight_messages", &labels, lag.inflight);
+        page.add_gauge("rocketmq_consumer_ready_messages", &labels, lag.ready);
+        page.add_gauge("rocketmq_consumer_lag_latency_milliseconds", &labels, lag_ms);
+        page.add_gauge("rocketmq_consumer_queueing_latency_milliseconds", &labels, queueing_ms);
+        let expired = ("raftmq_expired_unconsumed_messages_total", "counter");
+        page.add_sample(expired, "", &labels, lag.expired);
+    }
+    page.set_truncated("rocketmq_consumer_lag_messages", is_truncated);
+}

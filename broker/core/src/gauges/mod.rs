@@ -1,0 +1,161 @@
+//! Gauges that are computed from the node's state on each scrape.
+//!
+//! Every node reports its process, Raft, storage and connection gauges. Only the leader reports
+//! consumer lag and pending timers. The state lock is never held while the state store is read.
+//!
+//! Counters and histograms are recorded where the events occur; see `metrics`.
+
+mod lag;
+mod timers;
+
+use std::sync::atomic::Ordering;
+
+use raftmq_proto::raftmq as wire;
+
+pub use self::lag::Lag;
+pub use self::timers::TimerCache;
+use crate::admission::disk;
+use crate::log::clock::now_ms;
+use crate::metrics::MetricsPage;
+use crate::metrics::SERIES_MAX;
+use crate::node::Node;
+
+/// Renders all series that the global recorder does not hold, in the Prometheus text format. Blocks
+/// on reads of the state store.
+pub fn collect(node: &Node, timers: &mut TimerCache) -> String {
+    let labels = node.common_labels();
+    let mut page =
+        MetricsPage::new(&labels.each_ref().map(|(label, value)| (*label, value.as_str())));
+    let status = node.raft.status();
+    write_process(node, &status, &mut page);
+    write_raft(node, &status, &mut page);
+    write_storage(node, &status, &mut page);
+    write_lite_topics(node, &mut page);
+    write_connections(node, &mut page);
+    node.counters.write(&node.state, &mut page);
+    // Only the leader reports group-wide gauges, so that a sum over all nodes counts each message
+    // once.
+    if node.leading_term().is_some() {
+        lag::write(node, &mut page);
+        timers::write(node, timers, &mut page);
+    }
+    page.into_text()
+}
+
+fn write_process(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
+    page.add_gauge("raftmq_build_info", &[("version", &status.version)], 1);
+    page.add_gauge("raftmq_uptime_seconds", &[], node.clients.uptime().as_secs());
+    page.add_gauge("raftmq_clock_seconds", &[], now_ms() / 1000);
+    page.add_gauge("raftmq_healthy", &[], status.trouble.is_empty().into());
+    let components = [
+        ("requests", node.memory.request_bytes() as u64),
+        ("answers", node.memory.response_bytes() as u64),
+        ("clients", node.clients.bytes() as u64),
+        ("filters", node.dispatchers.filter_bytes.load(Ordering::Relaxed) as u64),
+    ];
+    for (component, bytes) in components.into_iter().chain(node.raft.memory_usage()) {
+        page.add_gauge("raftmq_memory_bytes", &[("component", component)], bytes);
+    }
+    let waiting = node.proposer.waiting_count() as u64;
+    page.add_gauge("rocketmq_processor_watermark", &[("processor", "send")], waiting);
+    page.add_gauge("rocketmq_broker_permission", &[], 6);
+    // There is no separate proxy: every broker serves gRPC clients directly.
+    page.add_gauge("rocketmq_proxy_up", &[("proxy_mode", "local")], 1);
+    // There is no revive step: a message is visible again as soon as its invisible time expires.
+    page.add_gauge("rocketmq_pop_revive_lag_milliseconds", &[], 0);
+    page.add_gauge("rocketmq_pop_revive_latency_milliseconds", &[], 0);
+}
+
+fn write_raft(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
+    page.add_gauge("raftmq_raft_term", &[], status.term);
+    page.add_gauge("raftmq_raft_leader_id", &[], status.leader_id);
+    page.add_gauge("raftmq_raft_is_leader", &[], (status.role == "leader").into());
+    page.add_gauge("raftmq_raft_last_log_index", &[], status.last_log_index);
+    page.add_gauge("raftmq_raft_commit_index", &[], status.commit_index);
+    page.add_gauge("raftmq_raft_applied_index", &[], status.applied_index);
+    page.add_gauge("raftmq_raft_snapshot_index", &[], status.snapshot_index);
+    let members = node.raft.members();
+    let voters = members.iter().filter(|member| member.voter);
+    let (voters, reachable) =
+        (voters.clone().count(), voters.filter(|member| !member.unreachable).count());
+    page.add_gauge("raftmq_raft_voters", &[], voters as u64);
+    if node.leading_term().is_some() {
+        let survivable = reachable.saturating_sub(voters / 2 + 1);
+        page.add_gauge("raftmq_raft_failures_survivable", &[], survivable as u64);
+    }
+    // This gauge lets alerts distinguish a decommissioned broker group from an outage.
+    page.add_gauge("raftmq_draining", &[], node.state.read().is_draining.into());
+    for (follower, matched) in &status.matched_index {
+        let lag = status.last_log_index.saturating_sub(*matched);
+        page.add_gauge("raftmq_raft_follower_lag", &[("follower_id", &follower.to_string())], lag);
+    }
+}
+
+fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut MetricsPage) {
+    page.add_gauge("raftmq_log_message_first_index", &[], status.message_first_index);
+    page.add_gauge("raftmq_log_bytes", &[], status.log_bytes);
+    page.add_gauge("raftmq_disk_free_bytes", &[], status.disk_free_bytes);
+    page.add_gauge("raftmq_disk_total_bytes", &[], status.disk_total_bytes);
+    page.add_gauge("raftmq_disk_reserve_bytes", &[], disk::reserve_bytes(status.disk_total_bytes));
+    page.add_sample(
+        ("raftmq_lost_messages_total", "counter"),
+        "",
+        &[],
+        node.state.read().lost_messages,
+    );
+    page.add_gauge("raftmq_flush_sync", &[], (status.flush == "sync").into());
+    let (topic_count, group_count, oldest_ms, backup) = {
+        let state = node.state.read();
+        (state.topics.len(), state.groups.len(), state.oldest_message_ms(), state.backup)
+    };
+    // A group restored from a backup has a new ID, and the original group's backups do not count.
+    if backup.begun_ms > 0 && backup.broker_group_id == node.raft.broker_group_id() {
+        let age_s = now_ms().saturating_sub(backup.begun_ms) / 1000;
+        page.add_gauge("raftmq_backup_age_seconds", &[], age_s);
+    }
+    page.add_gauge("rocketmq_topic_number", &[], topic_count as u64);
+    page.add_gauge("rocketmq_consumer_group_number", &[], group_count as u64);
+    let (log, local) = (node.raft.log(), [("storage_type", "local"), ("storage_medium", "disk")]);
+    let unapplied_bytes = log.bytes_after(status.applied_index) as u64;
+    let age_ms = if oldest_ms > 0 { now_ms().saturating_sub(oldest_ms) } else { 0 };
+    page.add_gauge("rocketmq_storage_size_bytes", &local, status.log_bytes);
+    page.add_gauge("rocketmq_storage_flush_behind_bytes", &local, log.unflushed_bytes() as u64);
+    page.add_gauge("rocketmq_storage_dispatch_behind_bytes", &local, unapplied_bytes);
+    page.add_gauge("rocketmq_storage_message_reserve_time_milliseconds", &local, age_ms);
+}
+
+fn write_lite_topics(node: &Node, page: &mut MetricsPage) {
+    let lite = node.state.filter_map_topics(|topic| {
+        topic.is_lite().then(|| (topic.record.clone(), topic.lite.len() as u64))
+    });
+    page.set_truncated("raftmq_lite_topics", lite.len() > SERIES_MAX);
+    for (topic, count) in lite.into_iter().take(SERIES_MAX) {
+        page.add_gauge("raftmq_lite_topics", &[("topic", &topic.name)], count);
+    }
+}
+
+fn write_connections(node: &Node, page: &mut MetricsPage) {
+    let (mut producers, mut consumers) = (Vec::new(), Vec::new());
+    for ((group, language, protocol), count) in node.clients.connection_counts() {
+        match group.is_empty() {
+            true => producers.push(((language, protocol), count as u64)),
+            false => consumers.push(((group, language, protocol), count as u64)),
+        }
+    }
+    for ((language, protocol), count) in producers {
+        let labels = [("language", language.as_str()), ("protocol_type", protocol)];
+        page.add_gauge("rocketmq_producer_connections", &labels, count);
+    }
+    // Clients may report groups that do not exist, which must not create series.
+    consumers.retain(|((group, ..), _)| node.state.read().group(group).is_some());
+    page.set_truncated("rocketmq_consumer_connections", consumers.len() > SERIES_MAX);
+    for ((group, language, protocol), count) in consumers.into_iter().take(SERIES_MAX) {
+        let labels = [
+            ("consumer_group", group.as_str()),
+            ("language", language.as_str()),
+            ("protocol_type", protocol),
+            ("is_system", "false"),
+        ];
+        page.add_gauge("rocketmq_consumer_connections", &labels, count);
+    }
+}

@@ -1,0 +1,622 @@
+//! Reconstructs the delivery history of one message by replaying commands.
+//!
+//! A command records what the leader decided or a client requested; whether it took effect is known
+//! only when it is applied. This module therefore applies the rules of `state::delivery` to a
+//! single message. `admin::history` reads the log.
+//!
+//! The replay has one blind spot: the leader may select a FIFO message that the applier then
+//! defers, because another leader has already delivered from the same message group.
+
+use std::collections::BTreeMap;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::history_event::Kind;
+
+use raftmq_state::Delivery;
+use raftmq_state::IndexEntry;
+use raftmq_state::PopContext;
+use raftmq_state::SharedState;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+
+/// A position of the message in a queue, with its index entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueuePosition {
+    pub topic_id: u32,
+    pub queue_id: u32,
+    pub offset: u64,
+    pub entry: IndexEntry,
+}
+
+impl QueuePosition {
+    pub(crate) fn is_same_position(&self, other: &Self) -> bool {
+        (self.topic_id, self.queue_id, self.offset)
+            == (other.topic_id, other.queue_id, other.offset)
+    }
+}
+
+/// The names of topics and consumer groups, by ID.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Names {
+    pub topics: BTreeMap<u32, String>,
+    pub groups: BTreeMap<u32, String>,
+}
+
+impl Names {
+    pub(crate) fn from_state(state: &SharedState) -> Self {
+        let topics =
+            state.filter_map_topics(|topic| Some((topic.record.id, topic.record.name.clone())));
+        let groups = state.map_groups(|group| (group.id, group.name.clone()));
+        Self { topics: topics.into_iter().collect(), groups: groups.into_iter().collect() }
+    }
+
+    fn group(&self, id: u32) -> String {
+        self.groups.get(&id).cloned().unwrap_or_else(|| format!("(deleted group {id})"))
+    }
+
+    pub fn topic(&self, id: u32) -> String {
+        self.topics.get(&id).cloned().unwrap_or_else(|| format!("(deleted topic {id})"))
+    }
+
+    pub fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
+        wire::MessagePlace {
+            topic: self.topic(position.topic_id),
+            queue_id: position.queue_id,
+            offset: position.offset,
+        }
+    }
+}
+
+/// The maximum number of events in one history.
+const EVENTS_MAX: usize = 2_000;
+
+/// Builds the history of one message from log entries that are fed in order.
+#[derive(Debug)]
+pub struct History {
+    names: Names,
+    message_id: Vec<u8>,
+    positions: Vec<QueuePosition>,
+    /// The delivery state, by (index in `positions`, consumer group ID).
+    group_states: BTreeMap<(usize, u32), GroupState>,
+    events: Vec<wire::HistoryEvent>,
+    /// The latest entry timestamp. As in the state machine, it never decreases.
+    time_ms: u64,
+    /// The log index of the current entry.
+    log_index: u64,
+}
+
+/// The replayed state of one consumer group for one position of the message.
+#[derive(Debug, Default)]
+struct GroupState {
+    /// The group's next offset in the queue, or `None` if it is unknown.
+    cursor: Option<u64>,
+    delivery: Option<Delivery>,
+}
+
+impl History {
+    /// Creates an empty history. `positions` must contain all index entries of the message.
+    pub fn new(names: Names, message_id: &[u8], positions: Vec<QueuePosition>) -> Self {
+        Self {
+            names,
+            message_id: message_id.to_vec(),
+            positions,
+            group_states: BTreeMap::new(),
+            events: Vec::new(),
+            time_ms: 0,
+            log_index: 0,
+        }
+    }
+
+    /// Adds the first event, which describes the send.
+    pub(crate) fn push_initial_event(&mut self, event: wire::HistoryEvent) {
+        self.events.push(event);
+    }
+
+    /// Returns whether the history has reached [`EVENTS_MAX`] events.
+    pub(crate) fn is_full(&self) -> bool {
+        self.events.len() >= EVENTS_MAX
+    }
+
+    pub(crate) fn into_events(self) -> Vec<wire::HistoryEvent> {
+        self.events
+    }
+
+    /// Replays the next log entry. Each command is paired with its ordinal in the entry; sends may
+    /// be omitted.
+    pub(crate) fn replay_entry(
+        &mut self,
+        log_index: u64,
+        time_ms: u64,
+        commands: &[(u64, Command)],
+    ) {
+        self.log_index = log_index;
+        self.time_ms = self.time_ms.max(time_ms);
+        for (ordinal, command) in commands {
+            self.replay_command(log_index * command::COMMANDS_MAX as u64 + ordinal, command);
+        }
+        self.record_requeues(commands);
+    }
+
+    fn replay_command(&mut self, nonce: u64, replay_command: &Command) {
+        match replay_command {
+            Command::Pop(pop) => self.pop(nonce, pop),
+            Command::Ack(ack) => self.ack(&ack.receipt.unwrap_or_default()),
+            Command::ChangeInvisible(change) => self.change_invisible(nonce, change),
+            Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter),
+            Command::Renew(renew) => self.renew(renew),
+            Command::ReleaseClient(release) => self.release_client(release),
+            Command::SetOffsets(reset) => {
+                self.move_cursors((reset.group_id, reset.topic_id), &reset.queues, false)
+            }
+            Command::CommitOffsets(commit) => {
+                self.move_cursors((commit.group_id, commit.topic_id), &commit.queues, true)
+            }
+            // A trim moves cursors past the deleted messages, so their positions become unknown.
+            Command::Trim(_) | Command::TrimQueues(_) => {
+                self.group_states.values_mut().for_each(|state| state.cursor = None);
+            }
+            _ => (),
+        }
+    }
+
+    /// Adds an event for each position at which the current entry requeued the message.
+    fn record_requeues(&mut self, commands: &[(u64, Command)]) {
+        let arrived =
+            |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
+        let arrived: Vec<QueuePosition> = self.positions.iter().filter(arrived).copied().collect();
+        for position in arrived {
+            let redriven_from = commands.iter().find_map(|(_, command)| match command {
+                Command::Redrive(redrive) => {
+                    let is_target = redrive
+                        .messages
+                        .iter()
+                        .any(|message| message.to_topic_id == position.topic_id);
+                    is_target.then_some(redrive.topic_id)
+                }
+                _ => None,
+            });
+            let committed = commands.iter().any(|(_, command)| {
+                matches!(command, Command::EndTransaction(end)
+                    if end.topic_id == position.topic_id && end.transaction_id == self.message_id)
+            });
+            let kind = match redriven_from {
+                _ if position.entry.dead_letter => Kind::BecameDeadLetter,
+                Some(_) => Kind::Redriven,
+                None if committed => Kind::Committed,
+                None => Kind::Due,
+            };
+            let event = self.event(kind, &position);
+            self.events.push(event);
+        }
+    }
+
+    fn pop(&mut self, nonce: u64, pop: &wire::Pop) {
+        for (index, position) in self.positions.clone().into_iter().enumerate() {
+            if position.topic_id != pop.topic_id {
+                continue;
+            }
+            for part in pop.queues.iter().filter(|part| part.queue_id == position.queue_id) {
+                self.pop_queue(nonce, pop, part, index, &position);
+            }
+        }
+    }
+
+    /// Replays a pop for one queue, in the same order as the applier: dropped messages, repeated
+    /// responses, redeliveries, first deliveries.
+    fn pop_queue(
+        &mut self,
+        nonce: u64,
+        pop: &wire::Pop,
+        part: &wire::QueuePop,
+        index: usize,
+        position: &QueuePosition,
+    ) {
+        let (time_ms, offset) = (self.time_ms, position.offset);
+        let state = self.group_states.entry((index, pop.group_id)).or_default();
+        let mut events = Vec::new();
+        let context = PopContext::new(pop, nonce, time_ms);
+        if part.dropped.contains(&offset)
+            && state.delivery.as_ref().is_some_and(|delivery| delivery.is_visible(time_ms))
+        {
+            state.delivery = None;
+            events.push((Kind::PassedOver, 0));
+        }
+        if part.reread.contains(&offset)
+            && let Some(record) =
+                state.delivery.as_ref().and_then(|delivery| context.retried_delivery(delivery))
+        {
+            events.push((Kind::Repeated, record.attempt));
+            state.delivery = Some(record.into());
+        }
+        if part.again.contains(&offset)
+            && let Some(record) =
+                state.delivery.as_ref().and_then(|delivery| context.next_delivery(delivery))
+        {
+            events.push((Kind::HandedOut, record.attempt));
+            state.delivery = Some(record.into());
+        }
+        // If the pop starts at a different cursor, a leader change made it stale.
+        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset);
+        if part.next_offset != part.from_offset && at_cursor {
+            state.cursor = Some(part.next_offset);
+            if (part.from_offset..part.next_offset).contains(&offset) {
+                let (kind, delivery) = if part.held.contains(&offset) {
+                    (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
+                } else if part.taken.contains(&offset) {
+                    (Kind::HandedOut, Some(context.first_delivery(0).into()))
+                } else {
+                    (Kind::PassedOver, None)
+                };
+                events.push((kind, delivery.as_ref().map_or(0, Delivery::attempt)));
+                state.delivery = delivery;
+            }
+        }
+        for (kind, attempt) in events {
+            let is_delivered = attempt > 0;
+            self.push_event(index, pop.group_id, |event| wire::HistoryEvent {
+                kind: kind.into(),
+                attempt,
+                client_id: if is_delivered { pop.client_id.clone() } else { String::new() },
+                until_ms: if is_delivered { pop.visible_at_ms } else { 0 },
+                ..event
+            });
+        }
+    }
+
+    fn ack(&mut self, receipt: &wire::Receipt) {
+        let time_ms = self.time_ms;
+        let Some((index, state)) = self.state_for_receipt(receipt) else { return };
+        // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
+        let Some(delivery) = &state.delivery else { return };
+        let attempt = delivery.attempt();
+        let kind = match delivery.is_receipt_valid(receipt.nonce, time_ms) {
+            true => Kind::Acked,
+            false => Kind::TooLate,
+        };
+        if kind == Kind::Acked {
+            state.delivery = None;
+        }
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+            kind: kind.into(),
+            attempt,
+            ..event
+        });
+    }
+
+    fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
+        let receipt = change.receipt.unwrap_or_default();
+        let time_ms = self.time_ms;
+        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
+        let Some(delivery) = &state.delivery else { return };
+        let attempt = delivery.attempt();
+        let (kind, until_ms) = match delivery.change_invisible(change, nonce, time_ms) {
+            None => (Kind::TooLate, 0),
+            Some(record) => {
+                state.delivery = Some(record.into());
+                (Kind::InvisibleChanged, change.visible_at_ms)
+            }
+        };
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+            kind: kind.into(),
+            attempt,
+            until_ms,
+            ..event
+        });
+    }
+
+    fn dead_letter(&mut self, command: &wire::DeadLetter) {
+        let receipt = command.receipt.unwrap_or_default();
+        let time_ms = self.time_ms;
+        let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
+        let Some(delivery) = &state.delivery else { return };
+        let attempt = delivery.attempt();
+        let kind = match delivery.should_dead_letter(command, time_ms) {
+            true => Kind::DeadLettered,
+            // A newer delivery made the leader's command stale, so it had no effect.
+            false if command.exhausted => return,
+            false => Kind::TooLate,
+        };
+        if kind == Kind::DeadLettered {
+            state.delivery = None;
+        }
+        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+            kind: kind.into(),
+            attempt,
+            ..event
+        });
+    }
+
+    fn renew(&mut self, renew: &wire::Renew) {
+        for receipt in &renew.receipts {
+            let Some((index, state)) = self.state_for_receipt(receipt) else { continue };
+            let delivery = state.delivery.as_ref();
+            let record = delivery
+                .and_then(|delivery| delivery.renew(receipt.nonce, Some(renew.visible_at_ms)));
+            let Some(record) = record else { continue };
+            let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
+            let attempt = record.attempt;
+            state.delivery = Some(record.into());
+            self.record_renewal(index, receipt.group_id, attempt, client_id, renew.visible_at_ms);
+        }
+    }
+
+    /// Records a renewal. Renewals occur every few seconds while a consumer works, so consecutive
+    /// ones are merged into one event.
+    fn record_renewal(
+        &mut self,
+        index: usize,
+        group_id: u32,
+        attempt: u32,
+        client_id: String,
+        until_ms: u64,
+    ) {
+        let group = self.names.group(group_id);
+        let position = self.positions.get(index).map(|position| self.names.position(position));
+        let is_same_delivery =
+            |event: &&mut wire::HistoryEvent| event.group == group && event.place == position;
+        if let Some(last) = self.events.iter_mut().rev().find(is_same_delivery)
+            && last.kind() == Kind::Renewed
+        {
+            last.count += 1;
+            last.until_ms = until_ms;
+            return;
+        }
+        self.push_event(index, group_id, |event| wire::HistoryEvent {
+            kind: Kind::Renewed.into(),
+            attempt,
+            client_id,
+            until_ms,
+            count: 1,
+            ..event
+        });
+    }
+
+    fn release_client(&mut self, release: &wire::ReleaseClient) {
+        let mut released = Vec::new();
+        for ((index, group_id), state) in &mut self.group_states {
+            let delivery = state.delivery.as_ref();
+            let Some(record) = delivery.and_then(|delivery| delivery.release(release)) else {
+                continue;
+            };
+            released.push((*index, *group_id, record.attempt));
+            state.delivery = Some(record.into());
+        }
+        for (index, group_id, attempt) in released {
+            self.push_event(index, group_id, |event| wire::HistoryEvent {
+                kind: Kind::Released.into(),
+                attempt,
+                client_id: release.client_id.clone(),
+                until_ms: release.visible_at_ms,
+                ..event
+            });
+        }
+    }
+
+    fn move_cursors(
+        &mut self,
+        (group_id, topic_id): (u32, u32),
+        queues: &[wire::QueueOffset],
+        is_commit: bool,
+    ) {
+        for (index, position) in self.positions.clone().into_iter().enumerate() {
+            if position.topic_id != topic_id {
+                continue;
+            }
+            for queue in queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
+                let state = self.group_states.entry((index, group_id)).or_default();
+                let passed = state.cursor.is_some_and(|cursor| cursor > position.offset);
+                if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset) {
+                    continue;
+                }
+                let is_inflight = state
+                    .delivery
+                    .as_ref()
+                    .is_some_and(|delivery| !delivery.is_visible(self.time_ms));
+                let keeps_delivery = is_commit && is_inflight;
+                let is_revoked = !keeps_delivery && state.delivery.take().is_some();
+                state.cursor = Some(queue.offset);
+                if is_revoked || passed != (queue.offset > position.offset) {
+                    self.push_event(index, group_id, |event| wire::HistoryEvent {
+                        kind: Kind::OffsetReset.into(),
+                        cursor: queue.offset,
+                        ..event
+                    });
+                }
+            }
+        }
+    }
+
+    /// Returns the position index and the group state that a receipt refers to, ignoring its nonce.
+    fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
+        let index = self.positions.iter().position(|position| {
+            (position.topic_id, position.queue_id, position.offset)
+                == (receipt.topic_id, receipt.queue_id, receipt.offset)
+        })?;
+        Some((index, self.group_states.get_mut(&(index, receipt.group_id))?))
+    }
+
+    fn push_event(
+        &mut self,
+        index: usize,
+        group_id: u32,
+        fill: impl FnOnce(wire::HistoryEvent) -> wire::HistoryEvent,
+    ) {
+        let Some(position) = self.positions.get(index) else { return };
+        let event = wire::HistoryEvent {
+            group: self.names.group(group_id),
+            ..self.event(Kind::Stored, position)
+        };
+        self.events.push(fill(event));
+    }
+
+    fn event(&self, kind: Kind, position: &QueuePosition) -> wire::HistoryEvent {
+        wire::HistoryEvent {
+            kind: kind.into(),
+            log_index: self.log_index,
+            time_ms: self.time_ms,
+            place: Some(self.names.position(position)),
+            ..Default::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IDS: (u32, u32) = (1, 2);
+
+    /// Returns an empty history for a message that entry 10 stored at offset 5 of queue 0.
+    fn history() -> History {
+        let entry = IndexEntry {
+            log_index: 10,
+            offset: 0,
+            length: 1,
+            tag_hash: 0,
+            message_group_hash: 0,
+            stored_ms: 0,
+            dead_letter: false,
+            requeued_index: None,
+        };
+        let position = QueuePosition { topic_id: IDS.1, queue_id: 0, offset: 5, entry };
+        History::new(Names::default(), b"id", vec![position])
+    }
+
+    fn pop(part: wire::QueuePop, visible_at_ms: u64, renew: &str) -> Command {
+        Command::Pop(wire::Pop {
+            group_id: IDS.0,
+            topic_id: IDS.1,
+            queues: vec![part],
+            visible_at_ms,
+            renew_client_id: renew.to_owned(),
+            client_id: "c".to_owned(),
+            attempt_hash: 0,
+            filter_hash: 0,
+        })
+    }
+
+    fn first_delivery(from_offset: u64, next_offset: u64) -> wire::QueuePop {
+        let taken = (from_offset..next_offset).collect();
+        wire::QueuePop { from_offset, next_offset, taken, ..Default::default() }
+    }
+
+    fn redelivery() -> wire::QueuePop {
+        wire::QueuePop { again: vec![5], ..Default::default() }
+    }
+
+    /// Returns the receipt of the delivery made by the first command of entry `log_index`.
+    fn receipt(log_index: u64) -> wire::Receipt {
+        let nonce = log_index * command::COMMANDS_MAX as u64;
+        wire::Receipt { group_id: IDS.0, topic_id: IDS.1, queue_id: 0, offset: 5, nonce }
+    }
+
+    /// Replays each (time, command) pair as one entry. Returns the kind and attempt of each event.
+    fn replay(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
+        let mut history = history();
+        for (log_index, (time_ms, command)) in (11..).zip(commands) {
+            history.replay_entry(log_index, time_ms, &[(0, command)]);
+        }
+        history.into_events().iter().map(|event| (event.kind(), event.attempt)).collect()
+    }
+
+    #[test]
+    fn commands_without_effect_produce_no_events() {
+        let ack = |log_index| Command::Ack(wire::Ack { receipt: Some(receipt(log_index)) });
+        let commands = vec![
+            (100, pop(first_delivery(0, 3), 200, "")),
+            // This pop is stale after a leader change: it does not start at the cursor.
+            (100, pop(first_delivery(4, 8), 200, "")),
+            (100, pop(first_delivery(3, 8), 200, "")),
+            // The message is still invisible.
+            (199, pop(redelivery(), 300, "")),
+            (200, pop(redelivery(), 300, "")),
+            (201, ack(13)),
+            (202, ack(15)),
+            // A duplicate acknowledgement has no effect.
+            (203, ack(15)),
+        ];
+        let expected =
+            [(Kind::HandedOut, 1), (Kind::HandedOut, 2), (Kind::TooLate, 2), (Kind::Acked, 2)];
+        assert_eq!(replay(commands), expected);
+    }
+
+    #[test]
+    fn suspended_message_is_redelivered_as_the_same_attempt() {
+        let change = |suspended| {
+            let receipt = Some(receipt(11));
+            let change = wire::ChangeInvisible { receipt, visible_at_ms: 5, suspended };
+            let commands = vec![
+                (1, pop(first_delivery(0, 8), 9, "")),
+                (2, Command::ChangeInvisible(change)),
+                (5, pop(redelivery(), 9, "")),
+            ];
+            replay(commands).last().copied()
+        };
+        assert_eq!(change(true), Some((Kind::HandedOut, 1)));
+        assert_eq!(change(false), Some((Kind::HandedOut, 2)));
+    }
+
+    #[test]
+    fn retried_invisible_time_change_keeps_the_same_receipt() {
+        let change = |log_index, visible_at_ms| {
+            let receipt = Some(receipt(log_index));
+            Command::ChangeInvisible(wire::ChangeInvisible {
+                receipt,
+                visible_at_ms,
+                suspended: false,
+            })
+        };
+        let commands = vec![
+            (1, pop(first_delivery(0, 8), 9, "")),
+            (2, change(11, 19)),
+            (3, change(11, 29)),
+            (28, Command::Ack(wire::Ack { receipt: Some(receipt(12)) })),
+        ];
+        let changed = (Kind::InvisibleChanged, 1);
+        assert_eq!(replay(commands), [(Kind::HandedOut, 1), changed, changed, (Kind::Acked, 1)]);
+        let late =
+            vec![(1, pop(first_delivery(0, 8), 9, "")), (2, change(11, 19)), (19, change(11, 29))];
+        assert_eq!(replay(late), [(Kind::HandedOut, 1), changed, (Kind::TooLate, 1)]);
+    }
+
+    #[test]
+    fn unmatched_messages_are_skipped_and_deferred_ones_delivered_later() {
+        let unwanted = wire::QueuePop { taken: Vec::new(), ..first_delivery(0, 8) };
+        assert_eq!(replay(vec![(1, pop(unwanted, 9, ""))]), [(Kind::PassedOver, 0)]);
+        let deferred = wire::QueuePop { held: vec![5], ..first_delivery(0, 8) };
+        let commands = vec![(1, pop(deferred, 9, "")), (2, pop(redelivery(), 9, ""))];
+        assert_eq!(replay(commands), [(Kind::HeldBack, 0), (Kind::HandedOut, 1)]);
+    }
+
+    #[test]
+    fn consecutive_renewals_are_merged_into_one_event() {
+        let renew = |visible_at_ms| {
+            Command::Renew(wire::Renew {
+                receipts: vec![receipt(11)],
+                visible_at_ms,
+                ..Default::default()
+            })
+        };
+        let release = Command::ReleaseClient(wire::ReleaseClient {
+            client_id: "c".to_owned(),
+            visible_at_ms: 20,
+        });
+        let dead_letter = wire::DeadLetter { receipt: Some(receipt(11)), exhausted: true };
+        let mut history = history();
+        let commands = [
+            pop(first_delivery(0, 8), 10, "c"),
+            renew(12),
+            renew(14),
+            release,
+            renew(16),
+            Command::DeadLetter(dead_letter),
+        ];
+        for (log_index, command) in (11..).zip(commands) {
+            history.replay_entry(log_index, log_index, &[(0, command)]);
+        }
+        let events = history.into_events();
+        let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();
+        assert_eq!(kinds, [Kind::HandedOut, Kind::Renewed, Kind::Released, Kind::DeadLettered]);
+        assert_eq!((events[1].count, events[1].until_ms, events[2].until_ms), (2, 14, 20));
+    }
+}

@@ -1,0 +1,16 @@
+//! The broker's interface to the Raft log.
+//!
+//! - `proposer` batches commands into log entries.
+//! - `clock` provides the timestamps of the entries.
+//! - `record` holds a message together with its stored encoding.
+//! - `history` reconstructs the deliveries of one message from past entries.
+//!
+//! The `state` module defines the commands and their effects. The `raft-store` crate implements the
+//! log itself.
+
+pub mod clock;
+pub(crate) mod history;
+pub mod proposer;
+mod record;
+
+pub use self::record::Record;

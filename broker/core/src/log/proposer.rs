@@ -1,0 +1,611 @@
+//! Batches commands into Raft log entries.
+//!
+//! New commands accumulate while entries are in flight; when none is, a command is proposed
+//! immediately. An entry costs far more CPU time on all nodes than an extra command in it, so only
+//! one small entry is in flight at a time.
+//!
+//! When the backlog exceeds one entry, clients are served by fair queuing, and large commands wait
+//! in a separate queue. A client that sends little therefore does not wait behind heavy senders.
+//!
+//! # Invariants
+//!
+//! - The small commands of one client enter the log in submission order, and so do all pops.
+//! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
+//!   unless a single command exceeds these limits.
+//! - Entry timestamps never decrease within a term.
+
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use futures::future::join_all;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::RaftHandle;
+use raftmq_raft_store::Reply;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+
+use crate::log::clock;
+use raftmq_state::CommandReply;
+use raftmq_state::SharedState;
+use raftmq_state::command;
+use raftmq_state::command::COMMANDS_MAX;
+use raftmq_state::command::Command;
+use raftmq_state::command::EncodedCommand;
+
+/// The maximum total size of the commands in one entry.
+const ENTRY_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of messages, deliveries or names that one entry changes. Each takes up to 10
+/// µs to apply, during which all other requests wait.
+const ENTRY_CHANGES_MAX: usize = COMMANDS_MAX / 2;
+/// The maximum number of large entries in flight. The disk does one flush at a time, so a higher
+/// limit would only make the entries smaller.
+const INFLIGHT_ENTRIES_MAX: usize = 3;
+/// The capacity of each queue, in commands. When it is full, callers wait in FIFO order. It exceeds
+/// the number of client requests that can be in flight.
+const QUEUE_LENGTH: usize = 65_536;
+/// The capacity of each queue, in bytes. Commands submitted through a [`Slot`] are small and are
+/// not counted.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// The cost at which a command counts as large. An entry counts as large at this size, or when it
+/// has half the maximum number of changes.
+const LARGE_BYTES: usize = 64 << 10;
+/// The head start, in bytes, that each client gets over commands that are not assigned to a client.
+const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
+
+/// The result of a proposal: the state machine's reply, or the reason why there is none.
+pub type ProposeResult = Result<CommandReply, ProposeError>;
+
+tokio::task_local! {
+    /// The hash of the client address on whose behalf the current task submits commands.
+    static CLIENT: u64;
+}
+
+/// Runs `work` on behalf of the client at `address`, so that its commands are queued fairly with
+/// the commands of other clients.
+pub(crate) fn for_client<F: Future>(
+    address: &str,
+    work: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    CLIENT.scope(xxhash_rust::xxh3::xxh3_64(address.as_bytes()), work)
+}
+
+struct Proposal {
+    /// The fair queuing key. Commands with `None` bypass fair queuing but keep their relative
+    /// order.
+    client: Option<u64>,
+    command: EncodedCommand,
+    reply: oneshot::Sender<ProposeResult>,
+    _slot_permit: OwnedSemaphorePermit,
+    _bytes_permit: Option<OwnedSemaphorePermit>,
+}
+
+/// A handle for proposing commands. Cheap to clone.
+#[derive(Clone)]
+pub struct Proposer {
+    small: Queue,
+    large: Queue,
+}
+
+/// The sending side of a command queue, bounded by count and by size.
+#[derive(Clone)]
+struct Queue {
+    proposals: mpsc::UnboundedSender<Proposal>,
+    slots: Arc<Semaphore>,
+    /// One permit for each byte that may still be queued.
+    byte_budget: Arc<Semaphore>,
+    raft: RaftHandle,
+}
+
+impl Queue {
+    fn new(raft: RaftHandle) -> (Self, FairQueue) {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let [slots, byte_budget] =
+            [QUEUE_LENGTH, QUEUE_BYTES_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        (Self { proposals, slots, byte_budget, raft }, FairQueue::new(receiver))
+    }
+
+    async fn slot(&self) -> Result<Slot, ProposeError> {
+        match self.slots.clone().acquire_owned().await {
+            Ok(permit) => {
+                let (proposals, raft) = (self.proposals.clone(), self.raft.clone());
+                Ok(Slot { permit, proposals, raft })
+            }
+            Err(_) => Err(ProposeError::Stopped("the proposer has stopped".to_owned())),
+        }
+    }
+
+    /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
+    async fn reserve_bytes(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let bytes = bytes.min(QUEUE_BYTES_MAX) as u32;
+        // Acquiring fails only if the semaphore is closed, which never happens.
+        self.byte_budget.clone().acquire_many_owned(bytes).await.ok()
+    }
+}
+
+/// Reserved capacity for one command. Submitting through a slot never waits, so it is safe while
+/// holding a lock.
+pub struct Slot {
+    permit: OwnedSemaphorePermit,
+    proposals: mpsc::UnboundedSender<Proposal>,
+    raft: RaftHandle,
+}
+
+impl Slot {
+    /// Queues `command` and returns a handle to its result.
+    pub fn submit(self, command: &Command) -> Submitted {
+        let client = match command {
+            // A pop depends on all earlier pops, including other clients', so it must not be
+            // reordered.
+            Command::Pop(_) => None,
+            _ => current_client(),
+        };
+        self.send(client, command::encode(command), None)
+    }
+
+    fn send(
+        self,
+        client: Option<u64>,
+        command: EncodedCommand,
+        bytes_permit: Option<OwnedSemaphorePermit>,
+    ) -> Submitted {
+        let (reply, receiver) = oneshot::channel();
+        match self.raft.require_feature_level(command.feature_level()) {
+            Ok(()) => {
+                let (_slot_permit, _bytes_permit) = (self.permit, bytes_permit);
+                // A failed send drops `reply`, so the receiver reports that the proposer has
+                // stopped.
+                let _ = self.proposals.send(Proposal {
+                    client,
+                    command,
+                    reply,
+                    _slot_permit,
+                    _bytes_permit,
+                });
+            }
+            Err(error) => {
+                // This cannot fail, because the receiver is still in scope.
+                let _ = reply.send(Err(error));
+            }
+        }
+        Submitted(receiver)
+    }
+}
+
+/// Returns the client that the current task works for, or `None` for internal and admin commands.
+fn current_client() -> Option<u64> {
+    CLIENT.try_with(|client| *client).ok()
+}
+
+/// A handle to the result of a submitted command.
+pub struct Submitted(oneshot::Receiver<ProposeResult>);
+
+impl Submitted {
+    /// Waits until the command has been applied, and returns the reply.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn outcome(self) -> ProposeResult {
+        self.0
+            .await
+            .unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer has stopped".to_owned())))
+    }
+}
+
+impl Proposer {
+    /// Spawns the task that proposes to `raft`. The task exits when the last handle is dropped.
+    pub fn start(raft: RaftHandle, state: Arc<SharedState>) -> Self {
+        let (small, small_backlog) = Queue::new(raft.clone());
+        let (large, large_backlog) = Queue::new(raft.clone());
+        raftmq_env::task::spawn(run(raft, state, Batcher::new(small_backlog, large_backlog)));
+        Self { small, large }
+    }
+
+    /// Returns the number of commands that are waiting to be added to an entry.
+    pub(crate) fn waiting_count(&self) -> usize {
+        let waiting = |queue: &Queue| QUEUE_LENGTH - queue.slots.available_permits();
+        waiting(&self.small) + waiting(&self.large)
+    }
+
+    /// Reserves a slot in the queue for small commands, waiting if the queue is full.
+    ///
+    /// # Errors
+    /// Returns [`ProposeError::Stopped`] if the node is shutting down.
+    pub async fn slot(&self) -> Result<Slot, ProposeError> {
+        self.small.slot().await
+    }
+
+    /// Submits `command` once the queue has capacity, and waits until it has been applied.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub async fn propose(&self, command: &Command) -> ProposeResult {
+        let record_bytes = command.record_bytes();
+        if record_bytes >= LARGE_BYTES {
+            // Reserve capacity before encoding, which doubles the command's memory use.
+            let bytes_permit = self.large.reserve_bytes(record_bytes).await;
+            let slot = self.large.slot().await?;
+            return slot
+                .send(current_client(), command::encode(command), bytes_permit)
+                .outcome()
+                .await;
+        }
+        self.propose_encoded(command::encode(command)).await
+    }
+
+    /// Like [`Self::propose`], but for a command that is already encoded.
+    pub(crate) async fn propose_encoded(&self, command: EncodedCommand) -> ProposeResult {
+        let queue = if command.cost() < LARGE_BYTES { &self.small } else { &self.large };
+        let bytes_permit = queue.reserve_bytes(command.size()).await;
+        queue.slot().await?.send(current_client(), command, bytes_permit).outcome().await
+    }
+}
+
+async fn run(raft: RaftHandle, state: Arc<SharedState>, mut batcher: Batcher) {
+    let mut inflight = Vec::new();
+    let mut last_ms = 0;
+    loop {
+        let can_propose = inflight.len() < batcher.inflight_max;
+        tokio::select! {
+            biased;
+            () = wait_for_completion(&mut inflight), if !inflight.is_empty() => (),
+            first = batcher.next(), if can_propose => {
+                let Some(first) = first else { break };
+                // A task that was just woken runs before all others (Tokio's LIFO slot). Yielding
+                // lets other ready callers submit first, so that their commands share an entry. It
+                // also wakes another thread, which is wasteful when commands arrive one by one.
+                if batcher.was_batched {
+                    tokio::task::yield_now().await;
+                }
+                let batch = batcher.next_batch(first);
+                last_ms = clock::not_before(state.read().time_ms.max(last_ms));
+                inflight.push(Box::pin(propose(&raft, last_ms, batch).await));
+            }
+        }
+    }
+    join_all(inflight).await;
+}
+
+/// Waits until at least one in-flight entry completes, and removes the completed ones.
+/// `FuturesOrdered` would wake this task again after each full poll, and Tokio wakes another thread
+/// for a task that is woken while it runs.
+async fn wait_for_completion<F: Future<Output = ()>>(inflight: &mut Vec<Pin<Box<F>>>) {
+    let count = inflight.len();
+    poll_fn(|context| {
+        inflight.retain_mut(|entry| entry.as_mut().poll(context).is_pending());
+        if inflight.len() < count { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+}
+
+/// The receiving side of a command queue. Under a backlog, it orders commands by start-time fair
+/// queuing.
+struct FairQueue {
+    receiver: mpsc::UnboundedReceiver<Proposal>,
+    /// The backlog, ordered by (virtual start time, sequence number). A client's command starts
+    /// where its previous command ends, so clients that have used less go first.
+    backlog: BTreeMap<(u64, u64), Proposal>,
+    /// The virtual start time of the most recently dequeued command.
+    virtual_time: u64,
+    /// The virtual start time of the next command of each client that is ahead of `virtual_time`.
+    next_starts: HashMap<u64, u64>,
+    next_sequence: u64,
+}
+
+impl FairQueue {
+    fn new(receiver: mpsc::UnboundedReceiver<Proposal>) -> Self {
+        let (backlog, next_starts) = Default::default();
+        Self { receiver, backlog, virtual_time: 0, next_starts, next_sequence: 0 }
+    }
+
+    /// Waits for the next command. Returns `None` once all senders have been dropped.
+    async fn next(&mut self) -> Option<Proposal> {
+        match self.try_next() {
+            Some(next) => Some(next),
+            None => self.receiver.recv().await,
+        }
+    }
+
+    /// Returns the next command without waiting.
+    fn try_next(&mut self) -> Option<Proposal> {
+        let Some(((start, _), next)) = self.backlog.pop_first() else {
+            return self.receiver.try_recv().ok();
+        };
+        self.virtual_time = start;
+        Some(next)
+    }
+
+    /// Assigns a virtual start time to each newly received command and moves it to the backlog.
+    fn schedule_received(&mut self) {
+        self.next_starts.retain(|_, start| *start > self.virtual_time);
+        while let Ok(proposal) = self.receiver.try_recv() {
+            let start = match proposal.client {
+                Some(client) => {
+                    let next = self.next_starts.entry(client).or_insert(self.virtual_time);
+                    let start = *next;
+                    *next += proposal.command.cost() as u64;
+                    start
+                }
+                None => self.virtual_time + CLIENT_HEAD_START_BYTES,
+            };
+            self.backlog.insert((start, self.next_sequence), proposal);
+            self.next_sequence += 1;
+        }
+    }
+}
+
+/// Forms entries from the queues of small and large commands.
+struct Batcher {
+    small: FairQueue,
+    large: FairQueue,
+    /// A command that did not fit into the previous entry.
+    overflow: Option<Proposal>,
+    /// Whether a large command goes next if both queues have commands.
+    large_first: bool,
+    /// Whether the previous entry was full, which enables fair queuing.
+    is_backlogged: bool,
+    /// Whether the previous entry had several commands.
+    was_batched: bool,
+    /// The current limit on entries in flight, based on the size of the previous entry.
+    inflight_max: usize,
+}
+
+impl Batcher {
+    fn new(small: FairQueue, large: FairQueue) -> Self {
+        let (overflow, large_first, is_backlogged, was_batched) = Default::default();
+        Self { small, large, overflow, large_first, is_backlogged, was_batched, inflight_max: 1 }
+    }
+
+    /// Waits for the first command of the next entry. Returns `None` once all senders have been
+    /// dropped.
+    async fn next(&mut self) -> Option<Proposal> {
+        // Let a large command overtake a small leftover. Otherwise large commands would starve for
+        // as long as every entry leaves a small command behind.
+        let is_small = |proposal: &Proposal| proposal.command.cost() < LARGE_BYTES;
+        let may_overtake = self.large_first && self.overflow.as_ref().is_some_and(is_small);
+        let large = if may_overtake { self.large.try_next() } else { None };
+        let next = match large.or_else(|| self.overflow.take()) {
+            Some(next) => Some(next),
+            None if self.large_first => tokio::select! {
+                biased;
+                Some(large) = self.large.next() => Some(large),
+                small = self.small.next() => small,
+            },
+            None => tokio::select! {
+                biased;
+                Some(small) = self.small.next() => Some(small),
+                large = self.large.next() => large,
+            },
+        };
+        self.large_first = next.as_ref().is_some_and(is_small);
+        next
+    }
+
+    /// Returns `first` and all queued commands that fit into the same entry. The first command that
+    /// does not fit is kept for the next entry.
+    fn next_batch(&mut self, first: Proposal) -> Vec<Proposal> {
+        if self.is_backlogged {
+            self.small.schedule_received();
+            self.large.schedule_received();
+        }
+        let (mut bytes, mut changes) = (first.command.cost(), first.command.changes.max(1));
+        let mut batch = vec![first];
+        while changes < ENTRY_CHANGES_MAX && bytes < ENTRY_BYTES_MAX {
+            let small = self.overflow.take().or_else(|| self.small.try_next());
+            let Some(proposal) = small.or_else(|| self.large.try_next()) else { break };
+            bytes += proposal.command.cost();
+            changes += proposal.command.changes.max(1);
+            if bytes > ENTRY_BYTES_MAX || changes > ENTRY_CHANGES_MAX {
+                self.overflow = Some(proposal);
+                break;
+            }
+            batch.push(proposal);
+        }
+        self.is_backlogged = changes >= ENTRY_CHANGES_MAX || bytes >= ENTRY_BYTES_MAX;
+        self.was_batched = batch.len() > 1;
+        let size: usize = batch.iter().map(|proposal| proposal.command.size()).sum();
+        let is_large = size >= LARGE_BYTES || changes >= ENTRY_CHANGES_MAX / 2;
+        self.inflight_max = if is_large { INFLIGHT_ENTRIES_MAX } else { 1 };
+        batch
+    }
+}
+
+/// Submits one entry to Raft. The returned future waits for it to be applied and sends the replies.
+async fn propose(
+    raft: &RaftHandle,
+    time_ms: u64,
+    batch: Vec<Proposal>,
+) -> impl Future<Output = ()> + Send + use<> {
+    metrics::histogram!("raftmq_commands_per_entry").record(batch.len() as f64);
+    let (commands, replies): (Vec<_>, Vec<_>) =
+        batch.into_iter().map(|Proposal { command, reply, .. }| (command, reply)).unzip();
+    // Submit before the next batch is formed, so that the log preserves the order.
+    let entry = raft.submit(command::encode_entry(time_ms, &commands)).await;
+    async move {
+        let outcome = match entry {
+            Ok(applied) => applied.await,
+            Err(error) => Err(error),
+        };
+        match outcome.map(|reply| downcast_replies(reply, replies.len())) {
+            Ok(outcomes) => {
+                for (reply, outcome) in replies.into_iter().zip(outcomes) {
+                    // The caller may have been dropped.
+                    let _ = reply.send(Ok(outcome));
+                }
+            }
+            Err(error) => {
+                for reply in replies {
+                    let _ = reply.send(Err(error.clone()));
+                }
+            }
+        }
+    }
+}
+
+fn downcast_replies(reply: Reply, count: usize) -> Vec<CommandReply> {
+    let replies = reply.0.and_then(|reply| reply.downcast::<Vec<CommandReply>>().ok());
+    match replies {
+        Some(replies) if replies.len() == count => *replies,
+        _ => panic!("unexpected reply to an entry of {count} commands"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+    use crate::node::test_util::single_node_fixture_with;
+    use raftmq_state::command::FEATURE_LEVEL;
+    use raftmq_state::command::TEST_FEATURE_LEVEL;
+
+    #[tokio::test]
+    async fn oversized_command_is_rejected() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let command = |bytes| {
+            Command::EndTransaction(wire::EndTransaction {
+                transaction_id: vec![0; bytes].into(),
+                ..Default::default()
+            })
+        };
+        let result = node.proposer.propose(&command(64 << 20)).await;
+        assert!(matches!(result, Err(ProposeError::TooLarge { .. })), "{result:?}");
+        let next = node.proposer.propose(&command(1)).await;
+        let is_handled = matches!(next, Ok(_) | Err(ProposeError::NotLeader));
+        assert!(is_handled, "{next:?}");
+    }
+
+    #[tokio::test]
+    async fn a_command_is_not_written_before_the_group_has_its_feature_level() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        // Use a command kind that only a later version supports.
+        let later = EncodedCommand { kind: u8::MAX, body: Default::default(), changes: 1 };
+        let result = node.proposer.slot().await.unwrap().send(None, later, None).outcome().await;
+        assert!(matches!(result, Err(ProposeError::UnsupportedFeatureLevel { .. })), "{result:?}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_feature_is_rejected_below_its_level_and_accepted_at_it() {
+        for level in [FEATURE_LEVEL, TEST_FEATURE_LEVEL] {
+            let (node, raft, _directory) =
+                single_node_fixture_with(|config| config.feature_level = level).await;
+            node.wait_for_leadership().await;
+            let required = node.raft.require_feature_level(TEST_FEATURE_LEVEL);
+            if level == TEST_FEATURE_LEVEL {
+                required.unwrap();
+            } else {
+                let error = required.unwrap_err().to_string();
+                let expected = format!(
+                    "this operation requires feature level {TEST_FEATURE_LEVEL}, but the group \
+                     has level {level}"
+                );
+                assert!(error.starts_with(&expected), "{error}");
+            }
+            raft.shutdown().await;
+        }
+    }
+
+    /// Submits a 512-byte command that is identified by `number`.
+    fn submit(proposals: &mpsc::UnboundedSender<Proposal>, client: Option<u64>, number: u8) {
+        submit_with_changes(proposals, client, number, 1);
+    }
+
+    fn submit_with_changes(
+        proposals: &mpsc::UnboundedSender<Proposal>,
+        client: Option<u64>,
+        number: u8,
+        changes: usize,
+    ) {
+        let command = EncodedCommand { kind: number, body: vec![0; 504].into(), changes };
+        let (reply, _) = oneshot::channel();
+        let _slot_permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        proposals
+            .send(Proposal { client, command, reply, _slot_permit, _bytes_permit: None })
+            .unwrap();
+    }
+
+    /// Returns the client and the number of each command in the next entry.
+    async fn next_entry(batcher: &mut Batcher) -> Vec<(Option<u64>, u8)> {
+        let first = batcher.next().await.unwrap();
+        let batch = batcher.next_batch(first);
+        batch.iter().map(|proposal| (proposal.client, proposal.command.kind)).collect()
+    }
+
+    #[tokio::test]
+    async fn light_client_does_not_wait_behind_heavy_clients() {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let (_large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(receiver), FairQueue::new(large_receiver));
+        for number in 0..8 * ENTRY_CHANGES_MAX {
+            submit(&proposals, Some(number as u64 % 2), (number / 2 % 256) as u8);
+        }
+        assert_eq!(next_entry(&mut batcher).await.len(), ENTRY_CHANGES_MAX);
+        submit(&proposals, None, 1);
+        submit(&proposals, Some(2), 1);
+        submit(&proposals, None, 2);
+        submit(&proposals, Some(2), 2);
+        let entry = next_entry(&mut batcher).await;
+        let numbers_of = |client: Option<u64>| {
+            let matching = entry.iter().filter(move |(other, _)| *other == client);
+            Vec::from_iter(matching.map(|(_, number)| *number))
+        };
+        // Each client's commands stay in submission order.
+        assert_eq!((numbers_of(None), numbers_of(Some(2))), (vec![1, 2], vec![1, 2]));
+        let first_numbers = numbers_of(Some(0));
+        assert!(first_numbers.windows(2).all(|pair| pair[1] == pair[0].wrapping_add(1)));
+        assert!(first_numbers.len().abs_diff(numbers_of(Some(1)).len()) <= 1);
+        for _ in 2..8 {
+            assert_eq!(next_entry(&mut batcher).await.len(), ENTRY_CHANGES_MAX);
+        }
+        assert_eq!(next_entry(&mut batcher).await.len(), 4);
+        assert!(batcher.small.backlog.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_large_command_does_not_wait_for_a_backlog_of_small_ones() {
+        let (small, small_receiver) = mpsc::unbounded_channel();
+        let (large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher =
+            Batcher::new(FairQueue::new(small_receiver), FairQueue::new(large_receiver));
+        // These commands do not fill an entry exactly, so each entry leaves one behind.
+        (0..200).for_each(|number| submit_with_changes(&small, Some(1), number, 10));
+        let mut commands = next_entry(&mut batcher).await;
+        submit_with_changes(&large, Some(2), 0, ENTRY_CHANGES_MAX);
+        assert_eq!(next_entry(&mut batcher).await, [(Some(2), 0)]);
+        commands.extend(next_entry(&mut batcher).await);
+        assert!((0..).zip(commands).all(|(number, command)| command == (Some(1), number)));
+    }
+
+    #[tokio::test]
+    async fn only_large_entries_are_pipelined() {
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let (_large, large_receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(receiver), FairQueue::new(large_receiver));
+        for (count, inflight_max) in [(127, 1), (128, INFLIGHT_ENTRIES_MAX), (1, 1)] {
+            for _ in 0..count {
+                submit(&proposals, None, 0);
+            }
+            assert_eq!(next_entry(&mut batcher).await.len(), count);
+            assert_eq!(batcher.inflight_max, inflight_max);
+        }
+    }
+
+    #[tokio::test]
+    async fn commands_with_many_changes_are_split_across_entries() {
+        let (_small, small_receiver) = mpsc::unbounded_channel();
+        let (proposals, receiver) = mpsc::unbounded_channel();
+        let mut batcher = Batcher::new(FairQueue::new(small_receiver), FairQueue::new(receiver));
+        for client in 0..20 {
+            submit_with_changes(&proposals, Some(client), 0, 250);
+        }
+        for _ in 0..10 {
+            assert_eq!(next_entry(&mut batcher).await.len(), 2);
+        }
+    }
+}

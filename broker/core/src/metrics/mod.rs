@@ -1,0 +1,18 @@
+//! Broker metrics. Names follow RocketMQ 5 where it has an equivalent, and otherwise start with
+//! `raftmq_`.
+//!
+//! Counters and histograms are recorded where the events occur. [`Counters`] holds the per-topic
+//! and per-group series, and the global `metrics` recorder holds all other series. The `gauges`
+//! module computes gauges at scrape time, and [`MetricsPage`] renders the output.
+
+mod counters;
+mod page;
+pub mod throughput;
+
+pub(crate) use self::counters::Counters;
+pub(crate) use self::counters::SeriesKey;
+pub(crate) use self::page::MetricsPage;
+
+/// The maximum number of per-topic, per-group or per-client series in one metric. More would make
+/// Prometheus scrapes too slow.
+pub(crate) const SERIES_MAX: usize = 2000;

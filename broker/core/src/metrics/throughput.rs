@@ -1,0 +1,198 @@
+//! Throughput statistics: the messages that this node stores and delivers while it is the leader.
+
+use std::collections::BTreeMap;
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use serde::Deserialize;
+use serde::Serialize;
+
+/// The windows over which rates are averaged.
+const PERIODS: [Duration; 3] =
+    [Duration::from_secs(10), Duration::from_secs(60), Duration::from_secs(600)];
+/// The number of samples that covers ten minutes at one sample every 10 s.
+const SAMPLES_MAX: usize = 61;
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// An estimate of the messages and bytes delivered to a consumer group in the last minute.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ConsumedVolume {
+    pub messages: f64,
+    pub bytes: f64,
+}
+
+/// A sliding window counter: the deliveries of the current minute, which started at `begin`, and of
+/// the previous minute.
+#[derive(Debug)]
+struct MinuteWindow {
+    begin: Instant,
+    current: ConsumedVolume,
+    previous: ConsumedVolume,
+}
+
+impl MinuteWindow {
+    fn rotate(&mut self) {
+        let elapsed = self.begin.elapsed();
+        if elapsed >= MINUTE {
+            let current = std::mem::take(&mut self.current);
+            self.previous = if elapsed < 2 * MINUTE { current } else { ConsumedVolume::default() };
+            self.begin += MINUTE * (elapsed.as_secs() / MINUTE.as_secs()) as u32;
+        }
+    }
+
+    fn estimate(&self) -> ConsumedVolume {
+        let previous_weight = 1.0 - self.begin.elapsed().as_secs_f64() / MINUTE.as_secs_f64();
+        let blend = |current, previous| current + previous * previous_weight.max(0.0);
+        ConsumedVolume {
+            messages: blend(self.current.messages, self.previous.messages),
+            bytes: blend(self.current.bytes, self.previous.bytes),
+        }
+    }
+}
+
+/// Message counters and their periodic samples.
+#[derive(Debug, Default)]
+pub struct Throughput {
+    /// The windows with deliveries in the last two minutes, by `(group_id, topic_id)`.
+    consumed: Mutex<BTreeMap<(u32, u32), MinuteWindow>>,
+    stored: AtomicU64,
+    delivered: AtomicU64,
+    /// The number of stored send requests. `sends_us` is their total latency in microseconds.
+    sends: AtomicU64,
+    sends_us: AtomicU64,
+    /// The samples, oldest first.
+    samples: Mutex<VecDeque<Sample>>,
+}
+
+/// A snapshot of the counters.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    stored: u64,
+    delivered: u64,
+    sends: u64,
+    sends_us: u64,
+}
+
+impl Sample {
+    /// Returns the newest sample that is at least `period` older than `self`, or else the oldest
+    /// sample.
+    fn baseline(&self, samples: &VecDeque<Self>, period: Duration) -> Option<Self> {
+        let old_enough = samples.iter().rfind(|sample| self.at - sample.at >= period);
+        old_enough.or(samples.front()).copied()
+    }
+}
+
+impl Throughput {
+    /// Records a send of `count` messages that took `time` to store.
+    pub(crate) fn record_send(&self, count: u64, latency: Duration) {
+        self.stored.fetch_add(count, Ordering::Relaxed);
+        self.sends.fetch_add(1, Ordering::Relaxed);
+        self.sends_us.fetch_add(latency.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Records a delivery. `ids` is `(group_id, topic_id)`.
+    pub(crate) fn record_delivery(&self, ids: (u32, u32), count: u64, bytes: u64) {
+        self.delivered.fetch_add(count, Ordering::Relaxed);
+        let mut consumed = self.consumed.lock();
+        let window = consumed.entry(ids).or_insert_with(|| MinuteWindow {
+            begin: Instant::now(),
+            current: ConsumedVolume::default(),
+            previous: ConsumedVolume::default(),
+        });
+        window.rotate();
+        window.current.messages += count as f64;
+        window.current.bytes += bytes as f64;
+    }
+
+    /// Returns a group's deliveries in the last minute from one topic, or from all topics if
+    /// `topic_id` is `None`.
+    pub fn consumed(&self, group_id: u32, topic_id: Option<u32>) -> ConsumedVolume {
+        let (first, last) = topic_id.map_or((0, u32::MAX), |topic_id| (topic_id, topic_id));
+        let mut sum = ConsumedVolume::default();
+        let mut consumed = self.consumed.lock();
+        for (_, window) in consumed.range_mut((group_id, first)..=(group_id, last)) {
+            window.rotate();
+            let ConsumedVolume { messages, bytes } = window.estimate();
+            sum.messages += messages;
+            sum.bytes += bytes;
+        }
+        sum
+    }
+
+    /// Returns the number of messages delivered since the node started.
+    pub fn delivered(&self) -> u64 {
+        self.delivered.load(Ordering::Relaxed)
+    }
+
+    fn snapshot(&self) -> Sample {
+        Sample {
+            at: Instant::now(),
+            stored: self.stored.load(Ordering::Relaxed),
+            delivered: self.delivered(),
+            sends: self.sends.load(Ordering::Relaxed),
+            sends_us: self.sends_us.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Takes a sample and evicts idle windows. Must be called every 10 s.
+    pub fn sample(&self) {
+        let mut samples = self.samples.lock();
+        let sample = self.snapshot();
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+        self.consumed.lock().retain(|_, window| window.begin.elapsed() < 2 * MINUTE);
+    }
+
+    /// Returns the `[inbound, outbound]` rates in messages per second over the last 10 s, 1 min and
+    /// 10 min.
+    pub fn rates(&self) -> [[f64; 3]; 2] {
+        // Lock before reading the counters, so that no sample is newer than the values read.
+        let samples = self.samples.lock();
+        let now = self.snapshot();
+        let (mut inbound, mut outbound) = ([0.0; 3], [0.0; 3]);
+        for (index, period) in PERIODS.into_iter().enumerate() {
+            let Some(baseline) = now.baseline(&samples, period) else { break };
+            let seconds = (now.at - baseline.at).as_secs_f64().max(1.0);
+            inbound[index] = (now.stored - baseline.stored) as f64 / seconds;
+            outbound[index] = (now.delivered - baseline.delivered) as f64 / seconds;
+        }
+        [inbound, outbound]
+    }
+
+    /// Returns the average send latency over the last minute in milliseconds, or 0 if there were no
+    /// sends.
+    pub(crate) fn send_latency_ms(&self) -> f64 {
+        let samples = self.samples.lock();
+        let now = self.snapshot();
+        let Some(baseline) = now.baseline(&samples, MINUTE) else { return 0.0 };
+        let sends = (now.sends - baseline.sends).max(1);
+        (now.sends_us - baseline.sends_us) as f64 / 1e3 / sends as f64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_cover_only_the_recent_window() {
+        let throughput = Throughput::default();
+        throughput.record_send(5, Duration::ZERO);
+        throughput.sample();
+        throughput.record_send(70, Duration::from_millis(3));
+        throughput.record_delivery((1, 2), 7, 700);
+        // An interval shorter than a second is rounded up to one second.
+        assert_eq!(throughput.rates(), [[70.0; 3], [7.0; 3]]);
+        assert_eq!(throughput.send_latency_ms(), 3.0);
+        assert_eq!(throughput.consumed(1, None).messages, 7.0);
+        assert_eq!(throughput.consumed(1, Some(2)).bytes, 700.0);
+        assert_eq!(throughput.consumed(1, Some(3)), ConsumedVolume::default());
+    }
+}

@@ -1,0 +1,126 @@
+//! Builds a [`Node`] and its Raft group from a configuration.
+
+use std::sync::Arc;
+
+use raftmq_env::task;
+use raftmq_raft_store::RaftConfig;
+use raftmq_raft_store::RaftGroup;
+use raftmq_raft_store::StartError;
+use raftmq_raft_store::commit_log::FatalHandler;
+use raftmq_raft_store::state_machine::Apply;
+use raftmq_state::Applier;
+use raftmq_state::SharedState;
+use raftmq_state::WakeFn;
+use tokio_util::sync::CancellationToken;
+
+use super::Node;
+use crate::admission::disk::DiskBudget;
+use crate::admission::memory::MemoryBudget;
+use crate::admission::rate::RateLimiter;
+use crate::clients::ClientRegistry;
+use crate::config::Config;
+use crate::dispatch::Dispatchers;
+use crate::dispatch::pulls::WaitingPulls;
+use crate::log::proposer::Proposer;
+use crate::peers::PeerPool;
+
+/// Builds a node without binding any port. The node participates in Raft once the caller serves the
+/// peer port.
+///
+/// # Errors
+/// Returns a [`StartError`] if the data directory cannot be opened or Raft fails to start.
+pub async fn assemble(
+    config: Arc<Config>,
+    on_fatal: FatalHandler,
+    state_machine: impl FnOnce(Applier) -> Box<dyn Apply>,
+    stop: CancellationToken,
+) -> Result<(Node, RaftGroup), StartError> {
+    let state = Arc::new(SharedState::default());
+    let (dispatchers, pulls) =
+        (Arc::new(Dispatchers::default()), Arc::new(WaitingPulls::default()));
+    let applier =
+        Applier::new(state.clone(), waker(state.clone(), dispatchers.clone(), pulls.clone()));
+    let (metadata, next_due) = (applier.metadata(), applier.next_due());
+    let acl = applier.acl();
+    let raft = RaftGroup::start(raft_config(&config, on_fatal), state_machine(applier)).await?;
+    let proposer = Proposer::start(raft.handle(), state.clone());
+    let memory = Arc::new(MemoryBudget::default());
+    let node = Node {
+        config,
+        raft: raft.handle(),
+        leadership: raft.leadership(),
+        state,
+        proposer,
+        clients: Arc::new(ClientRegistry::new(memory.clone())),
+        dispatchers,
+        pulls,
+        pull_commits: Arc::default(),
+        last_slow_read: Arc::default(),
+        pending_copies: Arc::default(),
+        rate_limiter: Arc::new(RateLimiter::default()),
+        throughput: Arc::default(),
+        counters: Arc::default(),
+        disk_budget: Arc::new(DiskBudget::default()),
+        memory,
+        peers: Arc::new(PeerPool::new(raft.handle())),
+        cluster_view: Arc::default(),
+        metadata,
+        next_due,
+        acl,
+        audit_limiter: Arc::default(),
+        stop,
+    };
+    Ok((node, raft))
+}
+
+/// Returns the callback that wakes long-polling receives and pulls when messages are stored.
+fn waker(
+    state: Arc<SharedState>,
+    dispatchers: Arc<Dispatchers>,
+    pulls: Arc<WaitingPulls>,
+) -> WakeFn {
+    let runtime = task::Handle::current();
+    Box::new(move |stored, lite_topics| {
+        if !stored.is_empty() {
+            dispatchers.wake(stored);
+            pulls.wake(stored);
+        }
+        if !lite_topics.is_empty() {
+            // Use a separate task, because this may block on a receive that is scanning for
+            // messages.
+            let (state, dispatchers, lite_topics) =
+                (state.clone(), dispatchers.clone(), lite_topics.to_vec());
+            runtime.spawn(async move { dispatchers.wake_lite(&state, &lite_topics) });
+        }
+    })
+}
+
+fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
+    let members =
+        config.members.iter().map(|member| (member.node_id, member.peer_address.clone())).collect();
+    RaftConfig {
+        cluster: config.cluster.clone(),
+        group: config.broker_group.clone(),
+        node_id: config.node_id,
+        directory: config.data_dir.clone(),
+        members,
+        peer_listen: config.peer_listen.clone(),
+        client_address: config.client_advertise.clone(),
+        remoting_port: config.advertised_remoting_port().into(),
+        flush: config.flush,
+        segment_bytes: config.segment_bytes,
+        heartbeat: config.timing.heartbeat,
+        election: (config.timing.election_min, config.timing.election_max),
+        transfer_bytes_per_second: config.transfer_bytes_per_second.clone(),
+        scrub_interval: config.scrub_interval,
+        feature_level: config.feature_level,
+        tier_to: config.tier_to.clone(),
+        tier_cache_bytes: config.tier_cache_bytes,
+        settings: config
+            .group_wide_settings()
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .collect(),
+        on_fatal,
+    }
+}

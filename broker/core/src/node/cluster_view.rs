@@ -1,0 +1,491 @@
+//! This node's view of the other broker groups in the cluster, as reported by name servers, and
+//! connections to their leaders.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use raftmq_env::sync::Mutex;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::relay_client::RelayClient;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Node;
+use crate::peers::PEER_MESSAGE_BYTES_MAX;
+use crate::peers::Peer;
+use crate::peers::request_with_timeout;
+
+/// The timeout for a request to a name server.
+pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time to live of the cached broker group list that is used to forward sends.
+const GROUP_CACHE_TTL: Duration = Duration::from_secs(1);
+/// The maximum wait for a name server to list a new topic. RocketMQ's tools time out topic creation
+/// after 3 s.
+const TOPIC_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+type BrokerGroups = Arc<Vec<wire::BrokerGroup>>;
+
+/// Node-local state about the other broker groups of the cluster.
+#[derive(Default)]
+pub(crate) struct ClusterView {
+    /// The cached list of other broker groups and the time at which it was fetched.
+    cached_groups: Mutex<Option<(Instant, BrokerGroups)>>,
+    /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
+    moving: watch::Sender<BTreeSet<u32>>,
+    /// The term in which this node synced metadata as the leader, and the time at which that sync
+    /// expires unless it is renewed.
+    synced: watch::Sender<Option<(u64, Instant)>>,
+}
+
+/// A guard that marks a topic as moving to another broker group until it is dropped.
+pub(crate) struct TopicMoveGuard<'a> {
+    cluster_view: &'a ClusterView,
+    topic_id: u32,
+}
+
+impl ClusterView {
+    /// Records a metadata sync, which allows the leader of `term` to register routes and accept
+    /// sends to shared topics for `valid_for`.
+    pub(crate) fn record_synced(&self, term: u64, valid_for: Duration) {
+        self.synced.send_replace(Some((term, Instant::now() + valid_for)));
+    }
+
+    pub(crate) fn begin_move(&self, topic_id: u32) -> TopicMoveGuard<'_> {
+        self.moving.send_modify(|topics| {
+            topics.insert(topic_id);
+        });
+        TopicMoveGuard { cluster_view: self, topic_id }
+    }
+}
+
+impl Drop for TopicMoveGuard<'_> {
+    fn drop(&mut self) {
+        self.cluster_view.moving.send_modify(|topics| {
+            topics.remove(&self.topic_id);
+        });
+    }
+}
+
+impl Node {
+    /// Returns whether this leader has synced metadata with the other broker groups
+    /// (`background::definitions`) or has timed out waiting for them. Always `true` without name
+    /// servers, because no other group can be discovered.
+    pub(crate) fn is_synced(&self) -> bool {
+        if self.config.name_servers.is_empty() {
+            return true;
+        }
+        let synced = *self.cluster_view.synced.borrow();
+        synced.is_some_and(|(term, expires_at)| {
+            self.leading_term() == Some(term) && Instant::now() < expires_at
+        })
+    }
+
+    /// Waits until [`Self::is_synced`] holds. Returns `false` if this node loses leadership or
+    /// stops first.
+    pub(crate) async fn wait_for_sync(&self) -> bool {
+        let mut synced = self.cluster_view.synced.subscribe();
+        while !self.is_synced() {
+            let Some(term) = self.leading_term() else { return false };
+            tokio::select! {
+                _ = synced.changed() => (),
+                () = self.wait_for_leadership_loss(term) => return false,
+                () = self.stop.cancelled() => return false,
+            }
+        }
+        true
+    }
+
+    /// Queries all name servers concurrently for the broker groups of the cluster, so that a hung
+    /// name server causes no delay. Returns the first response with both a group and a cluster ID,
+    /// otherwise the most complete response, or `None` if no name server responds.
+    pub(crate) async fn query_name_servers(&self) -> Option<wire::ListClusterResponse> {
+        let mut responses = FuturesUnordered::new();
+        for address in &self.config.name_servers {
+            responses.push(self.list_cluster(address, wire::ListClusterRequest::default()));
+        }
+        let mut best: Option<wire::ListClusterResponse> = None;
+        while let Some(response) = responses.next().await {
+            let Some(listed) = response else { continue };
+            if listed.cluster_id != 0 && !listed.groups.is_empty() {
+                return Some(listed);
+            }
+            let rank = |cluster: &wire::ListClusterResponse| {
+                (cluster.cluster_id != 0, cluster.groups.len())
+            };
+            if best.as_ref().is_none_or(|best| rank(best) < rank(&listed)) {
+                best = Some(listed);
+            }
+        }
+        best
+    }
+
+    /// Proposes an ID for a cluster that has none and returns the winning ID, or 0 if no name
+    /// server responds. All broker groups try the name servers in sorted order, so the same name
+    /// server decides.
+    pub(crate) async fn propose_cluster_id(&self, proposed_cluster_id: u64) -> u64 {
+        let request = wire::ListClusterRequest { proposed_cluster_id, ..Default::default() };
+        let mut addresses = self.config.name_servers.clone();
+        addresses.sort_unstable();
+        for address in addresses {
+            if let Some(listed) = self.list_cluster(&address, request.clone()).await {
+                return listed.cluster_id;
+            }
+        }
+        0
+    }
+
+    /// Queries one name server for this cluster and omits groups whose data belongs to another
+    /// cluster. Returns `None` if the request fails.
+    async fn list_cluster(
+        &self,
+        address: &str,
+        request: wire::ListClusterRequest,
+    ) -> Option<wire::ListClusterResponse> {
+        let request = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..request };
+        let mut name_server = self.peers.name_server_client(address)?;
+        let listed =
+            name_server.list_cluster(request_with_timeout(NAME_SERVER_TIMEOUT, request)).await;
+        let mut listed = listed.ok()?.into_inner();
+        let cluster_id = self.state.read().cluster_id;
+        listed.groups.retain(|group| {
+            cluster_id == 0 || group.cluster_id == 0 || group.cluster_id == cluster_id
+        });
+        Some(listed)
+    }
+
+    /// Returns whether this broker group may cooperate with other groups. With access control
+    /// enabled this requires mutual TLS, because otherwise any process could register with a name
+    /// server as a broker group.
+    pub(crate) fn trusts_broker_groups(&self) -> bool {
+        !self.config.require_auth || self.config.authenticates_peers()
+    }
+
+    /// Returns the other broker groups that match `request`, according to the first name server with
+    /// a usable response. The list is empty if no name server responds; the registrar reports that
+    /// condition.
+    ///
+    /// # Errors
+    /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.
+    pub(crate) async fn other_broker_groups(
+        &self,
+        request: wire::ListClusterRequest,
+    ) -> Result<Vec<wire::BrokerGroup>, String> {
+        self.broker_groups(request).await.map(|(_, others)| others)
+    }
+
+    /// Returns the broker groups that receive this group's metadata changes.
+    ///
+    /// The list is empty unless the name server lists this group with one of its members as the
+    /// leader. Otherwise a test broker that reuses a group name could delete topics across the
+    /// whole cluster.
+    ///
+    /// # Errors
+    /// See [`Self::other_broker_groups`].
+    pub(crate) async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, String> {
+        let (own, others) = self.broker_groups(Default::default()).await?;
+        let is_own = |own: wire::BrokerGroup| {
+            // The group ID is not enough, because a copy of the group has the same ID.
+            let mut members = self.raft.members().into_iter();
+            own.group_id == self.raft.broker_group_id()
+                && members.any(|member| member.peer_address == own.leader_peer_address)
+        };
+        Ok(if own.is_some_and(is_own) { others } else { Vec::new() })
+    }
+
+    /// Returns the registered group with this group's name, if any, and all other groups.
+    async fn broker_groups(
+        &self,
+        request: wire::ListClusterRequest,
+    ) -> Result<(Option<wire::BrokerGroup>, Vec<wire::BrokerGroup>), String> {
+        for address in &self.config.name_servers {
+            let Some(listed) = self.list_cluster(address, request.clone()).await else { continue };
+            let broker_groups = listed.groups.into_iter();
+            let (mut own, others): (Vec<_>, Vec<_>) =
+                broker_groups.partition(|group| group.name == self.config.broker_group);
+            // Try the next name server if this response may be incomplete: a freshly started name
+            // server lists at most this group, and another name server may know the owner of an
+            // ordered topic. An empty response to a query for newer metadata (`unlike`) is normal.
+            let is_complete = !own.is_empty() && request.ordered_topic.is_empty();
+            if others.is_empty() && !is_complete && request.unlike.is_none() {
+                continue;
+            }
+            if !others.is_empty() && !self.trusts_broker_groups() {
+                let text = "with require_auth, communication between broker groups requires tls_ca";
+                return Err(text.to_owned());
+            }
+            return Ok((own.pop(), others));
+        }
+        Ok((None, Vec::new()))
+    }
+
+    /// Waits until a name server lists this group as the owner of an ordered topic. RocketMQ's
+    /// tools create a topic in one broker group after another, and the next group checks the name
+    /// server for an existing owner.
+    pub(crate) async fn wait_for_topic_listed(&self, ordered_topic: &str) {
+        let request = wire::ListClusterRequest {
+            cluster: self.config.cluster.clone(),
+            ordered_topic: ordered_topic.to_owned(),
+            ..Default::default()
+        };
+        let is_own =
+            |broker_group: &wire::BrokerGroup| broker_group.name == self.config.broker_group;
+        let listed = Box::pin(async {
+            loop {
+                for address in &self.config.name_servers {
+                    let Some(mut name_server) = self.peers.name_server_client(address) else {
+                        continue;
+                    };
+                    let listed = name_server
+                        .list_cluster(request_with_timeout(NAME_SERVER_TIMEOUT, request.clone()))
+                        .await;
+                    if listed.is_ok_and(|listed| listed.get_ref().groups.iter().any(is_own)) {
+                        return;
+                    }
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        });
+        if !self.config.name_servers.is_empty() {
+            // The wait is pointless without name servers, because no other group can be discovered.
+            let _late = tokio::time::timeout(TOPIC_LISTING_TIMEOUT, listed).await;
+        }
+    }
+
+    /// Returns a client for the leader of another broker group.
+    pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<Peer, String> {
+        let cached = self.cluster_view.cached_groups.lock().clone();
+        let broker_groups = match cached
+            .filter(|(fetched_at, _)| fetched_at.elapsed() < GROUP_CACHE_TTL)
+        {
+            Some((_, broker_groups)) => broker_groups,
+            None => {
+                let broker_groups = Arc::new(self.other_broker_groups(Default::default()).await?);
+                *self.cluster_view.cached_groups.lock() =
+                    Some((Instant::now(), broker_groups.clone()));
+                broker_groups
+            }
+        };
+        let broker_group = broker_groups.iter().find(|group| group.group_id == broker_group_id);
+        let leader = broker_group.and_then(|group| self.peers.leader_channel(group));
+        let leader =
+            leader.ok_or_else(|| format!("broker group {broker_group_id:016x} has no leader"))?;
+        Ok(RelayClient::new(leader).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns the ID of the broker group that a topic has moved to, if any. Waits while a move is
+    /// in progress.
+    pub(crate) async fn moved_to(&self, topic: &str) -> Option<u64> {
+        let lookup = || {
+            let state = self.state.read();
+            state.topic(topic).map(|topic| (topic.record.id, topic.moved_to))
+        };
+        let (topic_id, mut broker_group_id) = lookup()?;
+        if self.cluster_view.moving.borrow().contains(&topic_id) {
+            let mut moving = self.cluster_view.moving.subscribe();
+            // This cannot fail, because the sender lives as long as the node.
+            let _ = moving.wait_for(|topics| !topics.contains(&topic_id)).await;
+            broker_group_id = lookup()?.1;
+        }
+        Some(broker_group_id).filter(|id| *id != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use raftmq_proto::raftmq::admin_server::AdminServer;
+    use raftmq_proto::raftmq::name_server_server::NameServer;
+    use raftmq_proto::raftmq::name_server_server::NameServerServer;
+    use raftmq_proto::route::BROKER_GROUP_HEADER;
+    use raftmq_transport::Listener;
+    use tonic::Code;
+    use tonic::Request;
+    use tonic::Response;
+    use tonic::Status;
+    use tonic::transport::Server;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::node::test_util::single_node_fixture;
+    use crate::service::admin_api::AdminOrigin;
+    use crate::service::admin_api::AdminService;
+    use raftmq_state::command::Command;
+
+    /// A mock name server that responds to each request with the next list of broker groups.
+    struct MockNameServer(Mutex<VecDeque<Vec<wire::BrokerGroup>>>);
+
+    #[tonic::async_trait]
+    impl NameServer for MockNameServer {
+        async fn register(
+            &self,
+            _: Request<wire::RegisterRequest>,
+        ) -> Result<Response<wire::RegisterResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn list_routes(
+            &self,
+            _: Request<wire::ListRoutesRequest>,
+        ) -> Result<Response<wire::ListRoutesResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
+        async fn list_cluster(
+            &self,
+            _: Request<wire::ListClusterRequest>,
+        ) -> Result<Response<wire::ListClusterResponse>, Status> {
+            let broker_groups = self.0.lock().pop_front().unwrap_or_default();
+            Ok(Response::new(wire::ListClusterResponse { groups: broker_groups, cluster_id: 0 }))
+        }
+    }
+
+    async fn serve(responses: Vec<Vec<wire::BrokerGroup>>) -> String {
+        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let server = Server::builder()
+            .add_service(NameServerServer::new(MockNameServer(Mutex::new(responses.into()))));
+        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        address
+    }
+
+    #[tokio::test]
+    async fn next_name_server_is_queried_if_no_other_group_is_listed() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let broker_group =
+            |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
+        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
+        let responses = [vec![vec![]], vec![vec![own]], vec![vec![other.clone()]]];
+        let name_servers = futures::future::join_all(responses.map(serve)).await;
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = Node { config, ..node };
+        let request = wire::ListClusterRequest { ordered_topic: "t".into(), ..Default::default() };
+        assert_eq!(node.other_broker_groups(request).await, Ok(vec![other]));
+    }
+
+    #[tokio::test]
+    async fn status_request_to_a_hung_peer_times_out() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        // The socket accepts connections but never reads from them.
+        let hung_listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = hung_listener.local_addr().unwrap().to_string();
+        for _ in 0..5 {
+            let status = node.peers.peer_status(&address, Duration::from_millis(20)).await;
+            assert_eq!(status.unwrap_err(), "no response within 20 ms");
+        }
+    }
+
+    #[tokio::test]
+    async fn admin_error_names_the_unreachable_broker_group() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let other = wire::BrokerGroup {
+            name: "broker-b".to_owned(),
+            leader_peer_address: "127.0.0.1:1".to_owned(),
+            ..Default::default()
+        };
+        let name_servers = vec![serve(vec![vec![other]]).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = AdminService::new(Node { config, ..node }, AdminOrigin::ThisNode);
+        let mut describe = Request::new(wire::DescribeTopicRequest::default());
+        describe.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
+        let error = node.describe_topic(describe).await.unwrap_err();
+        assert!(error.message().starts_with("broker group broker-b: "), "{error}");
+        // This request cannot be forwarded, so `Unavailable` makes the CLI try its next address.
+        let mut show = Request::new(wire::ListSettingsRequest::default());
+        show.metadata_mut().insert(BROKER_GROUP_HEADER, "broker-b".parse().unwrap());
+        assert_eq!(node.list_settings(show).await.unwrap_err().code(), Code::Unavailable);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn topic_in_a_leaderless_group_is_not_reported_as_missing() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let leaderless = wire::BrokerGroup { name: "broker-b".to_owned(), ..Default::default() };
+        let name_servers = vec![serve(vec![vec![leaderless]]).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = AdminService::new(Node { config, ..node }, AdminOrigin::ThisNode);
+        let delete = || Request::new(wire::DeleteTopicRequest { name: "t".to_owned() });
+        let error = node.delete_topic(delete()).await.unwrap_err();
+        assert_eq!(error.message(), "topic t is in broker group broker-b, which has no leader");
+        assert_eq!(node.delete_topic(delete()).await.unwrap_err().code(), Code::NotFound);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn moved_topic_can_be_recreated_after_deletion_at_its_target() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let (target, _target_raft, _other_directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        target.wait_for_leadership().await;
+        let broker_group_id = target.raft.broker_group_id();
+        let create = wire::CreateTopic {
+            name: "t".to_owned(),
+            queue_count: 1,
+            message_types: vec![wire::MessageType::Fifo.into()],
+            ..Default::default()
+        };
+        let moved =
+            wire::Drain { topic_id: 1, to_broker_group_id: broker_group_id, ..Default::default() };
+        for command in [Command::CreateTopic(create), Command::Drain(moved)] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+        let leader_peer_address = listener.local_addr().unwrap().to_string();
+        let admin = AdminServer::new(AdminService::new(target, AdminOrigin::PeerPort));
+        let server = Server::builder().add_service(admin);
+        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        let other = wire::BrokerGroup {
+            group_id: broker_group_id,
+            leader_peer_address,
+            ..Default::default()
+        };
+        // The first name server request looks up the owner of the topic.
+        let name_servers = vec![serve(vec![vec![], vec![other]]).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = Node { config, ..node };
+        let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
+        AdminService::new(node.clone(), AdminOrigin::ThisNode)
+            .create_topic(Request::new(create))
+            .await
+            .unwrap();
+        assert!(node.state.read().topic("t").unwrap().is_local());
+    }
+
+    #[tokio::test]
+    async fn waits_until_a_name_server_lists_a_new_ordered_topic() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let broker_group =
+            |name: &str| wire::BrokerGroup { name: name.to_owned(), ..Default::default() };
+        let (own, other) = (broker_group(&node.config.broker_group), broker_group("broker-b"));
+        let name_servers = vec![serve(vec![vec![], vec![own], vec![other.clone()]]).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = Node { config, ..node };
+        node.wait_for_topic_listed("t").await;
+        // The wait consumed the first two responses.
+        assert_eq!(node.other_broker_groups(Default::default()).await, Ok(vec![other]));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn metadata_sync_is_valid_only_in_its_term_and_until_expiry() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = node.wait_for_leadership().await;
+        assert!(node.is_synced(), "a group without name servers is always synced");
+        let name_servers = vec![serve(Vec::new()).await];
+        let config = Arc::new(Config { name_servers, ..(*node.config).clone() });
+        let node = Node { config, ..node };
+        assert!(!node.is_synced());
+        let hour = Duration::from_secs(3600);
+        for (term, valid_for) in [(term + 1, hour), (term, Duration::ZERO)] {
+            node.cluster_view.record_synced(term, valid_for);
+            assert!(!node.is_synced());
+        }
+        let (is_synced, ()) = tokio::join!(node.wait_for_sync(), async {
+            node.cluster_view.record_synced(term, hour)
+        });
+        assert!(is_synced);
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,449 @@
+//! The shared context of a broker node.
+//!
+//! Every request handler and background task holds a clone of [`Node`], which [`assemble`] builds.
+//! Apart from the Raft handle and the replicated state, its components are local to the node and are
+//! lost on restart.
+//!
+//! The components synchronize internally, so any thread may use them. Async code must not block on
+//! the disk: it uses `Node::spawn_blocking` or the async read methods.
+
+mod assemble;
+pub(crate) mod cluster_view;
+mod notify;
+#[cfg(any(test, feature = "test-util"))]
+pub mod test_util;
+
+pub use self::assemble::assemble;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use metrics::Label;
+use raftmq_env::sync::Mutex;
+use raftmq_env::task;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::RouteMember;
+use raftmq_proto::raftmq::RouteTopic;
+use raftmq_proto::route::auto_created_topic;
+use raftmq_raft_store::Leadership;
+use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::RaftHandle;
+use raftmq_raft_store::RecordLocation;
+use raftmq_raft_store::commit_log::ReadError;
+use raftmq_raft_store::state::StateStore;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::cluster_view::ClusterView;
+use crate::admission::audit::AuditLimiter;
+use crate::admission::disk::DiskBudget;
+use crate::admission::memory::MemoryBudget;
+use crate::admission::rate::RateLimiter;
+use crate::clients::ClientRegistry;
+use crate::config::Config;
+use crate::dispatch::Dispatchers;
+use crate::dispatch::pulls::PullCommitBuffer;
+use crate::dispatch::pulls::WaitingPulls;
+use crate::error::HandleError;
+use crate::error::RequestError;
+use crate::log::Record;
+use crate::log::proposer::Proposer;
+use crate::metrics::Counters;
+use crate::metrics::throughput::Throughput;
+use crate::peers::PeerPool;
+use raftmq_state as state;
+use raftmq_state::IndexEntry;
+use raftmq_state::SharedState;
+use raftmq_state::State;
+use raftmq_state::acl::AccessControl;
+
+/// The maximum number of placeholder retry topics in a route, which make consumer groups without
+/// retries visible to RocketMQ's tools. Name servers store a limited number of topics in total, and
+/// every broker group lists every consumer group.
+const RETRY_PLACEHOLDERS_MAX: usize = 1000;
+/// The time that a new leader waits for the client lists of reachable nodes.
+pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time that a new leader waits for the client lists of all nodes, including unreachable ones.
+/// Every live node has contacted the leader by then.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The context shared by all components of a broker node. Cheap to clone.
+#[derive(Clone)]
+pub struct Node {
+    pub config: Arc<Config>,
+    pub raft: RaftHandle,
+    pub leadership: watch::Receiver<Leadership>,
+    pub state: Arc<SharedState>,
+    pub proposer: Proposer,
+    pub clients: Arc<ClientRegistry>,
+    pub(crate) dispatchers: Arc<Dispatchers>,
+    pub pulls: Arc<WaitingPulls>,
+    pub(crate) pull_commits: Arc<PullCommitBuffer>,
+    /// The last time that this node, as a follower, took too long to read messages for a pull.
+    pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
+    /// The content hashes of message copies that are being stored, by topic ID and message ID. See
+    /// `produce::pending_copies`.
+    pub(crate) pending_copies: Arc<Mutex<HashMap<(u32, String), u64>>>,
+    pub(crate) rate_limiter: Arc<RateLimiter>,
+    pub throughput: Arc<Throughput>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) disk_budget: Arc<DiskBudget>,
+    pub memory: Arc<MemoryBudget>,
+    pub peers: Arc<PeerPool>,
+    pub(crate) cluster_view: Arc<ClusterView>,
+    /// Signals each change to a topic or consumer group.
+    pub metadata: watch::Receiver<()>,
+    /// The due time of the next timer as Unix time in milliseconds, or `u64::MAX` if there is none.
+    pub(crate) next_due: watch::Receiver<u64>,
+    /// The users and ACL policies that this node has applied.
+    pub acl: watch::Receiver<Arc<AccessControl>>,
+    pub(crate) audit_limiter: Arc<AuditLimiter>,
+    /// Cancelled when the node stops serving requests.
+    pub stop: CancellationToken,
+}
+
+impl Node {
+    /// Returns the current term if this node is the leader and ready to serve.
+    pub fn leading_term(&self) -> Option<u64> {
+        match *self.leadership.borrow() {
+            Leadership::Local { term } => Some(term),
+            Leadership::Remote { .. } | Leadership::None => None,
+        }
+    }
+
+    /// Returns the labels common to all metrics of this node.
+    pub(crate) fn common_labels(&self) -> [(&'static str, String); 4] {
+        [
+            ("cluster", self.config.cluster.clone()),
+            ("node_type", "broker".to_owned()),
+            ("node_id", self.config.broker_group.clone()),
+            ("member_id", self.config.node_id.to_string()),
+        ]
+    }
+
+    /// Returns the common labels in the form that the global `metrics` recorder expects.
+    pub(crate) fn labels(&self) -> Vec<Label> {
+        self.common_labels().into_iter().map(|(key, value)| Label::new(key, value)).collect()
+    }
+
+    /// Records the latency of a client request, with the node labels that RocketMQ dashboards
+    /// select on.
+    pub fn record_request(
+        &self,
+        protocol: &'static str,
+        request: &'static str,
+        response: &'static str,
+        latency: Duration,
+    ) {
+        let mut labels = self.labels();
+        labels.extend([
+            Label::new("protocol_type", protocol),
+            Label::new("request_code", request),
+            Label::new("response_code", response),
+        ]);
+        metrics::histogram!("rocketmq_rpc_latency_milliseconds", labels)
+            .record(latency.as_secs_f64() * 1e3);
+    }
+
+    /// Returns the route to register with name servers, including all topics, or `None` if the node
+    /// is shutting down.
+    pub async fn route(&self) -> Option<GroupRoute> {
+        // Copying 100,000 topics is too slow for a runtime worker thread.
+        self.spawn_blocking(Self::route_with_topics).await
+    }
+
+    fn route_with_topics(&self) -> GroupRoute {
+        // Read the revision before the topics. A concurrent change then produces a higher revision,
+        // which causes all topics to be sent again.
+        let route = self.route_without_topics();
+        // A topic that has moved is listed in the route of its new broker group.
+        let mut topics = self
+            .state
+            .filter_map_topics(|topic| topic.is_local().then(|| route_topic(&topic.record)));
+        // RocketMQ's tools derive consumer group names from retry topics, so list a placeholder for
+        // each group that has no retry topic yet.
+        let retries = self.state.map_groups(|group| names::retry_topic(&group.name));
+        let mut missing = self.state.flat_map_in_steps(&retries, |state, name| {
+            state.topic(name).is_none().then(|| auto_created_topic(name))
+        });
+        missing.truncate(RETRY_PLACEHOLDERS_MAX);
+        topics.extend(missing);
+        GroupRoute { topics, without_topics: false, ..route }
+    }
+
+    /// Returns this node's view of the broker group's route, without the topics.
+    pub fn route_without_topics(&self) -> GroupRoute {
+        let (term, leader_id) = match &*self.leadership.borrow() {
+            Leadership::Local { term } => (*term, self.config.node_id),
+            Leadership::Remote { term, node_id, .. } => (*term, *node_id),
+            Leadership::None => (0, 0),
+        };
+        let (revision, definitions, is_draining, cluster_id) = {
+            let state = self.state.read();
+            (state.revision, state.catalog.version(), state.is_draining, state.cluster_id)
+        };
+        let members = self.raft.members();
+        let leader = members.iter().find(|member| member.node_id == leader_id);
+        let leader_peer_address =
+            leader.map_or_else(String::new, |member| member.peer_address.clone());
+        // A route with fewer than two reachable nodes lists all nodes, even a dead one. A draining
+        // node is therefore hidden only if at least two other nodes remain.
+        let staying = members
+            .iter()
+            .filter(|member| member.voter && !member.unreachable && !member.draining)
+            .count();
+        // Non-voters are still catching up or are leaving the group.
+        let voters = members.into_iter().filter(|member| member.voter);
+        let members = voters.map(|member| RouteMember {
+            node_id: member.node_id,
+            broker_name: format!("{}-{}", self.config.broker_group, member.node_id),
+            client_address: member.client_address,
+            is_silent: member.unreachable || (member.draining && staying > 1),
+            remoting_port: member.remoting_port,
+        });
+        GroupRoute {
+            cluster: self.config.cluster.clone(),
+            group: self.config.broker_group.clone(),
+            term,
+            leader_id,
+            members: members.collect(),
+            topics: Vec::new(),
+            revision,
+            auto_create_topics: self.config.auto_create_topics,
+            group_id: self.raft.broker_group_id(),
+            without_topics: true,
+            definitions: Some(definitions),
+            is_draining,
+            leader_peer_address,
+            was_refused: false,
+            is_leaderless: leader_id == 0,
+            cluster_id,
+            was_accepted: false,
+        }
+    }
+
+    /// Returns the ID of a topic.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::TopicNotFound`] if the topic does not exist.
+    pub fn topic_id(&self, name: &str) -> Result<u32, RequestError> {
+        let id = self.state.read().topic(name).map(|topic| topic.record.id);
+        id.ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))
+    }
+
+    /// Returns the ID of a consumer group.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
+    pub fn group_id(&self, name: &str) -> Result<u32, RequestError> {
+        let id = self.state.read().group(name).map(|group| group.id);
+        id.ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
+    }
+
+    /// Returns a `(group_id, topic_id)` pair for each topic that a consumer group consumes.
+    ///
+    /// # Errors
+    /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
+    pub fn consumed_topics(&self, group: &str) -> Result<Vec<(u32, u32)>, RequestError> {
+        let group_id = self.group_id(group)?;
+        Ok(Vec::from_iter(self.state.read().consumer_states.ids_for_group(group_id)))
+    }
+
+    /// Returns the consumer groups of a topic. Broadcasting consumers store no offsets on the
+    /// broker, so their groups are found through the subscriptions registered on this node.
+    pub fn consumer_groups(&self, topic: &str) -> BTreeSet<String> {
+        let mut groups = BTreeSet::from_iter(self.clients.groups_of_topic(topic));
+        let state = self.state.read();
+        // The members of a deleted group may still be connected.
+        groups.retain(|group| state.group(group).is_some());
+        if let Some(topic) = state.topic(topic) {
+            groups.extend(state.consumers(topic.record.id));
+        }
+        groups
+    }
+
+    /// Runs `work`, which may block on the disk, on a blocking thread. Returns `None` if the node
+    /// is shutting down.
+    pub async fn spawn_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Option<T> {
+        let node = self.clone();
+        task::spawn_blocking(move || work(&node)).await.ok()
+    }
+
+    /// Returns the index entry at `offset` of a queue, without blocking the async runtime.
+    pub async fn index_entry(
+        &self,
+        topic_id: u32,
+        queue_id: u32,
+        offset: u64,
+    ) -> Option<IndexEntry> {
+        let cached = {
+            let state = self.state.read();
+            let topic = state.topics.get(&topic_id);
+            topic.and_then(|topic| state.index_cache.get(topic, queue_id, offset))
+        };
+        let look_up =
+            move |store: &StateStore| state::index_entry(store, topic_id, queue_id, offset);
+        match cached {
+            Some(_) => cached,
+            None => self.raft.query_state(look_up).await,
+        }
+    }
+
+    /// Reads the message that an index entry points to. May block on the disk.
+    pub fn read(&self, entry: &IndexEntry) -> Result<Record, ReadError> {
+        decode(self.raft.read_record(&entry.record())?)
+    }
+
+    /// Reads the message that an index entry points to, without blocking the async runtime.
+    pub async fn read_one(&self, entry: &IndexEntry) -> Result<Record, ReadError> {
+        let read = self.read_all([entry].into_iter()).await.pop();
+        // `read_all` returns one result per entry, so the fallback is never used.
+        read.unwrap_or(Err(ReadError::Absent { index: entry.log_index }))
+    }
+
+    /// Reads the messages that the index entries point to, in order, without blocking the async
+    /// runtime.
+    pub async fn read_all(
+        &self,
+        entries: impl Iterator<Item = &IndexEntry>,
+    ) -> Vec<Result<Record, ReadError>> {
+        decode_all(self.raft.read_records(entries.map(IndexEntry::record).collect()).await)
+    }
+
+    /// Runs `look_up` on the state store and reads the records that it locates, both on the same
+    /// blocking thread.
+    pub(crate) async fn look_up_all<T: Send + 'static>(
+        &self,
+        look_up: impl FnOnce(&StateStore) -> (T, Vec<RecordLocation>) + Send + 'static,
+    ) -> (T, Vec<Result<Record, ReadError>>) {
+        let (found, records) = self.raft.query_records(look_up).await;
+        (found, decode_all(records))
+    }
+
+    /// Waits until `find` returns a value, re-evaluating it whenever this node applies a change to
+    /// a topic or consumer group.
+    pub async fn wait_for_applied<T>(&self, find: impl Fn(&State) -> Option<T>) -> T {
+        let mut metadata = self.metadata.clone();
+        loop {
+            if let Some(found) = find(&self.state.read()) {
+                return found;
+            }
+            if metadata.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Waits until this node is the leader and ready to serve, and returns the term. Never
+    /// completes if Raft has stopped.
+    pub async fn wait_for_leadership(&self) -> u64 {
+        let mut leadership = self.leadership.clone();
+        loop {
+            if let Some(term) = self.leading_term() {
+                return term;
+            }
+            if leadership.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Waits until the other nodes have sent their client lists to this leader, or until the wait
+    /// times out. Fails if this node is not the leader.
+    pub(crate) async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
+        let term =
+            self.leading_term().ok_or(HandleError::RetryOnLeader(ProposeError::NotLeader))?;
+        let peer_ids = |with_unreachable: bool| {
+            let mut peers = self.raft.members();
+            peers.retain(|peer| {
+                peer.node_id != self.config.node_id && (with_unreachable || !peer.unreachable)
+            });
+            Vec::from_iter(peers.into_iter().map(|member| member.node_id))
+        };
+        let received = async {
+            // A new leader may not know yet which nodes are reachable, so first wait briefly for
+            // all of them.
+            self.clients.wait_for_client_lists(term, &peer_ids(true), FIRST_CONTACT_TIMEOUT).await;
+            self.clients.wait_for_client_lists(term, &peer_ids(false), CLIENT_LIST_TIMEOUT).await;
+        };
+        tokio::select! {
+            () = received => Ok(()),
+            () = self.wait_for_leadership_loss(term) => Err(HandleError::RetryOnLeader(ProposeError::NotLeader)),
+        }
+    }
+
+    /// Waits until this node is no longer the leader of `term`.
+    pub(crate) async fn wait_for_leadership_loss(&self, term: u64) {
+        let mut leadership = self.leadership.clone();
+        // An error means that Raft has stopped, which also ends the leadership.
+        let _ = leadership.wait_for(|current| *current != Leadership::Local { term }).await;
+    }
+}
+
+/// Decodes a record that was read from the log.
+fn decode(record: Bytes) -> Result<Record, ReadError> {
+    Record::decode(record).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error).into())
+}
+
+fn decode_all(records: Vec<Result<Bytes, ReadError>>) -> Vec<Result<Record, ReadError>> {
+    records.into_iter().map(|record| record.and_then(decode)).collect()
+}
+
+/// Converts a topic record into its route entry.
+pub fn route_topic(record: &wire::TopicRecord) -> RouteTopic {
+    RouteTopic {
+        name: record.name.clone(),
+        queue_count: record.queue_count,
+        message_types: record.message_types.clone(),
+        compacted: record.compacted,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::node::test_util::occupy_blocking_thread;
+    use crate::node::test_util::single_node_fixture;
+    use crate::node::test_util::with_one_blocking_thread;
+    use raftmq_state::command::Command;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn route_lists_placeholder_retry_topics_up_to_a_limit() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let group = wire::CreateGroup { name: "g".into(), max_attempts: 1, ..Default::default() };
+        node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
+        let topics = node.route().await.unwrap().topics.into_iter();
+        let names = Vec::from_iter(topics.map(|topic| topic.name));
+        assert_eq!(names, ["%RETRY%g"]);
+        // Placeholder retry topics must not crowd out real topics.
+        let group =
+            |id| (id, wire::GroupRecord { id, name: format!("g{id}"), ..Default::default() });
+        node.state.write().groups.extend((2..2000).map(group));
+        assert_eq!(node.route().await.unwrap().topics.len(), RETRY_PLACEHOLDERS_MAX);
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn route_topics_are_copied_on_a_blocking_thread() {
+        with_one_blocking_thread(async {
+            let (node, raft, _directory) = single_node_fixture().await;
+            let busy = occupy_blocking_thread();
+            let mut copying = Box::pin(node.route());
+            assert!(copying.as_mut().now_or_never().is_none());
+            busy.release().await;
+            assert!(copying.await.is_some());
+            raft.shutdown().await;
+        });
+    }
+}

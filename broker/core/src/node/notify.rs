@@ -1,0 +1,166 @@
+//! Delivers notifications to clients, through a peer if the client is connected to another node.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::MemberInfo;
+
+use super::Node;
+use crate::clients::CLIENT_QUERY_TIMEOUT;
+use crate::clients::notification::ClientQuery;
+use crate::clients::notification::ClientQueryResponse;
+use crate::clients::notification::Notification;
+use crate::clients::notification::Recipient;
+use crate::peers::Peer;
+use crate::peers::request_with_timeout;
+
+/// The timeout for a peer to pass a notification to one of its clients.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Node {
+    /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
+    /// sequence if the recipient is not connected to this node.
+    pub async fn notify(&self, recipient: &Recipient, notification: &Notification) -> bool {
+        if self.notify_local(recipient, notification) {
+            return true;
+        }
+        let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
+        let notification = wire::ForwardedNotification { notice: encoded.into() };
+        for (node_id, mut peer) in self.peer_clients() {
+            match peer.notify(request_with_timeout(NOTIFY_TIMEOUT, notification.clone())).await {
+                Ok(response) if response.get_ref().told => return true,
+                Ok(_) => (),
+                Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
+            }
+        }
+        false
+    }
+
+    /// Queues a notification for a recipient on this node. Returns `false` if no recipient is
+    /// connected or has capacity. Transaction checks go only to clients that are authorized to
+    /// publish to the topic.
+    pub(crate) fn notify_local(&self, recipient: &Recipient, notification: &Notification) -> bool {
+        self.clients.notify(recipient, notification, |client| match notification {
+            Notification::CheckTransaction { message, .. } => {
+                self.may_end_transactions(client, &message.topic)
+            }
+            _ => true,
+        })
+    }
+
+    /// Sends an admin request to a remoting client on any node. Returns `None` if the client is not
+    /// connected or does not respond.
+    pub async fn query_client(
+        &self,
+        client_id: &str,
+        query: &ClientQuery,
+    ) -> Option<ClientQueryResponse> {
+        if let Some(response) = self.clients.query(client_id, query.clone()).await {
+            return Some(response);
+        }
+        let recipient = Recipient::Client(client_id.to_owned());
+        let notification = Notification::Question { number: 0, question: query.clone() };
+        let notification = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
+        let notification = wire::ForwardedNotification { notice: notification.into() };
+        for (node_id, mut peer) in self.peer_clients() {
+            match peer
+                .notify(request_with_timeout(CLIENT_QUERY_TIMEOUT, notification.clone()))
+                .await
+            {
+                Ok(response) if response.get_ref().told => {
+                    return rmp_serde::from_slice(&response.into_inner().answer).ok();
+                }
+                Ok(_) => (),
+                Err(status) => tracing::debug!(%status, node_id, "failed to forward client query"),
+            }
+        }
+        None
+    }
+
+    /// Notifies the members of `groups`, on all nodes, that their group has changed.
+    pub async fn notify_members(&self, groups: BTreeSet<String>) {
+        self.clients.notify_members(&groups);
+        let changed = wire::ChangedGroups { groups: groups.into_iter().collect() };
+        let requests = self.peer_clients().map(|(node_id, mut peer)| {
+            let changed = request_with_timeout(NOTIFY_TIMEOUT, changed.clone());
+            async move {
+                if let Err(status) = peer.notify_members(changed).await {
+                    tracing::debug!(%status, node_id, "failed to forward a consumer group change");
+                }
+            }
+        });
+        futures::future::join_all(requests).await;
+    }
+
+    /// Returns clients for the other nodes of the broker group, reachable nodes first.
+    fn peer_clients(&self) -> impl Iterator<Item = (u64, Peer)> {
+        let peers = peers_by_reachability(self.config.node_id, self.raft.members()).into_iter();
+        peers.filter_map(|peer| Some((peer.node_id, self.peers.peer(&peer.peer_address)?)))
+    }
+}
+
+/// Returns all members except `node_id`. Unreachable nodes come last, so that they do not delay
+/// notifications to the clients of healthy nodes.
+fn peers_by_reachability(node_id: u64, mut members: Vec<MemberInfo>) -> Vec<MemberInfo> {
+    members.retain(|member| member.node_id != node_id);
+    members.sort_by_key(|member| member.unreachable);
+    members
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::log::Record;
+    use tokio::sync::mpsc;
+
+    use super::*;
+    use crate::clients::ClientKind;
+    use crate::clients::Profile;
+    use crate::clients::test_profile;
+    use crate::node::test_util::single_node_fixture_with;
+    use raftmq_state::command::Command;
+
+    #[test]
+    fn unreachable_peers_are_tried_last() {
+        let member =
+            |node_id| MemberInfo { node_id, unreachable: node_id == 1, ..Default::default() };
+        let peers = peers_by_reachability(3, [1, 2, 3, 4].map(member).into());
+        assert_eq!(Vec::from_iter(peers.iter().map(|peer| peer.node_id)), [2, 4, 1]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn transaction_checks_skip_unauthorized_producers() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.require_auth = true).await;
+        node.wait_for_leadership().await;
+        let app = wire::UserRecord { name: "app".to_owned(), is_super: true, ..Default::default() };
+        let put = Command::PutUser(wire::PutUser { user: Some(app), replaces: 0 });
+        node.proposer.propose(&put).await.unwrap();
+        let mut acl = node.acl.clone();
+        drop(acl.wait_for(|acl| acl.user("app").is_some()).await.unwrap());
+        let connect = |user: &str| {
+            let profile = Profile {
+                user: Some(user.to_owned()),
+                producer_groups: ["g".to_owned()].into(),
+                ..test_profile(ClientKind::Classic, &[])
+            };
+            node.clients.register(user, profile, None).unwrap();
+            let (stream, receiver) = mpsc::channel(4);
+            node.clients.stream_opened(user, stream);
+            receiver
+        };
+        let (mut unauthorized, mut authorized) = (connect("other"), connect("app"));
+        let message = wire::Message { topic: "t".to_owned(), ..Default::default() };
+        let message = Box::new(Record::new(message));
+        let check = Notification::CheckTransaction { transaction_id: "1".to_owned(), message };
+        let producer = Recipient::ProducerIn("g".to_owned());
+        // Notify twice, because round-robin selection would otherwise pick each producer once.
+        for _ in 0..2 {
+            assert!(node.notify(&producer, &check).await);
+            assert!(authorized.try_recv().is_ok() && unauthorized.try_recv().is_err());
+        }
+        node.clients.remove("app");
+        assert!(!node.notify(&producer, &check).await, "no authorized producer remains");
+        raft.shutdown().await;
+    }
+}

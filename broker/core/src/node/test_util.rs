@@ -1,0 +1,64 @@
+//! Fixtures for the unit tests of this crate and of the protocol crates.
+
+#![allow(clippy::unwrap_used, reason = "a fixture panics where it fails")]
+
+use std::sync::Arc;
+
+use raftmq_raft_store::RaftGroup;
+use raftmq_raft_store::state_machine::Apply;
+use tokio_util::sync::CancellationToken;
+
+use super::Node;
+use super::assemble;
+use crate::config::Config;
+
+/// Builds a single-node broker group without listeners, for tests. The node becomes the leader
+/// shortly afterwards.
+pub async fn single_node_fixture() -> (Node, RaftGroup, tempfile::TempDir) {
+    single_node_fixture_with(|_| ()).await
+}
+
+/// Builds a single-node broker group for tests, after applying `configure` to the default
+/// configuration.
+pub async fn single_node_fixture_with(
+    configure: impl FnOnce(&mut Config),
+) -> (Node, RaftGroup, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let config = {
+        let mut config = Config::single(directory.path().to_owned());
+        configure(&mut config);
+        Arc::new(config)
+    };
+    let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
+    let stop = CancellationToken::new();
+    let assembled = assemble(config, Arc::new(|_| ()), state_machine, stop).await;
+    let (node, raft) = assembled.unwrap();
+    (node, raft, directory)
+}
+
+/// Runs a test on a runtime with one blocking thread, which [`occupy_blocking_thread`] can occupy.
+pub fn with_one_blocking_thread(test: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
+    runtime.block_on(test);
+}
+
+/// Occupies the runtime's only blocking thread until the returned guard is released.
+pub fn occupy_blocking_thread() -> BusyThread {
+    let (sender, receiver) = std::sync::mpsc::channel();
+    BusyThread { sender, task: tokio::task::spawn_blocking(move || receiver.recv()) }
+}
+
+/// A guard that keeps a blocking thread occupied.
+pub struct BusyThread {
+    sender: std::sync::mpsc::Sender<()>,
+    task: tokio::task::JoinHandle<Result<(), std::sync::mpsc::RecvError>>,
+}
+
+impl BusyThread {
+    /// Frees the thread and waits until it is available again.
+    pub async fn release(self) {
+        drop(self.sender);
+        assert!(self.task.await.unwrap().is_err());
+    }
+}

@@ -1,0 +1,200 @@
+//! Pooled gRPC connections to peers, for forwarded client and admin requests, and to name servers.
+//!
+//! Raft replication uses separate connections (see `raft-store`).
+
+pub mod request_stream;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::net;
+use raftmq_env::net::Channel;
+use raftmq_env::net::Endpoint;
+use raftmq_env::sync::Mutex;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::raftmq::peer_client::PeerClient;
+use raftmq_proto::raftmq::relay_client::RelayClient;
+use raftmq_raft_store::RaftHandle;
+use tonic::Code;
+use tonic::Request;
+use tonic::Status;
+use tonic::metadata::Ascii;
+use tonic::metadata::MetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
+
+use self::request_stream::PeerRequestStream;
+use crate::admission::memory::UNREAD_BYTES_MAX;
+
+/// The header that names the target broker group of a request, because an address may have been
+/// reassigned to a node of another group.
+const BROKER_GROUP_ID_HEADER: &str = "raftmq-group";
+/// The number of connections per node, so that requests do not all share one TCP stream.
+const CHANNELS_PER_PEER: usize = 2;
+/// The maximum size of a message between nodes: a 16 MiB send request plus its envelope.
+pub const PEER_MESSAGE_BYTES_MAX: usize = 18 << 20;
+
+/// A client for the forwarding service of another node.
+pub(crate) type Peer = RelayClient<BrokerGroupChannel>;
+/// A channel that tags each request with the ID of the target broker group.
+pub(crate) type BrokerGroupChannel = InterceptedService<Channel, BrokerGroupTag>;
+
+/// Wraps `message` in a gRPC request with the given timeout.
+pub(crate) fn request_with_timeout<T>(timeout: Duration, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(timeout);
+    request
+}
+
+/// The connection pool, keyed by peer address.
+pub struct PeerPool {
+    raft: RaftHandle,
+    channels: Mutex<HashMap<String, Channels>>,
+    request_streams: Mutex<HashMap<String, Arc<PeerRequestStream>>>,
+}
+
+/// The connections to one node, used round-robin.
+struct Channels {
+    connections: Vec<Channel>,
+    next: usize,
+}
+
+impl PeerPool {
+    pub fn new(raft: RaftHandle) -> Self {
+        Self { raft, channels: Mutex::default(), request_streams: Mutex::default() }
+    }
+
+    /// Returns a forwarding client for the peer at `address`, or `None` if the address is invalid.
+    pub fn peer(&self, address: &str) -> Option<Peer> {
+        let client = RelayClient::new(self.peer_channel(address)?);
+        Some(client.max_decoding_message_size(PEER_MESSAGE_BYTES_MAX))
+    }
+
+    /// Returns the shared request stream to the peer at `address`, reopening it if it has closed.
+    pub fn request_stream(&self, address: &str) -> Option<Arc<PeerRequestStream>> {
+        let mut streams = self.request_streams.lock();
+        if streams.get(address).is_none_or(|stream| stream.close_reason().is_some()) {
+            streams
+                .insert(address.to_owned(), Arc::new(PeerRequestStream::open(self.peer(address)?)));
+        }
+        streams.get(address).cloned()
+    }
+
+    /// Returns a channel to the peer at `address`, for use with any gRPC service.
+    pub(crate) fn peer_channel(&self, address: &str) -> Option<BrokerGroupChannel> {
+        let interceptor = BrokerGroupTag::new(self.raft.broker_group_id());
+        Some(InterceptedService::new(self.channel(address)?, interceptor))
+    }
+
+    /// Fetches the status of the peer at `address`. The status is polled repeatedly, so this uses a
+    /// pooled connection: a new one costs several round trips and, with TLS, more CPU time than the
+    /// request.
+    ///
+    /// # Errors
+    /// Returns an error if the peer is unreachable or does not respond within `timeout`.
+    pub(crate) async fn peer_status(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<wire::NodeStatusResponse, String> {
+        let channel = self.channel(address).ok_or_else(|| "the address is invalid".to_owned())?;
+        let mut client = PeerClient::new(channel);
+        let request = request_with_timeout(timeout, wire::NodeStatusRequest {});
+        match tokio::time::timeout(timeout, client.node_status(request)).await {
+            Ok(Ok(status)) => Ok(status.into_inner()),
+            // The channel enforces the same timeout and reports `Cancelled` if it fires first.
+            Ok(Err(status)) if status.code() != Code::Cancelled => {
+                Err(format!("{:?}: {}", status.code(), status.message()))
+            }
+            Ok(Err(_)) | Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
+        }
+    }
+
+    /// Returns a channel to the leader of another broker group.
+    pub(crate) fn leader_channel(
+        &self,
+        broker_group: &wire::BrokerGroup,
+    ) -> Option<BrokerGroupChannel> {
+        let channel = self.channel(&broker_group.leader_peer_address)?;
+        Some(InterceptedService::new(channel, BrokerGroupTag::new(broker_group.group_id)))
+    }
+
+    /// Returns a channel to a name server, for requests of the client API.
+    pub fn name_server_channel(&self, address: &str) -> Option<Channel> {
+        self.channel(address)
+    }
+
+    /// Returns a client for the broker-facing service of a name server.
+    pub(crate) fn name_server_client(&self, address: &str) -> Option<NameServerClient<Channel>> {
+        Some(NameServerClient::new(self.channel(address)?))
+    }
+
+    fn channel(&self, address: &str) -> Option<Channel> {
+        let mut pool = self.channels.lock();
+        if !pool.contains_key(address) {
+            let endpoint = Endpoint::from_shared(format!("http://{address}"))
+                .ok()?
+                .connect_timeout(Duration::from_millis(500))
+                .tcp_nodelay(true)
+                .http2_keep_alive_interval(Duration::from_secs(2))
+                .keep_alive_timeout(Duration::from_secs(2))
+                // Requests share the connection's flow control window. Responses that this node has
+                // no memory for fill at most half of it, because their number is limited and the
+                // leader buffers the rest of each.
+                .initial_stream_window_size(256 << 10)
+                .initial_connection_window_size(2 * UNREAD_BYTES_MAX as u32);
+            let connect = || net::connect_checked(&endpoint);
+            let connections = std::iter::repeat_with(connect).take(CHANNELS_PER_PEER).collect();
+            pool.insert(address.to_owned(), Channels { connections, next: 0 });
+        }
+        let channels = pool.get_mut(address)?;
+        channels.next = (channels.next + 1) % channels.connections.len();
+        Some(channels.connections[channels.next].clone())
+    }
+}
+
+/// A client interceptor that tags requests with the ID of the target broker group.
+#[derive(Clone)]
+pub struct BrokerGroupTag(MetadataValue<Ascii>);
+
+impl BrokerGroupTag {
+    fn new(broker_group_id: u64) -> Self {
+        let value = format!("{broker_group_id:016x}");
+        // Hexadecimal digits are always a valid header value.
+        Self(value.parse().unwrap_or(MetadataValue::from_static("")))
+    }
+}
+
+impl Interceptor for BrokerGroupTag {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.metadata_mut().insert(BROKER_GROUP_ID_HEADER, self.0.clone());
+        Ok(request)
+    }
+}
+
+/// A server interceptor that rejects requests addressed to a different broker group.
+#[derive(Clone)]
+pub struct BrokerGroupCheck {
+    pub raft: RaftHandle,
+    /// Whether the caller's connection is protected from eviction when the port is at its
+    /// connection limit.
+    pub(crate) protects_connections: bool,
+}
+
+impl Interceptor for BrokerGroupCheck {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        match request.metadata().get(BROKER_GROUP_ID_HEADER) {
+            Some(broker_group)
+                if *broker_group == BrokerGroupTag::new(self.raft.broker_group_id()).0 =>
+            {
+                if self.protects_connections {
+                    net::protect_connection(&request);
+                }
+                Ok(request)
+            }
+            other => Err(Status::unavailable(format!("misdirected request for group {other:?}"))),
+        }
+    }
+}

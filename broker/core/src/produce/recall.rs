@@ -1,0 +1,51 @@
+//! Recalling (cancelling) delayed messages before they are delivered.
+
+use raftmq_proto::raftmq as wire;
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::metrics::SeriesKey;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
+use raftmq_state::CommandReply;
+use raftmq_state::command::Command;
+
+/// A request to cancel the delayed message that a recall handle identifies. It is idempotent, and
+/// is rejected if the message was already delivered or never existed.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Recall {
+    pub topic: String,
+    pub recall_handle: String,
+}
+
+impl BrokerRequest for Recall {
+    const NAME: &'static str = "recall";
+    /// The id of the recalled message.
+    type Response = String;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
+        let topic_id = node.topic_id(&self.topic)?;
+        let timer = handle::decode_recall(&self.recall_handle)
+            .filter(|(handle_topic_id, _)| *handle_topic_id == topic_id)
+            .map(|(_, timer)| timer)
+            .ok_or_else(|| RequestError::ForeignRecallHandle(self.topic.clone()))?;
+        let command = Command::Recall(wire::Recall { topic_id, timer: Some(timer) });
+        match node.proposer.propose(&command).await? {
+            CommandReply::Recalled { message_id } => {
+                node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);
+                Ok(String::from_utf8_lossy(&message_id).into_owned())
+            }
+            CommandReply::Rejected(rejection) => Err(rejection.into()),
+            other => panic!("unexpected reply to a recall: {other:?}"),
+        }
+    }
+}

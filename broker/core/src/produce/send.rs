@@ -1,0 +1,699 @@
+//! The send path: validates messages, assigns queues, proposes the command and returns the stored
+//! positions.
+//!
+//! The field lengths of a gRPC request are checked before decoding (`raftmq_proto::limits`). The
+//! proposer (`log::proposer`) batches commands into log entries.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::time::Instant;
+use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::limits::KEYS_MAX;
+use raftmq_proto::limits::MESSAGE_ID_BYTES_MAX;
+use raftmq_proto::limits::PROPERTY_BYTES_MAX;
+use raftmq_proto::limits::TIME_MS_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::route;
+use raftmq_proto::route::RemotingQueue;
+use raftmq_raft_store::ProposeError;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::copies;
+use super::message;
+use crate::consume::lite_topics;
+use crate::log::Record;
+use crate::log::clock;
+use crate::metrics::SeriesKey;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::InvalidLabel;
+use crate::request::InvalidMessage;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
+use crate::request::has_control_chars;
+use crate::request::validate_label;
+use raftmq_state as state;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::Sent;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Visibility;
+use raftmq_state::key_index;
+
+/// The maximum delay before the first transaction check of a half message.
+const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);
+
+/// The round-robin counter that spreads sends over queues. Its initial value does not matter.
+static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
+
+/// A request to store messages in one topic atomically. Retries are deduplicated by message id.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SendMessages {
+    pub topic: String,
+    /// The messages, at least one. A message that a remoting client sends to its group's retry
+    /// topic names its original topic.
+    pub messages: Vec<Record>,
+    /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
+    /// does not have is mapped to an existing queue. Remoting clients are unaware of topic types.
+    pub queue_id: Option<u32>,
+    /// The queue id of each message if several remoting requests were merged. Empty otherwise.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub queue_ids: Vec<u32>,
+}
+
+/// The position at which a message was stored.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Stored {
+    pub topic_id: u32,
+    pub queue_id: u32,
+    /// The queue offset, or [`raftmq_state::NO_OFFSET`] if the message is not in a queue yet.
+    pub offset: u64,
+    /// The handle for recalling a delayed message. Empty for other messages.
+    pub recall_handle: String,
+    /// The replacement id if the message's id already belonged to a different message. Empty
+    /// otherwise.
+    pub new_id: String,
+}
+
+impl BrokerRequest for SendMessages {
+    const NAME: &'static str = "send";
+    const AUTO_CREATE: bool = true;
+    /// One result per message.
+    type Response = Vec<Stored>;
+
+    fn is_multiplexed(&self) -> bool {
+        true
+    }
+
+    fn decoded_bytes(&self) -> usize {
+        self.messages.iter().map(Record::decoded_bytes).sum()
+    }
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic(&self.topic)
+    }
+
+    fn target_topic(&self) -> Option<&str> {
+        Some(&self.topic)
+    }
+
+    fn validate(&self, node: &Node) -> Result<(), RequestError> {
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        let keys =
+            self.messages.iter().map(|message| command::indexed_key_count(&message.keys)).sum();
+        if keys > KEYS_MAX {
+            return Err(InvalidMessage::ManyKeys(keys).into());
+        }
+        for message in &self.messages {
+            check_message(message, now_ms, node.config.delay_max)?;
+            if self.queue_id.is_some() {
+                names::validate_topic(&message.topic)
+                    .map_err(|error| RequestError::topic_name(&error))?;
+                continue;
+            }
+            if message.topic != self.topic {
+                return Err(InvalidMessage::SeveralTopics.into());
+            }
+            check_grpc_fields(message)?;
+        }
+        Ok(())
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<Stored>, HandleError> {
+        let started = Instant::now();
+        let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
+        let _room = node.disk_budget.reserve(&sizes)?;
+        let topic = check_topic(node, self)?;
+        let topic_id = topic.id;
+        let mut messages = choose_queues(node, self, &topic).await?;
+        let id_claim = match self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
+            true => Some(
+                Box::pin(copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages))
+                    .await,
+            ),
+            false => None,
+        };
+        let mut sent = store(node, topic_id, messages).await?;
+        drop(id_claim);
+        let mut new_ids = BTreeMap::new();
+        if self.queue_id.is_some() && sent.iter().any(|sent| sent.is_duplicate) {
+            new_ids = Box::pin(self.store_with_new_ids(node, &topic, &mut sent)).await?;
+        }
+        let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
+        node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
+        record_send_metrics(node, topic_id, self, &sizes, duplicates);
+        let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
+        let stored = sent.into_iter().enumerate().map(|(index, sent)| Stored {
+            topic_id,
+            queue_id: sent.queue_id,
+            offset: sent.offset,
+            recall_handle: sent.timer.map_or_else(String::new, recall_handle),
+            new_id: new_ids.remove(&index).unwrap_or_default(),
+        });
+        Ok(stored.collect())
+    }
+}
+
+impl SendMessages {
+    /// Creates a send from the messages of a single client request.
+    pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<u32>) -> Self {
+        Self { topic, messages, queue_id, queue_ids: Vec::new() }
+    }
+
+    /// Stores the messages that were wrongly deduplicated under new ids, and returns these ids by
+    /// index in the request.
+    ///
+    /// A remoting client keeps the message id in an object that the application may refill and send
+    /// again. A message whose content differs from the first message with its id is therefore a new
+    /// message.
+    async fn store_with_new_ids(
+        &self,
+        node: &Node,
+        topic: &wire::TopicRecord,
+        sent: &mut [Sent],
+    ) -> Result<BTreeMap<usize, String>, HandleError> {
+        let mut new_ids = BTreeMap::<usize, String>::new();
+        // Derive the new id from the content hash, so that a retry is deduplicated. If the message
+        // with that id is gone too, retries cannot be recognized, so the second pass uses the
+        // current time.
+        for is_second_pass in [false, true] {
+            let mut changed = BTreeMap::new();
+            for (index, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
+                let id = new_ids.get(&index).unwrap_or(&message.message_id);
+                if sent.is_duplicate && differs_from_stored(node, topic.id, id, message, sent).await
+                {
+                    let suffix = if is_second_pass {
+                        clock::now_ms()
+                    } else {
+                        command::content_hash(message)
+                    };
+                    changed.insert(index, format!("{id}-{suffix:x}"));
+                }
+            }
+            if changed.is_empty() {
+                break;
+            }
+            let mut messages = choose_queues(node, self, topic).await?;
+            let resent = changed.iter().map(|(index, id)| NewMessage {
+                message_id: id.clone().into(),
+                ..std::mem::take(&mut messages[*index])
+            });
+            let resent = store(node, topic.id, resent.collect()).await?;
+            changed.keys().zip(resent).for_each(|(index, stored)| sent[*index] = stored);
+            new_ids.extend(changed);
+        }
+        Ok(new_ids)
+    }
+}
+
+/// Returns whether the message that was first stored with this id has different content or no
+/// longer exists.
+async fn differs_from_stored(
+    node: &Node,
+    topic_id: u32,
+    id: &str,
+    message: &Record,
+    sent: &Sent,
+) -> bool {
+    let store = node.raft.store();
+    let timer = match sent.timer {
+        // This is a half message, which has a timer unless it was rolled back.
+        None if sent.offset == state::NO_OFFSET => {
+            let half = key_index::half_message(store, topic_id, id.as_bytes());
+            half.and_then(|half| half.timer)
+        }
+        timer => timer,
+    };
+    let entry = match &timer {
+        Some(timer) if key_index::is_recalled(store, timer) => return true,
+        Some(timer) => state::timer(store, timer).map(|(_, entry)| entry),
+        None => node.index_entry(topic_id, sent.queue_id, sent.offset).await,
+    };
+    let Some(entry) = entry else {
+        // Without a timer, the message was rolled back, compacted away or deleted. With a timer, it
+        // has just been moved to its queue.
+        return timer.is_none();
+    };
+    let first = node.read_one(&entry).await;
+    first.is_ok_and(|stored| command::content_hash(&stored) != command::content_hash(message))
+}
+
+async fn store(
+    node: &Node,
+    topic_id: u32,
+    messages: Vec<NewMessage>,
+) -> Result<Vec<Sent>, HandleError> {
+    let command = Command::Send(command::Send { topic_id, messages });
+    match node.proposer.propose(&command).await? {
+        CommandReply::Sent(sent) => Ok(sent),
+        // The lite topic expired or the topic moved. A retry recreates the lite topic or finds the
+        // topic's new broker group.
+        CommandReply::Rejected(ApplyError::LiteTopicGone | ApplyError::TopicMoved) => {
+            Err(HandleError::RetryOnLeader(ProposeError::OutcomeUnknown))
+        }
+        CommandReply::Rejected(rejection) => Err(rejection.into()),
+        other => panic!("unexpected reply to a send: {other:?}"),
+    }
+}
+
+/// Assigns each message to a queue and converts it to its form in the log.
+async fn choose_queues(
+    node: &Node,
+    send: &SendMessages,
+    topic: &wire::TopicRecord,
+) -> Result<Vec<NewMessage>, HandleError> {
+    let is_ordered = route::is_ordered(&topic.message_types, topic.compacted);
+    let names: BTreeSet<String> =
+        send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
+    let lite_ids = lite_topics::queue_ids(node, topic.id, &names).await?;
+    let now_ms = clock::not_before(node.state.read().time_ms);
+    let messages = send.messages.iter().enumerate().map(|(index, record)| {
+        let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
+        // Messages are also ordered within a lite topic, and per key in a compacted topic.
+        let order = key.or(record.message_group.as_ref()).or(record.lite_topic.as_ref());
+        let message_group_hash = command::message_group_hash(order.map(String::as_str));
+        let lite_id = record.lite_topic.as_ref().and_then(|name| lite_ids.get(name));
+        // A migrated copy must stay in its queue, because consumer offsets are copied per queue.
+        let is_copy = !topic.compacted && copies::is_copy(record);
+        NewMessage {
+            queue_id: match (lite_id, send.queue_ids.get(index).copied().or(send.queue_id)) {
+                (Some(queue_id), _) => *queue_id,
+                // Honor the client's queue unless the message is ordered. An ordered message goes
+                // to the queue of its message group, as for gRPC producers.
+                (None, Some(queue_id)) if !is_ordered || message_group_hash == 0 || is_copy => {
+                    RemotingQueue::from_queue_id(queue_id).queue_id_within(topic.queue_count)
+                }
+                (None, _) => choose_queue(topic, message_group_hash, record.priority),
+            },
+            tag_hash: raftmq_filter::tag_hash(record.tag.as_deref()),
+            message_group_hash,
+            key_hashes: command::key_hashes(&record.keys),
+            visibility: match key {
+                Some(key) => Visibility::Compacted {
+                    key_hash: command::second_key_hash(key),
+                    is_tombstone: message::deletes_key(record),
+                },
+                None => visibility(node, record, now_ms),
+            },
+            message_id: record.message_id.clone().into(),
+            record: record.bytes().clone(),
+            record_offset: 0,
+        }
+    });
+    Ok(messages.collect())
+}
+
+/// Returns when the message becomes visible to consumers.
+fn visibility(node: &Node, record: &Record, now_ms: u64) -> Visibility {
+    if record.message_type() == MessageType::Transaction {
+        let check_after_ms = match record.check_after_ms {
+            0 => node.config.transaction_timeout.as_millis() as u64,
+            requested_ms => requested_ms,
+        };
+        return Visibility::OnCommit(now_ms + check_after_ms);
+    }
+    match record.deliver_after_ms {
+        0 => record.deliver_at_ms.map_or(Visibility::Immediate, Visibility::Delayed),
+        after_ms => Visibility::Delayed(now_ms.saturating_add(after_ms)),
+    }
+}
+
+/// Chooses the queue for a message. A priority maps to the queue with that id, and higher queues
+/// are consumed first. A message group is hashed to a queue, independently of the client's
+/// language. Other messages are spread round-robin.
+pub(crate) fn choose_queue(
+    topic: &wire::TopicRecord,
+    message_group_hash: u64,
+    priority: Option<u32>,
+) -> u32 {
+    match priority {
+        Some(priority) => priority.min(topic.queue_count - 1),
+        None if message_group_hash != 0 => state::Splits::new(topic).queue(message_group_hash),
+        None => NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count,
+    }
+}
+
+/// Checks that the topic accepts the messages, charges them to its rate limit, and returns the
+/// topic.
+fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord>, RequestError> {
+    let name = send.topic.as_str();
+    let state = node.state.read();
+    let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
+    let mut types = send.messages.iter().map(|message| message.message_type());
+    let checked = send.queue_id.is_none() || topic.is_lite() || topic.record.compacted;
+    if let Some(message_type) = types.find(|message_type| checked && !topic.accepts(*message_type))
+    {
+        return Err(RequestError::MessageType {
+            topic: name.to_owned(),
+            message_type: message_type.as_str_name().to_owned(),
+            taken: type_names(&topic.record.message_types),
+        });
+    }
+    send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
+    let (topic_id, rate_max) = (topic.record.id, topic.record.send_rate_max);
+    if !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len()) {
+        return Err(RequestError::over_limit(Limit::SendRate {
+            topic: name.to_owned(),
+            max: rate_max,
+        }));
+    }
+    Ok(topic.record.clone())
+}
+
+fn type_names(numbers: &[i32]) -> String {
+    let name = |number: &i32| {
+        MessageType::try_from(*number).map_or("another type", |kind| kind.as_str_name())
+    };
+    numbers.iter().map(name).collect::<Vec<_>>().join(", ")
+}
+
+fn record_send_metrics(
+    node: &Node,
+    topic_id: u32,
+    send: &SendMessages,
+    sizes: &[usize],
+    duplicates: u64,
+) {
+    // The messages of one request almost always have the same type.
+    let message_type =
+        send.messages.first().map_or("", |message| message.message_type().as_str_name());
+    let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
+    let (count, bytes) = (sizes.len() as u64 - duplicates, sizes.iter().sum::<usize>() as u64);
+    let counts = [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
+    node.counters.add(counted, &counts);
+    node.counters.add_sizes(counted, "rocketmq_message_size", sizes);
+    if duplicates > 0 {
+        metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
+    }
+}
+
+/// Validates a message that arrives at `now_ms` and may be delayed by at most `delay_max`.
+///
+/// # Errors
+/// Returns the first violation found.
+fn check_message(
+    message: &wire::Message,
+    now_ms: u64,
+    delay_max: Duration,
+) -> Result<(), InvalidMessage> {
+    if message.body.len() > BODY_BYTES_MAX {
+        return Err(InvalidMessage::LargeBody(message.body.len()));
+    }
+    check_size(message)?;
+    if validate_label(&message.message_id).is_err() {
+        return Err(InvalidMessage::NoId);
+    }
+    if message.message_id.len() > MESSAGE_ID_BYTES_MAX {
+        return Err(InvalidMessage::LongId(message.message_id.len()));
+    }
+    let (seconds, seconds_max) = (message.check_after_ms.div_ceil(1000), CHECK_AFTER_MAX.as_secs());
+    if seconds > seconds_max {
+        return Err(InvalidMessage::RecoveryDuration { seconds, seconds_max });
+    }
+    if message.born_ms.is_some_and(|born_ms| born_ms > TIME_MS_MAX) {
+        return Err(InvalidMessage::CreationTime);
+    }
+    let latest_ms = now_ms.saturating_add(delay_max.as_millis() as u64).min(TIME_MS_MAX);
+    if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms) {
+        return Err(InvalidMessage::DeliveryTime(delay_max.as_secs()));
+    }
+    message
+        .message_group
+        .as_deref()
+        .map_or(Ok(()), validate_label)
+        .map_err(InvalidMessage::MessageGroup)?;
+    message
+        .lite_topic
+        .as_deref()
+        .map_or(Ok(()), validate_label)
+        .map_err(InvalidMessage::LiteTopic)?;
+    check_one_kind(message)
+}
+
+/// Validates the tag, keys and properties against the rules of the gRPC API. These rules do not
+/// apply to remoting clients.
+///
+/// # Errors
+/// Returns the first violation found.
+fn check_grpc_fields(message: &wire::Message) -> Result<(), InvalidMessage> {
+    let mut texts = message.properties.iter().flat_map(|(key, value)| [key, value]);
+    if texts.any(|text| has_control_chars(text)) {
+        return Err(InvalidMessage::Property);
+    }
+    // An empty tag means no tag.
+    if let Some(tag) = message.tag.as_deref().filter(|tag| !tag.is_empty()) {
+        check_tag(tag).map_err(InvalidMessage::Tag)?;
+    }
+    // An empty key is accepted, although no query can find it.
+    if message.keys.iter().any(|key| !key.is_empty() && validate_label(key).is_err()) {
+        return Err(InvalidMessage::Key);
+    }
+    Ok(())
+}
+
+/// Validates the rules that depend on the topic.
+///
+/// # Errors
+/// Returns `InvalidMessage::KeyCount` if a message for a compacted topic does not have exactly one key, or
+/// `InvalidMessage::NoBody` if a message for any other topic has an empty body.
+fn check_for_topic(
+    topic: &wire::TopicRecord,
+    message: &wire::Message,
+) -> Result<(), InvalidMessage> {
+    let key_count = message.keys.iter().filter(|key| !key.is_empty()).count();
+    match topic.compacted {
+        true if key_count != 1 => {
+            Err(InvalidMessage::KeyCount { topic: topic.name.clone(), count: key_count })
+        }
+        false if message.body.is_empty() => Err(InvalidMessage::NoBody),
+        _ => Ok(()),
+    }
+}
+
+fn check_tag(tag: &str) -> Result<(), InvalidLabel> {
+    // Tag filters use `|` in their separator.
+    if tag.contains('|') { Err(InvalidLabel::Bar) } else { validate_label(tag) }
+}
+
+fn check_size(message: &wire::Message) -> Result<(), InvalidMessage> {
+    let keys = message.keys.join(" ");
+    // In the remoting encoding, a separator byte follows each name and each value.
+    let bytes: usize =
+        message::properties(message, &keys).map(|(name, value)| name.len() + value.len() + 2).sum();
+    if bytes > PROPERTY_BYTES_MAX { Err(InvalidMessage::LargeProperties(bytes)) } else { Ok(()) }
+}
+
+/// Checks that the message has at most one of: transaction, delivery time, message group, lite
+/// topic and priority.
+fn check_one_kind(message: &wire::Message) -> Result<(), InvalidMessage> {
+    let kinds = [
+        (message.message_type() == MessageType::Transaction, "a transaction"),
+        (message.deliver_at_ms.is_some(), "a delivery time"),
+        (message.message_group.is_some(), "a message group"),
+        (message.lite_topic.is_some(), "a lite topic"),
+        (message.priority.is_some(), "a priority"),
+    ];
+    let mut kinds = kinds.iter().filter(|(has, _)| *has).map(|(_, kind)| (*kind).to_owned());
+    match (kinds.next(), kinds.next()) {
+        (Some(one), Some(other)) => Err(InvalidMessage::Conflict(one, other)),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    const NOW_MS: u64 = 1_000_000;
+    const DAY: Duration = Duration::from_secs(86_400);
+
+    fn violation(change: impl FnOnce(&mut wire::Message)) -> Option<InvalidMessage> {
+        let mut message = wire::Message {
+            topic: "orders".into(),
+            message_id: "01".into(),
+            body: b"hello".as_slice().into(),
+            ..Default::default()
+        };
+        change(&mut message);
+        check_grpc_fields(&message).and_then(|()| check_message(&message, NOW_MS, DAY)).err()
+    }
+
+    #[test]
+    fn each_invalid_field_yields_its_specific_error() {
+        assert_eq!(violation(|_| ()), None);
+        let body = vec![0; BODY_BYTES_MAX + 1];
+        assert_eq!(
+            violation(|message| message.body = body.into()),
+            Some(InvalidMessage::LargeBody(BODY_BYTES_MAX + 1))
+        );
+        let id = "a".repeat(MESSAGE_ID_BYTES_MAX + 1);
+        assert_eq!(
+            violation(|message| message.message_id = id),
+            Some(InvalidMessage::LongId(MESSAGE_ID_BYTES_MAX + 1))
+        );
+        assert_eq!(
+            violation(|message| message.message_id = " ".into()),
+            Some(InvalidMessage::NoId)
+        );
+        // Remoting consumers would parse the text after the separator as another property.
+        assert_eq!(
+            violation(|message| message.message_id = "a\u{2}TAGS\u{1}b".into()),
+            Some(InvalidMessage::NoId)
+        );
+        assert_eq!(
+            violation(|message| message.tag = Some("a|b".into())),
+            Some(InvalidMessage::Tag(InvalidLabel::Bar))
+        );
+        assert_eq!(
+            violation(|message| message.tag = Some("  ".into())),
+            Some(InvalidMessage::Tag(InvalidLabel::Blank))
+        );
+        assert_eq!(violation(|message| message.tag = Some("".into())), None);
+        assert_eq!(violation(|message| message.keys = vec![" ".into()]), Some(InvalidMessage::Key));
+        assert_eq!(violation(|message| message.keys = vec!["".into()]), None);
+        let blank = Some(InvalidMessage::MessageGroup(InvalidLabel::Blank));
+        assert_eq!(violation(|message| message.message_group = Some(" ".into())), blank);
+        let far_ms = NOW_MS + DAY.as_millis() as u64 + 1;
+        let far = Some(InvalidMessage::DeliveryTime(DAY.as_secs()));
+        assert_eq!(violation(|message| message.deliver_at_ms = Some(far_ms)), far);
+        assert_eq!(violation(|message| message.deliver_at_ms = Some(far_ms - 1)), None);
+        assert_eq!(violation(|message| message.born_ms = Some(TIME_MS_MAX)), None);
+        assert_eq!(
+            violation(|message| message.born_ms = Some(TIME_MS_MAX + 1)),
+            Some(InvalidMessage::CreationTime)
+        );
+        let long = violation(|message| message.check_after_ms = 3_600_001);
+        assert_eq!(
+            long,
+            Some(InvalidMessage::RecoveryDuration { seconds: 3601, seconds_max: 3600 })
+        );
+    }
+
+    #[test]
+    fn compacted_topics_require_a_key_and_other_topics_a_body() {
+        let violation = |compacted, body: &'static [u8], keys: &[&str]| {
+            let topic = wire::TopicRecord { name: "t".into(), compacted, ..Default::default() };
+            let keys = keys.iter().map(|key| (*key).to_owned()).collect();
+            let message = wire::Message { body: body.into(), keys, ..Default::default() };
+            check_for_topic(&topic, &message).err()
+        };
+        assert_eq!((violation(false, b"a", &[]), violation(true, b"", &["k", ""])), (None, None));
+        assert_eq!(violation(false, b"", &["k"]), Some(InvalidMessage::NoBody));
+        for keys in [&[][..], &["k", "l"]] {
+            let count = keys.len();
+            let expected = InvalidMessage::KeyCount { topic: "t".into(), count };
+            assert_eq!(violation(true, b"a", keys), Some(expected));
+        }
+    }
+
+    #[test]
+    fn conflicting_message_types_are_rejected() {
+        let both = violation(|message| {
+            message.deliver_at_ms = Some(NOW_MS + 1);
+            message.message_group = Some("g".into());
+        });
+        let conflict =
+            |one: &str, other: &str| Some(InvalidMessage::Conflict(one.into(), other.into()));
+        assert_eq!(both, conflict("a delivery time", "a message group"));
+        let both = violation(|message| {
+            message.set_message_type(MessageType::Transaction);
+            message.priority = Some(1);
+        });
+        assert_eq!(both, conflict("a transaction", "a priority"));
+    }
+
+    /// Sends `body` with a fixed message id, like an application that reuses one message object.
+    /// Returns the offset.
+    async fn send_object(node: &Node, topic: &str, body: &'static str) -> u64 {
+        let message = wire::Message {
+            topic: topic.to_owned(),
+            message_id: "one".to_owned(),
+            body: body.into(),
+            ..Default::default()
+        };
+        let (topic, messages) = (topic.to_owned(), vec![Record::new(message)]);
+        let send = SendMessages::new(topic, messages, Some(0));
+        send.handle(node, &RequestContext::for_test(node)).await.unwrap()[0].offset
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn message_with_a_reused_id_is_stored_and_rate_limited_once() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        for (name, send_rate_max) in [("limited", 2), ("t", 0)] {
+            let (name, queue_count) = (name.to_owned(), 1);
+            let topic =
+                wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
+            node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        }
+        for (offset, body) in [(0, "a"), (1, "b")] {
+            assert_eq!(send_object(&node, "limited", body).await, offset);
+        }
+
+        assert_eq!(send_object(&node, "t", "a").await, 0);
+        let messages = vec![wire::QueueOffset { queue_id: 0, offset: 0 }];
+        let discard = Command::Discard(wire::Discard { topic_id: 2, messages });
+        node.proposer.propose(&discard).await.unwrap();
+        // The original is gone, so the broker cannot compare the contents and stores the message.
+        assert_eq!(send_object(&node, "t", "b").await, 1);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn copy_stays_in_its_queue_regardless_of_its_message_group() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic {
+            name: "t".to_owned(),
+            queue_count: 2,
+            message_types: vec![MessageType::Fifo.into()],
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        for queue_id in [0_u32, 1] {
+            let mut message = wire::Message {
+                topic: "t".to_owned(),
+                message_id: queue_id.to_string(),
+                message_group: Some("g".to_owned()),
+                body: "x".into(),
+                ..Default::default()
+            };
+            message.properties.insert(names::COPY_OF.to_owned(), "b:0:0".to_owned());
+            let messages = vec![Record::new(message)];
+            let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
+            let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
+            assert_eq!(stored[0].queue_id, queue_id);
+        }
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn properties_have_limits() {
+        let put = |value: &str| {
+            let value = value.to_owned();
+            violation(move |message| drop(message.properties.insert("k".into(), value)))
+        };
+        assert_eq!(put("v"), None);
+        assert_eq!(put("\u{7}"), Some(InvalidMessage::Property));
+        // Each space stands for a separator byte.
+        let max_length = PROPERTY_BYTES_MAX - "UNIQ_KEY 01 k  ".len();
+        assert_eq!(put(&"v".repeat(max_length)), None);
+        let large = Some(InvalidMessage::LargeProperties(PROPERTY_BYTES_MAX + 1));
+        assert_eq!(put(&"v".repeat(max_length + 1)), large);
+    }
+}

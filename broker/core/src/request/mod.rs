@@ -1,0 +1,198 @@
+//! Protocol-independent client requests.
+//!
+//! [`BrokerRequest`] describes a request that the leader executes, [`RequestContext`] carries the client's identity
+//! and deadline, and [`RequestError`] is the error returned to the client. Each request type is defined
+//! next to its handler, in `produce` or `consume`.
+//!
+//! The `service` module authorizes requests and routes them to the leader.
+
+pub mod compression;
+pub mod handle;
+
+use std::fmt;
+use std::net::IpAddr;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use crate::admission::memory::ResponsePermit;
+pub(crate) use crate::error::HandleError;
+pub(crate) use crate::error::InvalidLabel;
+pub use crate::error::InvalidMessage;
+pub use crate::error::Limit;
+pub use crate::error::RequestError;
+pub use crate::error::has_control_chars;
+pub(crate) use crate::error::validate_label;
+use crate::node::Node;
+
+/// A client request that only the leader can execute.
+///
+/// A request is retried when its outcome is unknown, so it may execute more than once. Every
+/// implementation must deduplicate or tolerate retries.
+pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
+    /// The name that identifies the request type when it is forwarded between nodes.
+    const NAME: &'static str;
+    /// Whether a missing topic or consumer group is created automatically, if the configuration
+    /// allows it.
+    const AUTO_CREATE: bool = false;
+
+    /// The response to a successful request.
+    type Response: Serialize + DeserializeOwned + Send;
+
+    /// Returns the topic and consumer group that the request accesses.
+    fn resources(&self) -> Resources<'_>;
+
+    /// Returns the topic that the request writes messages to, if any. If the topic has moved, the
+    /// request is forwarded to its new broker group.
+    fn target_topic(&self) -> Option<&str> {
+        None
+    }
+
+    /// Performs all validation that needs no state. Runs once, on the node that received the
+    /// request.
+    ///
+    /// # Errors
+    /// Returns the first validation error.
+    fn validate(&self, _node: &Node) -> Result<(), RequestError> {
+        Ok(())
+    }
+
+    /// Returns the memory that the decoded request uses in addition to its encoded size, if that
+    /// can be significant.
+    fn decoded_bytes(&self) -> usize {
+        0
+    }
+
+    /// Returns whether the request may be multiplexed on the shared stream to the leader. This
+    /// suits high-volume requests whose response is small when the request is small.
+    fn is_multiplexed(&self) -> bool {
+        false
+    }
+
+    /// Returns the empty response if the request is a long poll, and `None` otherwise. Long polls
+    /// have a separate concurrency limit.
+    fn empty_response(&self) -> Option<Self::Response> {
+        None
+    }
+
+    /// Returns the receipt handles of the deliveries to confirm once the response has been sent.
+    /// See [`crate::consume::confirm`].
+    fn receipt_handles(&self, _response: &Self::Response) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Executes the request on the leader.
+    ///
+    /// # Errors
+    /// After [`HandleError::Rejected`] the request has had no effect, unless the implementation
+    /// documents otherwise. After [`HandleError::RetryOnLeader`] it may have taken effect.
+    fn handle(
+        &self,
+        node: &Node,
+        context: &RequestContext,
+    ) -> impl Future<Output = Result<Self::Response, HandleError>> + Send;
+}
+
+/// The topic and consumer group that a request accesses, if any.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Resources<'a> {
+    pub topic: Option<&'a str>,
+    pub group: Option<&'a str>,
+}
+
+impl<'a> Resources<'a> {
+    pub fn topic(topic: &'a str) -> Self {
+        Self { topic: Some(topic), group: None }
+    }
+
+    pub fn group(group: &'a str) -> Self {
+        Self { topic: None, group: Some(group) }
+    }
+
+    pub fn topic_and_group(topic: &'a str, group: &'a str) -> Self {
+        Self { topic: Some(topic), group: Some(group) }
+    }
+}
+
+/// The protocol-level name of a request: a gRPC method, or a remoting request code with the gRPC
+/// method whose permission it requires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestName {
+    Method(&'static str),
+    Code(i32, &'static str),
+}
+
+impl fmt::Display for RequestName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Method(name) => f.write_str(name),
+            Self::Code(code, _) => write!(f, "request {code}"),
+        }
+    }
+}
+
+/// The identity and request name that authorization is based on. See `service::access`.
+#[derive(Clone, Debug)]
+pub struct AuthContext {
+    /// The user that signed the request. `None` if access control is disabled or the request is
+    /// internal.
+    pub user: Option<Arc<str>>,
+    /// The user's record at authentication time, including the signing key. `None` if this node did
+    /// not verify the signature.
+    pub signed_by: Option<Arc<wire::UserRecord>>,
+    pub from: IpAddr,
+    /// The request name, which determines the required permission.
+    pub request: RequestName,
+}
+
+/// The default is the anonymous identity of a node's internal requests.
+impl Default for AuthContext {
+    fn default() -> Self {
+        let from = Ipv4Addr::UNSPECIFIED.into();
+        Self { user: None, signed_by: None, from, request: RequestName::Method("") }
+    }
+}
+
+/// The context of a request: client identity, deadline and response memory permit.
+#[derive(Clone, Debug)]
+pub struct RequestContext {
+    /// The ID that the client chose.
+    pub client_id: String,
+    /// A recognized language name or `unknown`, because the value is used as a metric label.
+    pub language: String,
+    /// The default namespace for the topic and group names of a gRPC client.
+    pub namespace: String,
+    /// The client's address as `host:port`.
+    pub address: String,
+    /// The time after which the client no longer waits for a response.
+    pub deadline: Instant,
+    /// The permit that accounts for the memory of the response.
+    pub response_permit: Arc<ResponsePermit>,
+    pub access: AuthContext,
+}
+
+impl RequestContext {
+    /// Returns the time remaining until the deadline.
+    pub fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Returns the context of a test client of `node`.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn for_test(node: &Node) -> Self {
+        Self {
+            client_id: "c".to_owned(),
+            language: "JAVA".to_owned(),
+            namespace: String::new(),
+            address: String::new(),
+            deadline: Instant::now() + Duration::from_secs(10),
+            response_permit: node.memory.response_permit("c", ""),
+            access: AuthContext::default(),
+        }
+    }
+}

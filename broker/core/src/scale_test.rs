@@ -1,0 +1,92 @@
+//! Checks that no reader or writer holds the state lock for long, however large the state is. See
+//! `state::shared`.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
+use tokio_util::sync::CancellationToken;
+use tonic::Request;
+
+use crate::consume::lite_topics;
+use crate::gauges;
+use crate::gauges::TimerCache;
+use crate::log::clock;
+use crate::node::Node;
+use crate::node::test_util::single_node_fixture;
+use crate::service::admin_api::AdminOrigin;
+use crate::service::admin_api::AdminService;
+use crate::tasks::redelivery;
+use crate::tasks::redelivery::tests::deliver;
+use raftmq_state::CommandReply;
+use raftmq_state::LONG_READS;
+use raftmq_state::command::Command;
+
+/// The number of lite subscriptions of one client, and of messages in flight to another client.
+const ITEM_COUNT: u32 = 100_000;
+/// The number of subscriptions or deliveries added per command.
+const BATCH_SIZE: u32 = 1000;
+
+async fn propose(node: &Node, command: Command) {
+    let reply = node.proposer.propose(&command).await.unwrap();
+    assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+}
+
+async fn create_topic(node: &Node, name: &str, message_type: MessageType) {
+    let (name, message_types) = (name.to_owned(), vec![message_type.into()]);
+    let topic = wire::CreateTopic { name, message_types, ..Default::default() };
+    propose(node, Command::CreateTopic(topic)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a benchmark: make bench SUITE=limits PARTS=complexity"]
+async fn state_lock_is_never_held_for_long() {
+    let (node, raft, _directory) = single_node_fixture().await;
+    node.wait_for_leadership().await;
+    create_topic(&node, "t", MessageType::Normal).await;
+    create_topic(&node, "lite", MessageType::Lite).await;
+    let (name, lite_subscriptions_max) = ("g".to_owned(), ITEM_COUNT);
+    // With a single attempt, a slow machine would dead-letter messages before the assertions run.
+    let max_attempts = 16;
+    let create_group =
+        wire::CreateGroup { name, max_attempts, lite_subscriptions_max, ..Default::default() };
+    propose(&node, Command::CreateGroup(create_group)).await;
+    for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
+        let subscribe = wire::SubscribeLite {
+            group_id: 1,
+            topic_id: 2,
+            client_id: "c".to_owned(),
+            added: (begin..begin + BATCH_SIZE).map(|number| number.to_string()).collect(),
+            ..Default::default()
+        };
+        propose(&node, Command::SubscribeLite(subscribe)).await;
+    }
+    // The deliveries are not renewed because their client is gone, but they have not expired yet.
+    let visible_at_ms = clock::now_ms() + 9_000;
+    for begin in (0..ITEM_COUNT).step_by(BATCH_SIZE as usize) {
+        deliver(&node, u64::from(begin)..u64::from(begin + BATCH_SIZE), "gone", visible_at_ms)
+            .await;
+    }
+
+    let stop = CancellationToken::new();
+    let redelivery_task = tokio::spawn(redelivery::run(node.clone(), stop.clone()));
+    gauges::collect(&node, &mut TimerCache::default());
+    lite_topics::sweep(&node, Duration::ZERO).await;
+    let describe = wire::DescribeGroupRequest { name: "g".to_owned(), ..Default::default() };
+    let described = AdminService::new(node.clone(), AdminOrigin::ThisNode)
+        .describe_group(Request::new(describe))
+        .await;
+    let progress = described.unwrap().into_inner().progress;
+    let counts = progress.iter().map(|topic| (topic.lite_topic_count, topic.inflight_count));
+    assert_eq!(Vec::from_iter(counts), [(0, u64::from(ITEM_COUNT)), (u64::from(ITEM_COUNT), 0)]);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    stop.cancel();
+    redelivery_task.await.unwrap();
+    let (topic, group) = ("lite".to_owned(), "g".to_owned());
+    propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
+    propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
+    raft.shutdown().await;
+    assert_eq!(node.state.long_write_count.load(Ordering::Relaxed), 0);
+    assert_eq!(*LONG_READS.lock(), [].into());
+}

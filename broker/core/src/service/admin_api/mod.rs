@@ -1,0 +1,397 @@
+//! The protocol-independent entry point for admin requests: access control, routing and audit
+//! logging.
+//!
+//! Any node accepts every request in [`table`]. Writes go to the leader. Reads also go to the
+//! leader, unless they target a specific node. A request may also target another broker group.
+//! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
+//! requests, admin requests are never retried.
+//!
+//! `service::permissions` defines the required permissions, and `crate::admin` implements the
+//! handlers.
+
+mod table;
+
+use std::error::Error as _;
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::route::BROKER_GROUP_HEADER;
+use raftmq_proto::route::MISSING_HEADER;
+use raftmq_proto::signature::SignedRequest;
+use raftmq_raft_store::Leadership;
+use raftmq_transport::ConnectionInfo as Connection;
+use tonic::Code;
+use tonic::ConnectError;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+
+use crate::node::Node;
+use crate::peers::BrokerGroupChannel;
+use crate::request::AuthContext;
+use crate::request::RequestError;
+use crate::request::RequestName;
+use crate::request::Resources;
+use crate::tasks::metadata_sync;
+use raftmq_state::metadata::Kind;
+
+/// The maximum size of a forwarded response.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The maximum wait for a leader before a request is rejected.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub type AdminResult<T> = Result<Response<T>, Status>;
+/// An admin client for another node.
+type PeerAdminClient = AdminClient<BrokerGroupChannel>;
+type Handler<R, A> = fn(&Node, R) -> BoxFuture<'_, Result<A, Status>>;
+
+/// Handles admin requests. It has one method for each row of the request table.
+#[derive(Clone)]
+pub struct AdminService {
+    node: Node,
+    origin: AdminOrigin,
+}
+
+/// The origin of admin requests, which determines how they are authenticated.
+#[derive(Clone)]
+pub enum AdminOrigin {
+    /// The admin port, where each request carries a signature.
+    AdminPort,
+    /// A client that another protocol has already authenticated.
+    Client(AuthContext),
+    /// A peer that has already authorized the request. The request is not forwarded again within
+    /// this broker group.
+    PeerPort,
+    /// An internal request of this node, which needs no permission.
+    ThisNode,
+}
+
+/// The node that executes an admin request.
+#[derive(Clone, Copy)]
+enum Target {
+    Leader,
+    /// The leader, after it has confirmed that it sees all previously acknowledged writes.
+    ConfirmedLeader,
+    /// `Here` if the flag from the request is set, and `ConfirmedLeader` otherwise.
+    HereIf(bool),
+    /// The node with the given ID.
+    Member(u64),
+    /// This node, or the leader of the target broker group if that is another group.
+    AnyMember,
+    /// This node, which must belong to the target broker group.
+    Here,
+    /// This node, regardless of the target broker group.
+    Anywhere,
+}
+
+/// A row of the request table: the description of an admin method with request `R` and response
+/// `A`.
+struct MethodSpec<R, A> {
+    name: &'static str,
+    resources: fn(&R) -> Resources<'_>,
+    /// Returns a second topic that requires the same permission, or an empty string.
+    second_topic: fn(&R) -> &str,
+    target: Target,
+    /// Forwards the request to another node.
+    forward: fn(PeerAdminClient, Request<R>) -> BoxFuture<'static, AdminResult<A>>,
+    handler: Handler<R, A>,
+    /// The kind and name of the resource to sync to other broker groups after the request succeeds.
+    syncs: Option<(Kind, String)>,
+}
+
+impl<R, A> MethodSpec<R, A> {
+    /// Creates a row that runs locally, names no resources and syncs nothing.
+    fn new(name: &'static str, handler: Handler<R, A>) -> Self {
+        Self {
+            name,
+            resources: |_| Resources::default(),
+            second_topic: |_| "",
+            target: Target::Anywhere,
+            forward: |_, _| unreachable!("a request that runs locally is never forwarded"),
+            handler,
+            syncs: None,
+        }
+    }
+}
+
+impl AdminService {
+    pub fn new(node: Node, origin: AdminOrigin) -> Self {
+        Self { node, origin }
+    }
+
+    /// Authorizes a request, executes it on the responsible node, and writes changes to the audit
+    /// log.
+    fn call<R, A>(
+        &self,
+        spec: MethodSpec<R, A>,
+        mut request: Request<R>,
+    ) -> BoxFuture<'_, AdminResult<A>>
+    where
+        R: fmt::Debug + Send + Sync + 'static,
+        A: Send + 'static,
+    {
+        Box::pin(async move {
+            let access = self.admit(&spec, &request).await?;
+            let Some(access) = access.filter(|access| access.request.is_change()) else {
+                return self.execute(spec, request).await;
+            };
+            let (service, description) = (self.clone(), format!("{:?}", request.get_ref()));
+            // A change must complete and be audited even if the client disconnects: a half-moved
+            // topic accepts no messages, and no change may bypass the audit log. Remove the
+            // timeout, which would make the leader abort midway.
+            request.metadata_mut().remove("grpc-timeout");
+            let task = raftmq_env::task::spawn(async move {
+                let result = service.execute(spec, request).await;
+                audit_change(&access, &description, result.as_ref().err().map(Status::message));
+                result
+            });
+            task.await.map_err(|error| Status::internal(error.to_string()))?
+        })
+    }
+
+    /// Authenticates and authorizes a request. Returns the caller's identity, or `None` if the
+    /// request comes from a node.
+    async fn admit<R, A>(
+        &self,
+        spec: &MethodSpec<R, A>,
+        request: &Request<R>,
+    ) -> Result<Option<AuthContext>, Status> {
+        let name = RequestName::Method(spec.name);
+        let access = match &self.origin {
+            AdminOrigin::PeerPort | AdminOrigin::ThisNode => return Ok(None),
+            AdminOrigin::Client(client) => AuthContext { request: name, ..client.clone() },
+            AdminOrigin::AdminPort => {
+                let connection = request.extensions().get::<Connection>();
+                let from = connection.map_or(AuthContext::default().from, |peer| peer.address.ip());
+                if spec.name == "create_user" && self.allows_bootstrap_user(from).await {
+                    return Ok(Some(AuthContext { from, request: name, ..AuthContext::default() }));
+                }
+                let signed = || SignedRequest::from_headers(request.metadata().as_ref());
+                self.node.authenticate(name, from, signed).map_err(|error| auth_status(&error))?
+            }
+        };
+        self.node
+            .authorize(&access, (spec.resources)(request.get_ref()))
+            .map_err(|error| auth_status(&error))?;
+        let second_topic = (spec.second_topic)(request.get_ref());
+        if !second_topic.is_empty() {
+            self.node
+                .authorize(&access, Resources::topic(second_topic))
+                .map_err(|error| auth_status(&error))?;
+        }
+        Ok(Some(access))
+    }
+
+    /// Returns whether a user may be created without authentication, which requires a loopback
+    /// connection and that no super user exists yet.
+    async fn allows_bootstrap_user(&self, from: IpAddr) -> bool {
+        if !from.to_canonical().is_loopback() || self.node.acl.borrow().has_super_user() {
+            return false;
+        }
+        // Check with the leader, because this node's state may be stale.
+        let internal = Self::new(self.node.clone(), AdminOrigin::ThisNode);
+        let listed = internal.list_users(Request::new(wire::ListUsersRequest::default())).await;
+        let is_super = |user: &wire::User| user.is_super && !user.disabled;
+        listed.is_ok_and(|listed| !listed.get_ref().users.iter().any(is_super))
+    }
+
+    /// Executes a request locally or forwards it to the responsible node.
+    async fn execute<R, A>(&self, spec: MethodSpec<R, A>, request: Request<R>) -> AdminResult<A> {
+        let (node, local_group) = (&self.node, &self.node.config.broker_group);
+        let target_group = raftmq_proto::header(request.metadata(), BROKER_GROUP_HEADER).to_owned();
+        let is_remote_group = !target_group.is_empty() && target_group != *local_group;
+        let peer = match spec.target {
+            Target::Anywhere => None,
+            // `Unavailable` makes the CLI try its next address, which may be in the target group.
+            Target::Here | Target::HereIf(true) | Target::Member(_) if is_remote_group => {
+                let text = format!(
+                    "this node is in broker group {local_group}; connect to a node of {target_group} (--admin)"
+                );
+                return Err(Status::unavailable(text));
+            }
+            _ if is_remote_group => {
+                let leader = self.broker_group_leader(&target_group).await?;
+                let result = map_transport_error(spec.name, (spec.forward)(leader, request).await);
+                return result.map_err(|error| with_broker_group(&target_group, error));
+            }
+            Target::Here | Target::HereIf(true) | Target::AnyMember => None,
+            Target::Member(node_id) => self.remote_member(node_id)?,
+            Target::Leader | Target::ConfirmedLeader | Target::HereIf(false) => {
+                self.remote_leader().await?
+            }
+        };
+        if let Some(peer) = peer {
+            return map_transport_error(spec.name, (spec.forward)(peer, request).await);
+        }
+        if matches!(spec.target, Target::HereIf(true)) && node.raft.is_quarantined() {
+            return Err(Status::unavailable("this node is rebuilding its state; use another node"));
+        }
+        if matches!(spec.target, Target::ConfirmedLeader | Target::HereIf(false)) {
+            node.raft.confirm_leadership().await.map_err(Status::unavailable)?;
+        }
+        let mut response = Response::new((spec.handler)(node, request.into_inner()).await?);
+        if let Some((kind, name)) = spec.syncs {
+            let missing = metadata_sync::broadcast(node, kind, &name).await.join(",");
+            if let (false, Ok(missing)) = (missing.is_empty(), missing.parse()) {
+                response.metadata_mut().insert(MISSING_HEADER, missing);
+            }
+        }
+        Ok(response)
+    }
+
+    /// Returns an admin client for the leader of another broker group.
+    async fn broker_group_leader(&self, name: &str) -> Result<PeerAdminClient, Status> {
+        let others = self.node.other_broker_groups(Default::default()).await;
+        let others = others.map_err(Status::failed_precondition)?;
+        let broker_group = others.iter().find(|group| group.name == name);
+        let leader = broker_group
+            .and_then(|group| self.node.peers.leader_channel(group))
+            .ok_or_else(|| {
+                Status::unavailable(format!(
+                    "no name server lists a leader for broker group {name}"
+                ))
+            })?;
+        Ok(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX))
+    }
+
+    /// Waits for a leader and returns a client for it, or `None` if this node is the leader.
+    async fn remote_leader(&self) -> Result<Option<PeerAdminClient>, Status> {
+        let mut leadership = self.node.leadership.clone();
+        let current = leadership.wait_for(|current| *current != Leadership::None);
+        let address = match tokio::time::timeout(LEADER_TIMEOUT, current).await {
+            Ok(Ok(current)) => match &*current {
+                Leadership::Remote { peer_address, .. } => peer_address.clone(),
+                Leadership::Local { .. } | Leadership::None => return Ok(None),
+            },
+            Ok(Err(_)) | Err(_) => {
+                let text = "the broker group has no leader; a quorum of its nodes must be running";
+                return Err(Status::unavailable(text));
+            }
+        };
+        if matches!(self.origin, AdminOrigin::PeerPort) {
+            return Err(Status::unavailable("the leader has just changed; retry"));
+        }
+        let leader = self.node.peers.peer_channel(&address).ok_or_else(|| {
+            Status::unavailable(format!("the leader's address {address:?} is invalid"))
+        })?;
+        Ok(Some(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX)))
+    }
+
+    /// Returns a client for the member with the given ID, or `None` if that is this node.
+    fn remote_member(&self, node_id: u64) -> Result<Option<PeerAdminClient>, Status> {
+        if node_id == self.node.config.node_id {
+            return Ok(None);
+        }
+        let member = self.node.raft.members().into_iter().find(|member| member.node_id == node_id);
+        let member = member.filter(|_| !matches!(self.origin, AdminOrigin::PeerPort));
+        let channel = member.and_then(|member| self.node.peers.peer_channel(&member.peer_address));
+        let unknown =
+            || Status::not_found(format!("node {node_id} is not a member of the broker group"));
+        Ok(Some(AdminClient::new(channel.ok_or_else(unknown)?)))
+    }
+}
+
+/// Prefixes an `Unavailable` error with the name of the remote broker group, so that it is not
+/// mistaken for an error of the local group.
+fn with_broker_group(name: &str, error: Status) -> Status {
+    match error.code() {
+        Code::Unavailable => {
+            Status::unavailable(format!("broker group {name}: {}", error.message()))
+        }
+        _ => error,
+    }
+}
+
+/// Maps the transport errors of a forwarded request. If the connection broke or the peer hung, the
+/// outcome of a change is unknown.
+fn map_transport_error<T>(method: &'static str, result: AdminResult<T>) -> AdminResult<T> {
+    let status = match result {
+        // Only transport errors have a source; a status from the peer has none.
+        Err(status) if status.source().is_some() => status,
+        other => return other,
+    };
+    let mut causes = std::iter::successors(status.source(), |&error| error.source());
+    if let Some(error) = causes.find(|error| error.is::<ConnectError>()) {
+        let text = format!("the target node is unreachable: {error}");
+        return Err(Status::unavailable(text));
+    }
+    if RequestName::Method(method).is_change() {
+        let text = "the target node stopped responding; check whether the change was applied \
+                    before retrying";
+        return Err(Status::unknown(text));
+    }
+    Err(Status::unavailable("the target node stopped responding; retry"))
+}
+
+/// Converts an authentication or authorization error into a gRPC status.
+pub fn auth_status(error: &RequestError) -> Status {
+    let text = error.to_string();
+    match error {
+        RequestError::NotAllowed { .. } | RequestError::NotSuper(_) => {
+            Status::permission_denied(text)
+        }
+        _ => Status::unauthenticated(text),
+    }
+}
+
+/// Writes an admin change to the audit log. `asked` describes the request, and `reason` is the
+/// error if it failed. Failures are logged too, because the change may still have been applied.
+pub fn audit_change(access: &AuthContext, asked: &str, reason: Option<&str>) {
+    let AuthContext { user, from, request, .. } = access;
+    let user = user.as_deref().unwrap_or("nobody");
+    match reason {
+        None => tracing::info!(target: "audit", user, %from, %request, asked, "done"),
+        Some(reason) => {
+            tracing::info!(target: "audit", user, %from, %request, asked, reason, "failed");
+        }
+    }
+}
+
+#[cfg(all(test, not(feature = "simulation")))]
+mod tests {
+    use futures::FutureExt;
+    use raftmq_proto::raftmq::admin_server::AdminServer;
+    use raftmq_transport::Listener;
+    use tokio::sync::watch;
+    use tonic::transport::Server;
+
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    #[test]
+    fn broken_connection_makes_the_outcome_of_a_change_unknown() {
+        let map = |method, status| map_transport_error::<()>(method, Err(status)).unwrap_err();
+        let broken = || Status::from_error(std::io::Error::other("connection reset").into());
+        assert_eq!(map("create_topic", broken()).code(), Code::Unknown);
+        assert_eq!(map("describe_topic", broken()).code(), Code::Unavailable);
+        let status = map("create_topic", Status::unavailable("no leader"));
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "no leader"));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn change_completes_after_the_admin_client_cancels() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
+        let peer_address = listener.local_addr().unwrap().to_string();
+        let leader = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
+        let server = Server::builder().add_service(leader);
+        tokio::spawn(server.serve_with_incoming(listener.into_incoming()));
+        let remote = Leadership::Remote { term: 1, node_id: 2, peer_address };
+        let (_leaders, leadership) = watch::channel(remote);
+        let follower =
+            AdminService::new(Node { leadership, ..node.clone() }, AdminOrigin::AdminPort);
+        let create = wire::CreateTopicRequest { name: "t".to_owned(), ..Default::default() };
+        let mut create = Request::new(create);
+        // The timeout expires before the leader is elected.
+        create.set_timeout(Duration::from_millis(1));
+        assert!(follower.create_topic(create).now_or_never().is_none());
+        let created = node.wait_for_applied(|state| state.topic("t").map(|topic| topic.record.id));
+        let created = tokio::time::timeout(Duration::from_secs(30), created).await;
+        created.expect("the leader should complete the change");
+        raft.shutdown().await;
+    }
+}

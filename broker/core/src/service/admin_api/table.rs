@@ -1,0 +1,152 @@
+//! The table of all admin requests, with one row per method.
+
+use futures::future::BoxFuture;
+use raftmq_proto::raftmq as wire;
+use tonic::Request;
+
+use super::AdminResult;
+use super::AdminService;
+use super::MethodSpec;
+use super::Target;
+use crate::admin;
+use crate::admin::backups::ResponseStream;
+use crate::request::Resources;
+use raftmq_proto::raftmq::admin_server::Admin;
+use raftmq_state::metadata::Kind;
+
+/// Invokes the macro `$each` with the table of admin requests.
+///
+/// A row lists the method of `admin.proto` with its request and response types, its handler in
+/// `crate::admin`, and the node that executes it ([`Target`]). It may end with these clauses:
+///
+/// - `about`: the request fields that name the topic and consumer group, for access control.
+/// - `also`: a request field that names a second topic.
+/// - `syncs`: the resource to sync to other broker groups afterwards.
+macro_rules! admin_methods {
+    ($each:ident) => {
+        $each! {
+            create_topic(CreateTopicRequest) -> Topic
+                { topics::create, Leader, about topic(name), syncs Topic(name) }
+            update_topic(UpdateTopicRequest) -> Topic
+                { topics::update, Leader, about topic(name), syncs Topic(name) }
+            delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
+                { topics::delete, Leader, about topic(name), syncs Topic(name) }
+            undelete_topic(UndeleteTopicRequest) -> Topic
+                { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), syncs Topic(name) }
+            list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
+            describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
+                { topics::describe, HereIf(this_node), about topic(name) }
+            list_lite_topics(ListLiteTopicsRequest) -> ListLiteTopicsResponse
+                { lite::list, HereIf(this_node), about topic(topic) }
+
+            create_group(CreateGroupRequest) -> ConsumerGroup
+                { groups::create, Leader, about group(name), syncs ConsumerGroup(name) }
+            update_group(UpdateGroupRequest) -> ConsumerGroup
+                { groups::update, Leader, about group(name), syncs ConsumerGroup(name) }
+            delete_group(DeleteGroupRequest) -> DeleteGroupResponse
+                { groups::delete, Leader, about group(name), syncs ConsumerGroup(name) }
+            list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
+            describe_group(DescribeGroupRequest) -> DescribeGroupResponse
+                { groups::describe, HereIf(this_node), about group(name) }
+            reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
+                { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group) }
+
+            list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
+            redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
+                { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group) }
+            purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
+                { dead_letters::purge, ConfirmedLeader, about group(group) }
+            // An empty topic name lists the transactions of all topics, which requires a policy
+            // that covers all topics.
+            list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
+                { transactions::list, ConfirmedLeader, about topic(topic) }
+            peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
+                { messages::peek, HereIf(this_node), about topic(topic) }
+            find_messages(FindMessagesRequest) -> FindMessagesResponse
+                { find::find, HereIf(this_node), about topic(topic) }
+            message_history(MessageHistoryRequest) -> MessageHistoryResponse
+                { history::history, HereIf(this_node), about topic(topic) }
+
+            cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
+            list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
+            change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
+            list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
+            drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
+            transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
+            add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
+            remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader }
+            trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
+            list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
+            accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
+
+            create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
+            update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
+            delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
+            list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
+            update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
+
+            note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }
+            // Server-streaming methods, which run on the node that receives the request.
+            [
+                begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
+                read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
+                read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log }
+            ]
+        }
+    };
+}
+
+/// Generates a service method for each row of the table.
+macro_rules! methods {
+    (
+        $($call:ident($request:ident) -> $response:ident {
+            $file:ident::$function:ident, $at:ident $(($which:ident))?
+            $(, about $about:ident($($field:ident),+))? $(, also ($also:ident))? $(, syncs $kind:ident($name:ident))?
+        })*
+        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
+    ) => {
+        impl AdminService {
+            $(pub fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, AdminResult<wire::$response>> {
+                let spec = MethodSpec::<wire::$request, wire::$response> {
+                    $(resources: |message| Resources::$about($(&message.$field),+),)?
+                    $(second_topic: |message| message.$also.as_str(),)?
+                    target: Target::$at $((request.get_ref().$which))?,
+                    forward: |mut other, request| Box::pin(async move { other.$call(request).await }),
+                    $(syncs: Some((Kind::$kind, request.get_ref().$name.clone())),)?
+                    ..MethodSpec::new(stringify!($call), |node, message| Box::pin(admin::$file::$function(node, message)))
+                };
+                self.call(spec, request)
+            })*
+
+            $(pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
+                let spec = MethodSpec::new(stringify!($read), |node, message| Box::pin(admin::$in_file::$reader(node, message)));
+                self.call(MethodSpec { target: Target::Here, ..spec }, request)
+            })*
+        }
+    };
+}
+
+admin_methods!(methods);
+
+/// Implements the `Admin` trait by delegating each method to the inherent method of the same name.
+macro_rules! grpc_methods {
+    (
+        $($call:ident($request:ident) -> $response:ident $details:tt)*
+        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) $reader:tt)*]
+    ) => {
+        #[tonic::async_trait]
+        impl Admin for AdminService {
+            $(async fn $call(&self, request: Request<wire::$request>) -> AdminResult<wire::$response> {
+                AdminService::$call(self, request).await
+            })*
+
+            $(type $stream = ResponseStream<wire::$part>;
+
+            async fn $read(&self, request: Request<wire::$read_request>) -> AdminResult<Self::$stream> {
+                AdminService::$read(self, request).await
+            })*
+        }
+    };
+}
+
+admin_methods!(grpc_methods);

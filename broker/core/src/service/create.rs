@@ -1,0 +1,223 @@
+//! Automatic creation of topics and consumer groups on first use, if the configuration enables it.
+//!
+//! The leader performs the creation. When two creations race, the later one succeeds because the
+//! resource exists. Clients cannot create resources with reserved names, such as dead-letter
+//! topics, this way.
+//!
+//! Name servers synthesize the routes of topics that do not exist yet (see `namesrv`).
+
+use std::time::Duration;
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::route;
+use serde::Deserialize;
+use serde::Serialize;
+
+use super::Service;
+use crate::admin::groups::ATTEMPTS_DEFAULT;
+use crate::consume;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::tasks::metadata_sync::new_id;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::command::Command;
+use raftmq_state::metadata::AUTO_CREATED_VERSION;
+
+/// The topic count at which automatic creation of topics and consumer groups stops. A client that
+/// generates names must not exhaust the memory of every node or bloat the routes sent to name
+/// servers.
+const AUTO_CREATE_MAX: usize = 100_000;
+/// The maximum wait for this node to apply a creation that the leader has made.
+const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A request whose only effect is the automatic creation of its topic and consumer group.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct AutoCreate {
+    topic: Option<String>,
+    group: Option<String>,
+}
+
+impl BrokerRequest for AutoCreate {
+    const NAME: &'static str = "create";
+    const AUTO_CREATE: bool = true;
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources { topic: self.topic.as_deref(), group: self.group.as_deref() }
+    }
+
+    async fn handle(&self, _: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        Ok(())
+    }
+}
+
+impl Service {
+    /// Ensures that the topic and consumer group exist on this node, creating them if allowed.
+    ///
+    /// # Errors
+    /// Fails if a resource does not exist and cannot be created automatically, or if this node does
+    /// not apply the creation in time.
+    pub async fn ensure_exists(
+        &self,
+        context: &RequestContext,
+        resources: Resources<'_>,
+    ) -> Result<(), RequestError> {
+        self.node.authorize(&context.access, resources)?;
+        super::validate_names(resources)?;
+        let Some(missing) = self.find_missing(resources) else { return Ok(()) };
+        // Always go through the leader, which also has resources that were created a moment ago.
+        self.call(context, &missing).await?;
+        // Wait for the local apply, so that later responses from this node include the resources.
+        let applied = self.node.wait_for_applied(|state| {
+            let topic = missing.topic.as_ref().is_none_or(|name| state.topic(name).is_some());
+            let group = missing.group.as_ref().is_none_or(|name| state.group(name).is_some());
+            (topic && group).then_some(())
+        });
+        tokio::time::timeout(APPLIED_TIMEOUT, applied).await.map_err(|_| {
+            RequestError::Unavailable(
+                "this node has not applied the new topic or group yet".to_owned(),
+            )
+        })
+    }
+
+    /// Returns a creation request for the resources that this node does not have, if any.
+    fn find_missing(&self, resources: Resources<'_>) -> Option<AutoCreate> {
+        let state = self.node.state.read();
+        let topic = resources.topic.filter(|name| state.topic(name).is_none());
+        let group = resources.group.filter(|name| state.group(name).is_none());
+        let missing =
+            AutoCreate { topic: topic.map(str::to_owned), group: group.map(str::to_owned) };
+        (missing.topic.is_some() || missing.group.is_some()).then_some(missing)
+    }
+}
+
+/// Checks that a missing topic may be created automatically.
+fn check_new_topic(node: &Node, name: &str) -> Result<(), RequestError> {
+    match is_system_topic(node, name)
+        || node.config.auto_create_topics && names::validate_new_topic(name).is_ok()
+    {
+        true => Ok(()),
+        false => Err(RequestError::TopicNotFound(name.to_owned())),
+    }
+}
+
+/// Returns whether `name` is a system topic that is created for remoting clients regardless of the
+/// configuration, such as the retry topic of an existing group.
+fn is_system_topic(node: &Node, name: &str) -> bool {
+    let group = names::group_of_topic(name);
+    let cluster = name.strip_suffix(names::REPLY_TOPIC_SUFFIX);
+    names::is_broker_managed_topic(name)
+        && cluster.is_none_or(|cluster| cluster == node.config.cluster)
+        && group.is_none_or(|group| node.state.read().group(group).is_some())
+}
+
+fn check_new_group(node: &Node, name: &str) -> Result<(), RequestError> {
+    names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
+    // In RocketMQ, the group that the admin tools use to read messages always exists.
+    match node.config.auto_create_groups || name == names::TOOLS_GROUP {
+        true => Ok(()),
+        false => Err(RequestError::GroupNotFound(name.to_owned())),
+    }
+}
+
+/// Checks that the limit allows one more topic or group to be created automatically.
+fn check_count(topics: usize, groups: usize) -> Result<(), RequestError> {
+    // Each group may later need a retry topic and a dead-letter topic.
+    if topics + 2 * groups < AUTO_CREATE_MAX {
+        return Ok(());
+    }
+    Err(RequestError::over_limit(Limit::Topics { topics, groups }))
+}
+
+fn check_capacity(node: &Node) -> Result<(), RequestError> {
+    let state = node.state.read();
+    check_count(state.topics.len(), state.groups.len())
+}
+
+/// Creates a topic unless it exists. Must run on the leader.
+///
+/// # Errors
+/// Returns [`HandleError::Rejected`] if the topic is missing and may not be created, or
+/// [`HandleError::RetryOnLeader`] if it may or may not have been created.
+pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleError> {
+    if node.state.read().topic(name).is_some() {
+        return Ok(());
+    }
+    check_new_topic(node, name)?;
+    if is_system_topic(node, name) {
+        return consume::ensure_internal_topic(node, name).await.map(drop);
+    }
+    check_capacity(node)?;
+    let topic = route::auto_created_topic(name);
+    let command = Command::CreateTopic(wire::CreateTopic {
+        name: topic.name,
+        queue_count: topic.queue_count,
+        message_types: topic.message_types,
+        ..Default::default()
+    });
+    create(node, "topic", name, command).await
+}
+
+/// Creates a consumer group unless it exists. Must run on the leader.
+///
+/// # Errors
+/// Fails under the same conditions as [`topic`].
+pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleError> {
+    if node.state.read().group(name).is_some() {
+        return Ok(());
+    }
+    check_new_group(node, name)?;
+    check_capacity(node)?;
+    let command = Command::CreateGroup(wire::CreateGroup {
+        name: name.to_owned(),
+        max_attempts: ATTEMPTS_DEFAULT,
+        ..Default::default()
+    });
+    create(node, "consumer group", name, command).await
+}
+
+async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result<(), HandleError> {
+    let version = wire::MetadataVersion { id: new_id(), ..AUTO_CREATED_VERSION };
+    match node.proposer.propose(&Command::Versioned(Box::new(command), version)).await? {
+        // A concurrent request created it first.
+        CommandReply::Rejected(ApplyError::Exists(_)) => (),
+        CommandReply::Rejected(error) => return Err(error.into()),
+        _ => tracing::info!(kind = kind, name, "auto-created a resource on first use"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture_with;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn groups_with_reserved_topic_prefixes_are_not_auto_created() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.auto_create_groups = true).await;
+        node.wait_for_leadership().await;
+        assert!(ensure_group(&node, "readers").await.is_ok());
+        for name in ["%DLQ%readers", "%RETRY%readers"] {
+            let result = ensure_group(&node, name).await;
+            assert!(
+                matches!(result, Err(HandleError::Rejected(RequestError::GroupName(_)))),
+                "{name}"
+            );
+        }
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn auto_creation_stops_at_the_limit() {
+        assert!(check_count(AUTO_CREATE_MAX - 3, 1).is_ok());
+        assert!(matches!(check_count(AUTO_CREATE_MAX - 2, 1), Err(RequestError::OverLimit(_))));
+    }
+}

@@ -1,0 +1,551 @@
+//! Consumer group membership. The leader tracks it, so that every node returns the same members.
+//!
+//! Each node reports the profiles and disconnects of its clients to the leader. After an election,
+//! all nodes send their client lists to the new leader. Membership queries wait for these lists,
+//! because a client that is missing from a response releases all its queues.
+//!
+//! Nodes also report the deliveries that recently reached their clients, because the previous
+//! leader may have crashed before renewing them.
+//!
+//! `node::clients` stores the clients.
+
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures::StreamExt;
+use raftmq_env::sync::Mutex;
+use raftmq_raft_store::Leadership;
+use serde::Deserialize;
+use serde::Serialize;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::Service;
+use crate::clients::ClientKind;
+use crate::clients::Profile;
+use crate::clients::TopicFilter;
+use crate::consume;
+use crate::node::Node;
+use crate::request::AuthContext;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use crate::request::handle;
+
+/// The time that a stopping node waits for a new leader in order to send its client list. If the
+/// node was the leader, its successor waits for that list.
+const SHUTDOWN_GRACE: Duration = Duration::from_millis(200);
+/// The maximum number of concurrent client registrations sent to a new leader.
+const REGISTRATION_CONCURRENCY: usize = 32;
+/// The maximum age of the deliveries reported to a new leader. Older deliveries were renewed by the
+/// previous leader, even if the election was slow.
+const RECENT_DELIVERY_WINDOW: Duration = Duration::from_secs(5);
+/// The maximum number of deliveries reported to a new leader in one request.
+const DELIVERY_BATCH_MAX: usize = 1024;
+/// The minimum interval between change notifications, which coalesces the joins and departures of
+/// many clients.
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(50);
+/// The timeout for reporting a client update to the leader.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for sending the client list to a new leader, which responds only after it has
+/// applied its backlog.
+const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client update: the client's request context and its profile, or `None` after a disconnect.
+type ClientUpdate = (RequestContext, Option<Profile>);
+
+/// The clients with a registration in flight to the leader, by client ID, each with the next update
+/// to send.
+#[derive(Default)]
+pub(super) struct PendingRegistrations(Mutex<HashMap<String, Option<ClientUpdate>>>);
+
+impl PendingRegistrations {
+    fn next(&self, client_id: &str) -> Option<ClientUpdate> {
+        let mut pending = self.0.lock();
+        let next = pending.get_mut(client_id).and_then(Option::take);
+        if next.is_none() {
+            pending.remove(client_id);
+        }
+        next
+    }
+}
+
+impl Service {
+    /// Registers the requesting client and reports it to the leader in the background.
+    ///
+    /// # Errors
+    /// Fails if the client ID belongs to another user or the client registry is full.
+    pub fn register_client(
+        &self,
+        context: &RequestContext,
+        profile: Profile,
+    ) -> Result<(), RequestError> {
+        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        self.after_registration(context, clients.register(&context.client_id, profile, None)?);
+        Ok(())
+    }
+
+    /// Registers a remoting client from a heartbeat, which lists the groups of one process.
+    ///
+    /// `open_stream` runs after the client is registered and before its groups are notified. A new
+    /// member that missed the notification would wait 20 s for its queues.
+    ///
+    /// # Errors
+    /// See [`Self::introduce`].
+    pub fn heartbeat(
+        &self,
+        context: &RequestContext,
+        profile: Profile,
+        open_stream: impl FnOnce(),
+    ) -> Result<(), RequestError> {
+        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        if self.node.leading_term().is_none() {
+            clients.clear_peer_sources(&context.client_id);
+        }
+        let changed = clients.heartbeat(&context.client_id, profile, None)?;
+        open_stream();
+        self.after_registration(context, changed);
+        Ok(())
+    }
+
+    fn after_registration(&self, context: &RequestContext, changed: BTreeSet<String>) {
+        self.node.clients.mark_changed(changed);
+        // Report the stored profile, which includes the state merged from earlier updates.
+        if let Some(profile) = self.node.clients.profile(&context.client_id) {
+            self.spawn_report(context, Some(profile));
+        }
+    }
+
+    /// Registers the requesting client and waits until the leader has registered it too, unless
+    /// there is no leader.
+    ///
+    /// # Errors
+    /// See [`Self::introduce`].
+    pub async fn register_client_and_wait(
+        &self,
+        context: &RequestContext,
+        profile: Profile,
+    ) -> Result<(), RequestError> {
+        let (clients, profile) = (&self.node.clients, with_owner(context, profile));
+        clients.mark_changed(clients.register(&context.client_id, profile.clone(), None)?);
+        let context =
+            RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context.clone() };
+        self.report_to_leader(&context, Some(profile)).await;
+        Ok(())
+    }
+
+    /// Records that the client has disconnected from this node, and reports that to the leader.
+    pub fn disconnected(&self, context: &RequestContext) {
+        let clients = &self.node.clients;
+        clients.mark_changed(clients.disconnected(&context.client_id, None));
+        self.spawn_report(context, None);
+    }
+
+    /// Reports a client update to the leader in the background, because the client may be connected
+    /// only to this node. Updates for one client are sent sequentially: a stale heartbeat that
+    /// arrived last would resurrect a departed member.
+    fn spawn_report(&self, context: &RequestContext, profile: Option<Profile>) {
+        if let Leadership::Local { .. } = *self.node.leadership.borrow() {
+            return;
+        }
+        let mut pending = self.pending_registrations.0.lock();
+        if let Some(next) = pending.get_mut(&context.client_id) {
+            *next = Some((context.clone(), profile));
+            return;
+        }
+        let Ok(permit) = self.acquire_permit(false) else { return };
+        pending.insert(context.client_id.clone(), None);
+        let (service, mut update) = (self.clone(), Some((context.clone(), profile)));
+        raftmq_env::task::spawn(async move {
+            let _permit = permit;
+            while let Some((context, profile)) = update {
+                let client_id = context.client_id.clone();
+                let context =
+                    RequestContext { deadline: Instant::now() + REPORT_TIMEOUT, ..context };
+                service.report_to_leader(&context, profile).await;
+                update = service.pending_registrations.next(&client_id);
+            }
+        });
+    }
+
+    async fn report_to_leader(&self, context: &RequestContext, profile: Option<Profile>) {
+        let request = RegisterClient { node_id: self.node.config.node_id, profile };
+        // A lost update is not resent, because later updates supersede it.
+        let result = self.execute_with_retry(context, &request).await;
+        if let (Err(RequestError::ForeignClient(_)), Some(profile)) = (result, &request.profile) {
+            // The leader knows that another user owns the ID. Drop the local registration, so that
+            // it does not lock out the owner.
+            self.node.clients.remove_if_owned(&context.client_id, profile.user.as_deref());
+        }
+    }
+}
+
+/// Returns `profile` with the authenticated user as its owner.
+fn with_owner(context: &RequestContext, profile: Profile) -> Profile {
+    Profile { user: context.access.user.as_deref().map(str::to_owned), ..profile }
+}
+
+/// Runs the membership task, which notifies members of group changes and sends the client list to
+/// each new leader. Returns on `stop`, or shortly afterwards if the leader does not have the list
+/// yet.
+pub async fn run(service: Service, stop: CancellationToken) {
+    let stopped = async {
+        stop.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_GRACE).await;
+    };
+    tokio::select! {
+        () = stopped => (),
+        () = notify_changes(&service.node) => (),
+        () = send_client_lists(&service, &stop) => (),
+    }
+}
+
+async fn notify_changes(node: &Node) {
+    loop {
+        node.clients.wait_for_changes().await;
+        // The leader sends the notifications, unless it crashed before it learned of the change.
+        // Wait briefly in case this node becomes its successor.
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, node.wait_for_leadership()).await;
+        let groups = node.clients.take_changed();
+        if node.leading_term().is_some() && !groups.is_empty() {
+            node.notify_members(groups).await;
+        }
+        // Pause after notifying, not before: until a member is notified, it keeps reading queues
+        // that a new member has taken over.
+        tokio::time::sleep(NOTIFY_INTERVAL).await;
+    }
+}
+
+/// Sends the client list to each new leader. Returns once `stop` is cancelled and the current
+/// leader has the list.
+async fn send_client_lists(service: &Service, stop: &CancellationToken) {
+    let mut leadership = service.node.leadership.clone();
+    loop {
+        let leader = leadership.borrow_and_update().clone();
+        let sent = async {
+            Box::pin(send_client_list(service)).await;
+            stop.cancelled().await;
+        };
+        tokio::select! {
+            biased;
+            // Check for a leader change first, so that a new leader never receives the completion
+            // marker for a partial list.
+            () = super::wait_for_leader_change(&mut leadership, &leader) => (),
+            () = sent, if matches!(leader, Leadership::Remote { .. }) => return,
+        }
+    }
+}
+
+/// Sends the locally connected remoting clients and their recent deliveries to the leader.
+async fn send_client_list(service: &Service) {
+    let node = &service.node;
+    let report_client = |client_id: String| async move {
+        // If the client has disconnected since, the leader is notified separately.
+        let Some(profile) = node.clients.profile(&client_id) else { return };
+        let (context, reported) = (client_context(node, &client_id, &profile), Some(profile));
+        service.report_to_leader(&context, reported.clone()).await;
+        let is_connected = node.clients.is_connected(&client_id);
+        let current = node.clients.profile(&client_id).filter(|_| is_connected);
+        if current != reported {
+            // The client has since disconnected or left a group, and that update may have reached
+            // the leader first. Send the current state again.
+            service.spawn_report(&context, current);
+        }
+    };
+    let clients = futures::stream::iter(node.clients.local_remoting_clients());
+    let reports = clients.map(report_client).buffer_unordered(REGISTRATION_CONCURRENCY);
+    reports.collect::<()>().await;
+    let arrived = node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW);
+    // Send an empty batch first, because membership queries are waiting for the completion marker.
+    for batch in std::iter::once(&arrived[..0]).chain(arrived.chunks(DELIVERY_BATCH_MAX)) {
+        let issuer = node.raft.broker_group_id();
+        let arrived = batch.iter().map(|receipt| handle::encode(receipt, issuer)).collect();
+        let marker = ClientListComplete { node_id: node.config.node_id, arrived };
+        // If the marker is lost, the leader proceeds after a timeout.
+        if service.execute_with_retry(&node_context(node), &marker).await.is_err() {
+            break;
+        }
+    }
+}
+
+/// Returns a request context for acting on behalf of a client.
+fn client_context(node: &Node, client_id: &str, profile: &Profile) -> RequestContext {
+    RequestContext {
+        response_permit: node.memory.response_permit(client_id, &profile.address),
+        client_id: client_id.to_owned(),
+        language: profile.language.clone(),
+        namespace: String::new(),
+        address: profile.address.clone(),
+        deadline: Instant::now() + NEW_LEADER_TIMEOUT,
+        access: AuthContext::default(),
+    }
+}
+
+fn node_context(node: &Node) -> RequestContext {
+    let client_id = node.config.broker_name();
+    let response_permit = node.memory.response_permit(&client_id, "");
+    let [language, namespace, address] = Default::default();
+    let (deadline, access) = (Instant::now() + NEW_LEADER_TIMEOUT, AuthContext::default());
+    RequestContext { client_id, language, namespace, address, deadline, response_permit, access }
+}
+
+/// A request that reports a client's profile from the node that the client is connected to.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RegisterClient {
+    node_id: u64,
+    /// The client's profile, or `None` if it has disconnected from the node.
+    profile: Option<Profile>,
+}
+
+impl BrokerRequest for RegisterClient {
+    const NAME: &'static str = "introduce";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, context: &RequestContext) -> Result<(), HandleError> {
+        if self.node_id == node.config.node_id {
+            // The local registry is already up to date for this node's clients.
+            return Ok(());
+        }
+        let (id, via_node) = (&context.client_id, Some(self.node_id));
+        if let Some(term) = node.leading_term() {
+            node.clients.begin_client_lists(term);
+        }
+        let changed = match &self.profile {
+            Some(profile) if profile.kind == ClientKind::Classic => {
+                node.clients.heartbeat(id, profile.clone(), via_node)?
+            }
+            Some(profile) => node.clients.register(id, profile.clone(), via_node)?,
+            None => node.clients.disconnected(id, via_node),
+        };
+        node.clients.mark_changed(changed);
+        Ok(())
+    }
+}
+
+/// A request that marks a node's client list as complete.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct ClientListComplete {
+    node_id: u64,
+    /// The receipt handles of deliveries that recently reached the node's clients.
+    arrived: Vec<String>,
+}
+
+impl BrokerRequest for ClientListComplete {
+    const NAME: &'static str = "all-introduced";
+    type Response = ();
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
+        if let Some(term) = node.leading_term() {
+            node.clients.mark_changed(node.clients.complete_client_list(term, self.node_id));
+        }
+        consume::confirm_deliveries(node, &self.arrived);
+        Ok(())
+    }
+}
+
+/// A request for the sorted IDs of the clients that share the queues of a consumer group.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListMembers {
+    pub group: String,
+}
+
+impl BrokerRequest for ListMembers {
+    const NAME: &'static str = "members";
+    type Response = Vec<String>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::group(&self.group)
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<String>, HandleError> {
+        node.wait_for_client_lists().await?;
+        if node.clients.uses_pop(&self.group) {
+            return Err(RequestError::MixedGroup(self.group.clone()).into());
+        }
+        Ok(node.clients.rebalancing_members(&self.group))
+    }
+}
+
+/// A request for the IDs and profiles of the clients in a consumer group or, with `producers`, in a
+/// producer group. An empty producer group name selects all remoting producers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListGroupClients {
+    pub group: String,
+    pub producers: bool,
+}
+
+impl BrokerRequest for ListGroupClients {
+    const NAME: &'static str = "connected";
+    type Response = Vec<(String, Profile)>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
+        node.wait_for_client_lists().await?;
+        if self.producers {
+            return Ok(node.clients.producers(&self.group));
+        }
+        Ok(node.clients.consumers(&self.group))
+    }
+}
+
+/// A request for the filter that the members of a consumer group have registered for a topic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetGroupFilter {
+    pub topic: String,
+    pub group: String,
+}
+
+impl BrokerRequest for GetGroupFilter {
+    const NAME: &'static str = "group-filter";
+    type Response = Option<TopicFilter>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::topic_and_group(&self.topic, &self.group)
+    }
+
+    async fn handle(
+        &self,
+        node: &Node,
+        _: &RequestContext,
+    ) -> Result<Option<TopicFilter>, HandleError> {
+        node.wait_for_client_lists().await?;
+        Ok(node.clients.filter(&self.group, &self.topic))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use raftmq_proto::raftmq as wire;
+    use tokio::net::TcpListener;
+    use tokio::sync::mpsc;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::clients::ClientKind;
+    use crate::clients::notification::Notification;
+    use crate::clients::test_profile;
+    use crate::node::CLIENT_LIST_TIMEOUT;
+    use crate::node::test_util::single_node_fixture;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn next_leader_notifies_members_of_an_earlier_join() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (leaders, leadership) = watch::channel(Leadership::None);
+        let node = Node { leadership, ..node };
+        let profile = test_profile(ClientKind::Classic, &["g"]);
+        let changed = node.clients.register("c", profile, None).unwrap();
+        let (stream, mut receiver) = mpsc::channel(1);
+        node.clients.stream_opened("c", stream);
+        node.clients.mark_changed(changed);
+        let become_leader = async {
+            tokio::time::sleep(3 * NOTIFY_INTERVAL).await;
+            leaders.send_replace(Leadership::Local { term: 1 });
+            receiver.recv().await
+        };
+        let received = tokio::select! {
+            () = notify_changes(&node) => panic!("the notification loop ended"),
+            received = tokio::time::timeout(REPORT_TIMEOUT, become_leader) => received,
+        };
+        let (notification, _permit) = received.expect("the member should be notified").unwrap();
+        assert!(matches!(notification, Notification::MembersChanged(group) if group == "g"));
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn members_are_notified_of_a_group_change_immediately() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let profile = test_profile(ClientKind::Classic, &["g"]);
+        let changed = node.clients.register("c", profile, None).unwrap();
+        let (stream, mut receiver) = mpsc::channel(1);
+        node.clients.stream_opened("c", stream);
+        node.clients.mark_changed(changed);
+        assert!(notify_changes(&node).now_or_never().is_none());
+        assert!(receiver.try_recv().is_ok());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stopping_leader_sends_its_client_list_to_its_successor() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let next = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer_address = next.local_addr().unwrap().to_string();
+        let (leaders, leadership) = watch::channel(Leadership::Local { term: 1 });
+        let stop = CancellationToken::new();
+        stop.cancel();
+        let mut running = Box::pin(run(Service::new(Node { leadership, ..node }), stop));
+        assert!(running.as_mut().now_or_never().is_none(), "the task must wait for a new leader");
+        leaders.send_replace(Leadership::Remote { term: 2, node_id: 2, peer_address });
+        let connected = async { tokio::join!(next.accept(), running).0 };
+        tokio::time::timeout(Duration::from_secs(30), connected).await.unwrap().unwrap();
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn client_list_timeout_allows_a_new_leader_to_catch_up() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let profile = test_profile(ClientKind::Classic, &["g"]);
+        for context in [client_context(&node, "c", &profile), node_context(&node)] {
+            // With a short timeout the leader would omit these clients, and they would release
+            // their queues.
+            assert!(context.remaining() > 10 * REPORT_TIMEOUT);
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn completion_marker_is_not_redirected_to_the_next_leader() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let peer_address = "127.0.0.1:1".to_owned();
+        let before = Leadership::Remote { term: 1, node_id: 2, peer_address };
+        let (leaders, leadership) = watch::channel(before);
+        let (service, stop) =
+            (Service::new(Node { leadership, ..node.clone() }), CancellationToken::new());
+        let mut sending = Box::pin(send_client_lists(&service, &stop));
+        assert!(sending.as_mut().now_or_never().is_none());
+        leaders.send_replace(Leadership::Local { term: 2 });
+        assert!(sending.as_mut().now_or_never().is_none());
+        let own = [node.config.node_id];
+        let complete = node.clients.wait_for_client_lists(2, &own, CLIENT_LIST_TIMEOUT);
+        assert!(complete.now_or_never().is_none());
+        drop(sending);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn latest_client_update_reaches_the_leader_last() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (_leaders, leadership) = watch::channel(Leadership::None);
+        let service = Service::new(Node { leadership, ..node });
+        let context = node_context(&service.node);
+        let profile = test_profile(ClientKind::Classic, &[]);
+        // The first update stays in flight, because there is no leader.
+        for update in [Some(profile.clone()), Some(profile), None] {
+            service.spawn_report(&context, update);
+        }
+        let next = service.pending_registrations.next(&context.client_id);
+        assert!(next.is_some_and(|(_, profile)| profile.is_none()));
+        assert!(service.pending_registrations.next(&context.client_id).is_none());
+
+        let receipt = wire::Receipt { group_id: 1, topic_id: 2, queue_id: 3, offset: 4, nonce: 5 };
+        let arrived = vec![handle::encode(&receipt, 0)];
+        ClientListComplete { node_id: 2, arrived }.handle(&service.node, &context).await.unwrap();
+        assert_eq!(service.node.dispatchers.confirmed_within(RECENT_DELIVERY_WINDOW), [receipt]);
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,448 @@
+//! The protocol-independent entry point for client requests.
+//!
+//! Each protocol decodes a request into a [`BrokerRequest`] and passes it to [`Service`]. Any node accepts
+//! any request, and authorizes and validates it. The leader then executes the request, and a
+//! follower forwards it to the leader over the peer port.
+//!
+//! While there is no leader, a request waits until one is elected or its deadline is near. A
+//! request with an unknown outcome is retried, so handlers must tolerate duplicates. Retries stop
+//! once [`LEADER_FAILURES_MAX`] leaders have failed while handling the request, because the request
+//! itself may be crashing them.
+//!
+//! Admin requests follow different rules; see [`admin_api`].
+
+pub(crate) mod access;
+pub mod admin_api;
+pub(crate) mod create;
+mod forward;
+pub mod members;
+mod peer_port;
+mod permissions;
+mod pull;
+pub mod throughput;
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use raftmq_proto::names;
+use raftmq_raft_store::Leadership;
+use raftmq_raft_store::ProposeError;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+#[cfg(feature = "fuzzing")]
+pub use self::forward::fuzz;
+use self::members::PendingRegistrations;
+pub use self::peer_port::peer_routes;
+use self::pull::ReadLeases;
+use crate::admission::memory::response_budget_exceeded;
+use crate::log::proposer;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::Limit;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+use crate::request::Resources;
+use raftmq_state::metadata::Kind;
+
+/// The margin before its deadline at which a pending request fails, so that the client still gets
+/// the error.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(150);
+/// The maximum number of concurrent requests, which bounds their memory usage.
+const REQUESTS_MAX: usize = 20_000;
+/// The maximum number of concurrent long polls. They have a separate limit, so that many idle
+/// consumers cannot lock out producers.
+const LONG_POLLS_MAX: usize = 20_000;
+/// The time for which a stopping node keeps long polls open. Otherwise messages that the leader is
+/// just delivering would be lost in transit and redelivered only after their invisible time.
+const LONG_POLL_SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// The number of leaders whose connection breaks while handling a request, after which the request
+/// is no longer retried.
+const LEADER_FAILURES_MAX: usize = 2;
+/// The initial retry backoff while the leader is unchanged. It doubles with each retry.
+const BACKOFF_MIN: Duration = Duration::from_millis(30);
+/// The maximum retry backoff.
+const BACKOFF_MAX: Duration = Duration::from_millis(480);
+
+/// Admits client requests and routes them to the leader. Cheap to clone.
+#[derive(Clone)]
+pub struct Service {
+    pub node: Node,
+    request_permits: Arc<Semaphore>,
+    long_poll_permits: Arc<Semaphore>,
+    pending_registrations: Arc<PendingRegistrations>,
+    read_leases: Arc<ReadLeases>,
+}
+
+impl Service {
+    pub fn new(node: Node) -> Self {
+        let semaphore = |count| Arc::new(Semaphore::new(count));
+        let (request_permits, long_poll_permits) =
+            (semaphore(REQUESTS_MAX), semaphore(LONG_POLLS_MAX));
+        Self {
+            node,
+            request_permits,
+            long_poll_permits,
+            pending_registrations: Arc::default(),
+            read_leases: Arc::default(),
+        }
+    }
+
+    /// Authorizes and validates a request, then executes it on the leader.
+    ///
+    /// # Errors
+    /// Returns the error of the checks or the handler, or [`RequestError::Unavailable`] if no leader
+    /// responds before the deadline.
+    pub fn call<'a, C: BrokerRequest>(
+        &'a self,
+        context: &'a RequestContext,
+        request: &'a C,
+    ) -> BoxFuture<'a, Result<C::Response, RequestError>> {
+        // Boxing keeps this large future out of the type of every caller, where the compiler would
+        // process it again each time.
+        Box::pin(self.admit_and_execute(context, request))
+    }
+
+    async fn admit_and_execute<C: BrokerRequest>(
+        &self,
+        context: &RequestContext,
+        request: &C,
+    ) -> Result<C::Response, RequestError> {
+        self.node.authorize(&context.access, request.resources())?;
+        validate_names(request.resources())?;
+        request.validate(&self.node)?;
+        let _memory_permit =
+            self.node.memory.reserve_decoded(&context.address, request.decoded_bytes())?;
+        let Some(empty_response) = request.empty_response() else {
+            let _permit = self.acquire_permit(false)?;
+            return self.execute_with_retry(context, request).await;
+        };
+        if !context.response_permit.has_capacity() {
+            return Err(response_budget_exceeded());
+        }
+        let _permit = self.acquire_permit(true)?;
+        let response = tokio::select! {
+            biased;
+            result = self.execute_with_retry(context, request) => result?,
+            () = self.wait_for_long_poll_shutdown() => empty_response,
+        };
+        // The user's permissions may have changed during the long poll.
+        self.node.authorize(&context.access, request.resources())?;
+        Ok(response)
+    }
+
+    /// Completes when long polls must end because the node is stopping. Otherwise they would delay
+    /// shutdown and then fail.
+    async fn wait_for_long_poll_shutdown(&self) {
+        self.node.stop.cancelled().await;
+        tokio::time::sleep(LONG_POLL_SHUTDOWN_GRACE).await;
+    }
+
+    fn acquire_permit(&self, is_long_poll: bool) -> Result<OwnedSemaphorePermit, RequestError> {
+        let (permits, limit) = match is_long_poll {
+            true => (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX }),
+            false => (&self.request_permits, Limit::Requests { max: REQUESTS_MAX }),
+        };
+        permits.clone().try_acquire_owned().map_err(|_| RequestError::over_limit(limit))
+    }
+
+    async fn execute_with_retry<C: BrokerRequest>(
+        &self,
+        context: &RequestContext,
+        request: &C,
+    ) -> Result<C::Response, RequestError> {
+        let deadline = context.deadline.checked_sub(DEADLINE_MARGIN).unwrap_or(context.deadline);
+        let mut leadership = self.node.leadership.clone();
+        let mut failed_leaders = Vec::new();
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let leader = leadership.borrow_and_update().clone();
+            match &leader {
+                // A leader that has lost its quorum never completes the request, so apply the same
+                // timeout as when there is no leader.
+                Leadership::Local { .. } => {
+                    let outcome = tokio::time::timeout_at(
+                        deadline,
+                        handle_as_leader(&self.node, context, request),
+                    );
+                    match outcome.await {
+                        Ok(Ok(response)) => return Ok(response),
+                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                        Ok(Err(HandleError::RetryOnLeader(error))) => {
+                            tracing::debug!(%error, "retrying the request");
+                        }
+                        Err(_) => tracing::debug!("request timed out on the leader"),
+                    }
+                }
+                // Also watch for a leader change: a stalled or partitioned leader never responds,
+                // even after a new one is elected.
+                Leadership::Remote { peer_address, .. } => tokio::select! {
+                    biased;
+                    result = forward::forward_to_leader(&self.node, peer_address, context, request) => match result {
+                        Ok(Ok(response)) => return Ok(response),
+                        Ok(Err(HandleError::Rejected(error))) => return Err(error),
+                        Ok(Err(HandleError::RetryOnLeader(error))) => {
+                            tracing::debug!(%error, "peer did not execute the forwarded request");
+                        }
+                        Err(status) => {
+                            tracing::debug!(%status, "failed to forward the request");
+                            // Only transport errors have a source; a status from the leader has
+                            // none.
+                            if status.source().is_some() && !failed_leaders.contains(&leader) {
+                                failed_leaders.push(leader.clone());
+                            }
+                            if failed_leaders.len() >= LEADER_FAILURES_MAX {
+                                return Err(leader_failures_error());
+                            }
+                        }
+                    },
+                    () = wait_for_leader_change(&mut leadership, &leader) => {
+                        tracing::debug!("leader changed during a forwarded request");
+                        continue;
+                    }
+                },
+                Leadership::None => (),
+            }
+            // Wait for a leader change, or back off briefly in case the failure was transient.
+            let retry_at = deadline.min(Instant::now() + backoff);
+            tokio::select! {
+                () = wait_for_leader_change(&mut leadership, &leader) => backoff = BACKOFF_MIN,
+                () = tokio::time::sleep_until(retry_at) => {
+                    backoff = BACKOFF_MAX.min(backoff * 2);
+                }
+            }
+            if Instant::now() >= deadline {
+                metrics::counter!("raftmq_requests_without_leader_total").increment(1);
+                return Err(timeout_error(&self.node, &leader));
+            }
+        }
+    }
+}
+
+/// Executes a request if this node is the leader.
+///
+/// A leader whose process was paused may have been replaced and have stale state. It therefore
+/// confirms its leadership before returning an error that depends on the state. For example, a
+/// consumer resets its offset when that offset is rejected.
+async fn handle_as_leader<C: BrokerRequest>(
+    node: &Node,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
+    let not_leading = || HandleError::RetryOnLeader(ProposeError::NotLeader);
+    let term = node.leading_term().ok_or_else(not_leading)?;
+    let outcome = handle_unconfirmed(node, context, request).await;
+    let needs_confirmation =
+        matches!(&outcome, Err(HandleError::Rejected(error)) if error.depends_on_state());
+    if needs_confirmation
+        && (Box::pin(node.raft.confirm_leadership()).await.is_err()
+            || node.leading_term() != Some(term))
+    {
+        return Err(not_leading());
+    }
+    outcome
+}
+
+async fn handle_unconfirmed<C: BrokerRequest>(
+    node: &Node,
+    context: &RequestContext,
+    request: &C,
+) -> Result<C::Response, HandleError> {
+    // Wait for the metadata sync. Another broker group may have deleted the topic, and messages
+    // stored now would be deleted with it.
+    if let Some(topic) = request.target_topic()
+        && !node.is_synced()
+    {
+        let is_shared = node.state.read().is_shared(Kind::Topic, topic);
+        if is_shared && !Box::pin(node.wait_for_sync()).await {
+            return Err(HandleError::RetryOnLeader(ProposeError::NotLeader));
+        }
+    }
+    if let Some(topic) = request.target_topic()
+        && let Some(broker_group_id) = node.moved_to(topic).await
+    {
+        return Box::pin(forward::forward_to_broker_group(node, broker_group_id, context, request))
+            .await;
+    }
+    if C::AUTO_CREATE {
+        let Resources { topic, group } = request.resources();
+        if let Some(topic) = topic {
+            create::ensure_topic(node, topic).await?;
+        }
+        if let Some(group) = group {
+            create::ensure_group(node, group).await?;
+        }
+    }
+    proposer::for_client(&context.address, request.handle(node, context)).await
+}
+
+/// Validates the topic and consumer group names of a request.
+pub fn validate_names(resources: Resources<'_>) -> Result<(), RequestError> {
+    if let Some(topic) = resources.topic {
+        names::validate_topic(topic).map_err(|error| RequestError::topic_name(&error))?;
+    }
+    if let Some(group) = resources.group {
+        names::validate_consumer_group(group).map_err(|error| RequestError::group_name(&error))?;
+    }
+    Ok(())
+}
+
+/// Waits until the leadership differs from `known`. Never completes if Raft has stopped, because
+/// the process then exits.
+async fn wait_for_leader_change(
+    leadership: &mut watch::Receiver<Leadership>,
+    previous: &Leadership,
+) {
+    if leadership.wait_for(|current| current != previous).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+fn timeout_error(node: &Node, leader: &Leadership) -> RequestError {
+    let broker_group = &node.config.broker_group;
+    RequestError::Unavailable(match leader {
+        Leadership::None => format!(
+            "broker group {broker_group} has no leader (a quorum of its nodes must be running); \
+             retry later"
+        ),
+        _ => format!("timed out waiting for the leader of broker group {broker_group}; retry"),
+    })
+}
+
+fn leader_failures_error() -> RequestError {
+    RequestError::Unavailable(format!(
+        "{LEADER_FAILURES_MAX} leaders failed while handling this request; it will not be retried"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::consume::Pull;
+    use crate::consume::Receive;
+    use crate::node::test_util::single_node_fixture;
+    use crate::produce::Recall;
+    use raftmq_filter::Filter;
+
+    /// Simulates leaders that crash when they receive a request. `next` returns the leadership
+    /// after a given number of crashes.
+    async fn crash_leaders(
+        listener: TcpListener,
+        leaders: watch::Sender<Leadership>,
+        next: impl Fn(u64) -> Leadership,
+    ) {
+        for count in 1.. {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let mut bytes = [0; 64];
+            connection.read_exact(&mut bytes).await.unwrap();
+            drop(connection);
+            leaders.send_replace(next(count));
+        }
+    }
+
+    /// Sends a request that any leader would reject while remote leaders crash, and returns the
+    /// error.
+    async fn call_with_crashing_leaders(
+        next: impl Fn(u64, Leadership) -> Leadership,
+    ) -> RequestError {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let peer_address = listener.local_addr().unwrap().to_string();
+        let remote = |term| {
+            let peer_address = peer_address.clone();
+            Leadership::Remote { term, node_id: term, peer_address }
+        };
+        let (leaders, leadership) = watch::channel(remote(0));
+        let (node, _raft, _directory) = single_node_fixture().await;
+        let context = RequestContext::for_test(&node);
+        let service = Service::new(Node { leadership, ..node });
+        let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
+        tokio::select! {
+            result = service.call(&context, &recall) => result.unwrap_err(),
+            () = crash_leaders(listener, leaders, |count| next(count, remote(count))) => panic!("never"),
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn request_is_retried_after_a_leader_crash() {
+        let error = call_with_crashing_leaders(|_, _| Leadership::Local { term: 1 }).await;
+        assert_eq!(error, RequestError::TopicNotFound("t".to_owned()));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unconfirmed_leader_returns_no_state_dependent_error() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = node.wait_for_leadership().await;
+        let context = RequestContext::for_test(&node);
+        let recall = Recall { topic: "t".to_owned(), recall_handle: String::new() };
+        let outcome = handle_as_leader(&node, &context, &recall).await;
+        assert!(matches!(outcome, Err(HandleError::Rejected(RequestError::TopicNotFound(_)))));
+        let (_leaders, leadership) = watch::channel(Leadership::Local { term });
+        let node = Node { leadership, ..node };
+        raft.shutdown().await;
+        let outcome = handle_as_leader(&node, &context, &recall).await;
+        assert!(matches!(outcome, Err(HandleError::RetryOnLeader(_))));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn long_polls_return_empty_when_the_node_stops() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (context, stop) = (RequestContext::for_test(&node), node.stop.clone());
+        let (_leaders, leadership) = watch::channel(Leadership::None);
+        let service = Service::new(Node { leadership, ..node });
+        let wait = Duration::from_secs(9);
+        let receive = Receive {
+            topic: "t".to_owned(),
+            group: "g".to_owned(),
+            filter: Filter::All,
+            count: 1,
+            wait,
+            invisible: Duration::from_secs(30),
+            renew: false,
+            attempt_hash: 0,
+            one_per_message_group: false,
+        };
+        let pull = Pull::for_test(7, wait);
+        stop.cancel();
+        let (received, pulled) =
+            tokio::join!(service.call(&context, &receive), service.call(&context, &pull));
+        assert!(received.unwrap().is_empty());
+        assert_eq!(pulled.unwrap().next_offset, 7);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn decoded_request_size_counts_against_the_memory_budget() {
+        use raftmq_proto::raftmq as wire;
+
+        use crate::log::Record;
+        use crate::produce::SendMessages;
+        let (node, raft, _directory) = single_node_fixture().await;
+        let (context, service) = (RequestContext::for_test(&node), Service::new(node.clone()));
+        let other_requests = node.memory.request_permit(None);
+        other_requests.add(64 << 20);
+        let tags = Vec::from_iter((0..2500).map(|tag| tag.to_string()));
+        let filter = Filter::parse(wire::FilterType::Tag, &tags.join("||")).unwrap();
+        let pull = Pull { filter, ..Pull::for_test(0, Duration::ZERO) };
+        let (topic, message_id) = ("t".to_owned(), "id".to_owned());
+        let message =
+            wire::Message { topic, message_id, keys: tags, body: "x".into(), ..Default::default() };
+        let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(0));
+        let over_budget = Some(RequestError::OverLimit(Limit::RequestBytes));
+        assert_eq!(service.call(&context, &pull).await.err(), over_budget);
+        assert_eq!(service.call(&context, &send).await.err(), over_budget);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn request_that_crashes_every_leader_is_not_retried() {
+        assert_eq!(call_with_crashing_leaders(|_, next| next).await, leader_failures_error());
+    }
+}

@@ -1,0 +1,33 @@
+//! The services that a node offers to other nodes, in addition to Raft.
+
+use raftmq_env::net;
+use raftmq_proto::raftmq::admin_server::AdminServer;
+use raftmq_proto::raftmq::definitions_server::DefinitionsServer;
+use raftmq_proto::raftmq::relay_server::RelayServer;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+
+use super::admin_api::AdminOrigin;
+use super::admin_api::AdminService;
+use super::forward::ForwardService;
+use crate::node::Node;
+use crate::peers::BrokerGroupCheck;
+use crate::peers::PEER_MESSAGE_BYTES_MAX;
+use crate::tasks::metadata_sync::MetadataSyncService;
+
+/// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
+/// and metadata sync with other broker groups.
+pub fn peer_routes(node: &Node) -> Routes {
+    let group_check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: true };
+    let forward = RelayServer::new(ForwardService::new(node.clone()))
+        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
+    let admin = AdminServer::new(AdminService::new(node.clone(), AdminOrigin::PeerPort));
+    let metadata_sync = DefinitionsServer::new(MetadataSyncService(node.clone()));
+    // The leader of every other broker group may connect for metadata sync. These are too many
+    // connections to protect from eviction.
+    let remote_check = BrokerGroupCheck { protects_connections: false, ..group_check.clone() };
+    let metadata_sync = InterceptedService::new(metadata_sync, remote_check);
+    Routes::new(net::bind_service_to_node(InterceptedService::new(forward, group_check.clone())))
+        .add_service(net::bind_service_to_node(InterceptedService::new(admin, group_check)))
+        .add_service(net::bind_service_to_node(metadata_sync))
+}

@@ -1,0 +1,189 @@
+//! The permission table, shared by all protocols.
+//!
+//! The table maps gRPC method names, in `snake_case`, to the required actions.
+//! `remoting::permissions` maps each remoting request code to one of these methods. The topic and
+//! consumer group to check are supplied where the request is handled; see [`super::access`].
+
+use crate::request::RequestName;
+use crate::request::RequestName::Code;
+use crate::request::RequestName::Method;
+use raftmq_state::acl::Action;
+use raftmq_state::acl::Action::Create;
+use raftmq_state::acl::Action::Delete;
+use raftmq_state::acl::Action::Get;
+use raftmq_state::acl::Action::List;
+use raftmq_state::acl::Action::Pub;
+use raftmq_state::acl::Action::Sub;
+use raftmq_state::acl::Action::Update;
+
+/// The permission that a request requires: any one of the listed actions on its topic, on its
+/// consumer group and on the cluster. An empty list requires nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequiredPermission {
+    pub(super) topic: &'static [Action],
+    pub(super) group: &'static [Action],
+    pub(super) cluster: &'static [Action],
+    /// Whether the request is restricted to super users, regardless of policies.
+    pub(super) super_user: bool,
+}
+
+/// The permission for requests that any authenticated user may make.
+const ANY_USER: RequiredPermission =
+    RequiredPermission { topic: &[], group: &[], cluster: &[], super_user: false };
+const SUPER_USER: RequiredPermission = RequiredPermission { super_user: true, ..ANY_USER };
+
+const fn topic(topic: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { topic, ..ANY_USER }
+}
+
+const fn group(group: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { group, ..ANY_USER }
+}
+
+/// Requires one of `actions` on both the topic and the consumer group, if the request names them.
+const fn both(actions: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { topic: actions, group: actions, ..ANY_USER }
+}
+
+const fn cluster(cluster: &'static [Action]) -> RequiredPermission {
+    RequiredPermission { cluster, ..ANY_USER }
+}
+
+impl RequestName {
+    /// Returns the required permission, or `None` if the method is not in the table. A test in
+    /// `broker/remoting/src/session.rs` checks that only unsupported requests lack an entry.
+    pub fn lookup_permission(self) -> Option<RequiredPermission> {
+        let (Method(method) | Code(_, method)) = self;
+        Some(match method {
+            "query_route" => topic(&[Pub, Sub, Get]),
+            // Returns only addresses, which every name server already exposes.
+            "list_broker_groups" => ANY_USER,
+            // Only validates the syntax of a filter.
+            "check_filter" => ANY_USER,
+            // A client can terminate only itself.
+            "notify_client_termination" => ANY_USER,
+
+            "send_message" | "end_transaction" | "recall_message" => topic(&[Pub]),
+
+            // The topics are the ones that the client publishes to and gets transaction checks for.
+            "telemetry" => RequiredPermission { topic: &[Pub], ..group(&[Sub]) },
+            "heartbeat" => group(&[Sub]),
+
+            "query_assignment"
+            | "receive_message"
+            | "pull_message"
+            | "ack_message"
+            | "change_invisible_duration"
+            | "forward_message_to_dead_letter_queue"
+            | "sync_lite_subscription" => both(&[Sub]),
+            "get_offset" | "query_offset" => both(&[Sub, Get]),
+            "update_offset" => both(&[Sub, Update]),
+
+            // These methods expose message contents.
+            "peek_messages" | "find_messages" | "message_history" => both(&[Sub, Get]),
+            // Delivers a message to any client that the request names.
+            "consume_directly" => RequiredPermission { cluster: &[Update], ..both(&[Sub, Get]) },
+
+            "create_topic" => topic(&[Create]),
+            "update_topic" => topic(&[Update]),
+            "delete_topic" | "undelete_topic" => topic(&[Delete]),
+            "create_group" => group(&[Create]),
+            "update_group" | "purge_dead_letters" => group(&[Update]),
+            // Redriving publishes to the topic, and the group's consumers can forge dead letters.
+            "redrive_dead_letters" => RequiredPermission { topic: &[Pub], ..group(&[Update]) },
+            "delete_group" => group(&[Delete]),
+            "reset_offset" => both(&[Update]),
+
+            "describe_topic" | "list_lite_topics" | "list_transactions" | "describe_group" => {
+                both(&[Get])
+            }
+            "list_topics" | "list_groups" | "list_dead_letters" => cluster(&[List, Get]),
+            "cluster_status" | "list_settings" | "list_losses" => cluster(&[Get]),
+            "transfer_leader" | "add_node" | "remove_node" | "trigger_snapshot"
+            | "change_setting" | "drain_broker_group" => cluster(&[Update]),
+
+            "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
+                SUPER_USER
+            }
+            // Accepting a loss deletes messages of any topic.
+            "accept_loss" => SUPER_USER,
+            // Backups expose all data, including the secret keys of all users.
+            "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,
+
+            _ => return None,
+        })
+    }
+
+    /// Returns the required permission. Methods that are not in the table are restricted to super
+    /// users.
+    pub(super) fn required_permission(self) -> RequiredPermission {
+        self.lookup_permission().unwrap_or(SUPER_USER)
+    }
+
+    /// Returns whether the request only reads names and statistics, without exposing messages or
+    /// changing anything.
+    pub fn reads_metadata_only(self) -> bool {
+        let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
+        let mut actions = [topic, group, cluster].into_iter().flatten();
+        !super_user && actions.all(|action| matches!(action, Get | List))
+    }
+
+    /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
+    /// users. These requests are written to the audit log.
+    pub(crate) fn is_change(self) -> bool {
+        let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
+        let changes = |actions: &[Action]| {
+            actions.iter().any(|action| matches!(action, Create | Update | Delete))
+        };
+        changes(topic) || changes(group) || changes(cluster) || super_user
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use prost_types::FileDescriptorSet;
+
+    use super::*;
+
+    #[test]
+    fn every_method_of_a_grpc_service_has_a_permission() {
+        let files = FileDescriptorSet::decode(raftmq_proto::DESCRIPTORS).unwrap().file;
+        let services = files.iter().flat_map(|file| &file.service);
+        let mut count = 0;
+        for service in
+            services.filter(|service| ["MessagingService", "Admin"].contains(&service.name()))
+        {
+            for method in &service.method {
+                let mut name = String::new();
+                for (index, letter) in method.name().char_indices() {
+                    if letter.is_uppercase() && index > 0 {
+                        name.push('_');
+                    }
+                    name.push(letter.to_ascii_lowercase());
+                }
+                assert!(
+                    Method(name.leak()).lookup_permission().is_some(),
+                    "{} has no entry",
+                    method.name()
+                );
+                count += 1;
+            }
+        }
+        assert!(count > 40, "only {count} methods");
+    }
+
+    #[test]
+    fn metadata_reads_exclude_message_reads_and_changes() {
+        for (method, expected) in [
+            ("describe_group", true),
+            ("list_dead_letters", true),
+            ("peek_messages", false),
+            ("create_topic", false),
+            ("list_users", false),
+            ("unknown", false),
+        ] {
+            assert_eq!(Method(method).reads_metadata_only(), expected, "{method}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Follower reads for pulls: a follower serves a backlog from its local log instead of fetching it
+//! from the leader.
+//!
+//! The leader grants each reader a short lease, after which the follower reports how much was read.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use tokio::time::Instant;
+
+use super::Service;
+use crate::consume::Pull;
+use crate::consume::Pulled;
+use crate::consume::ReportPull;
+use crate::request::BrokerRequest;
+use crate::request::RequestContext;
+use crate::request::RequestError;
+
+/// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
+/// consumer a third of its time. Offsets carried by pulls under a lease are not committed, because
+/// the next pull carries a later offset.
+const READ_LEASE_TTL: Duration = Duration::from_millis(100);
+/// The timeout for the report at the end of a lease. If the report is lost, the metrics undercount.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The key of a lease: the client's address and [`ReportPull::reader_key`].
+type Reader = (String, (String, u32, i64));
+
+/// The readers that hold a lease, with the sizes of the messages that they have read but not yet
+/// reported.
+pub(super) type ReadLeases = Mutex<HashMap<Reader, Vec<u64>>>;
+
+impl Service {
+    /// Serves a pull from this follower's log if possible, and otherwise through [`Self::call`].
+    ///
+    /// # Errors
+    /// See [`Self::call`].
+    pub async fn pull(
+        &self,
+        context: &RequestContext,
+        pull: &Pull,
+    ) -> Result<Pulled, RequestError> {
+        // Authorize here, because the local read happens before any request to the leader, and a
+        // reader with a lease makes no such request.
+        self.node.authorize(&context.access, pull.resources())?;
+        if let Some((pulled, report)) = Box::pin(pull.read_at_follower(&self.node, context)).await
+            && self.acquire_read_lease(context, report).await
+        {
+            return Ok(pulled);
+        }
+        context.response_permit.resize(0);
+        self.call(context, pull).await
+    }
+
+    /// Returns whether the locally read messages may be delivered. Requests a lease from the leader
+    /// unless the reader holds one.
+    async fn acquire_read_lease(&self, context: &RequestContext, report: ReportPull) -> bool {
+        let reader = (context.address.clone(), report.reader_key());
+        if let Some(sizes) = self.read_leases.lock().get_mut(&reader) {
+            sizes.extend(report.sizes);
+            return true;
+        }
+        if self.call(context, &report).await != Ok(true) {
+            return false;
+        }
+        self.read_leases.lock().entry(reader.clone()).or_default();
+        let service = self.clone();
+        // Use a new permit, so that the report does not keep the pull's response charged.
+        let response_permit =
+            self.node.memory.response_permit(&context.client_id, &context.address);
+        let deadline = Instant::now() + READ_LEASE_TTL + REPORT_TIMEOUT;
+        let context = RequestContext { response_permit, deadline, ..context.clone() };
+        raftmq_env::task::spawn(async move {
+            tokio::time::sleep(READ_LEASE_TTL).await;
+            let sizes = service.read_leases.lock().remove(&reader).unwrap_or_default();
+            if !sizes.is_empty() {
+                // The consumer already has the messages, so the result does not matter.
+                let _ = service.call(&context, &report.with_more_messages(sizes)).await;
+            }
+        });
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_raft_store::Leadership;
+
+    use super::*;
+    use crate::consume::fill;
+    use crate::consume::recreate_topic;
+    use crate::node::Node;
+    use crate::node::test_util::single_node_fixture;
+    use raftmq_state::command::NewMessage;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn leader_counts_follower_reads_and_can_deny_them() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let message =
+            |id: u64| NewMessage { message_id: id.to_string().into(), ..Default::default() };
+        fill(&node, false, (0..33).map(message).collect()).await;
+        let remote = Leadership::Remote { term: 1, node_id: 2, peer_address: String::new() };
+        let (_leaders, leadership) = tokio::sync::watch::channel(remote);
+        let (follower, context) =
+            (Node { leadership, ..node.clone() }, RequestContext::for_test(&node));
+        let read = async |offset| {
+            let pull = Pull::for_test(offset, Duration::ZERO);
+            let (pulled, report) = pull.read_at_follower(&follower, &context).await?;
+            assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
+            Some(report)
+        };
+        assert!(read(1).await.is_none(), "only the leader can confirm the end of the queue");
+        let (service, late) = (Service::new(node.clone()), read(0).await.unwrap());
+        for _ in 0..3 {
+            assert!(service.acquire_read_lease(&context, read(0).await.unwrap()).await);
+        }
+        let reported = async {
+            while node.throughput.delivered() < 96 || !service.read_leases.lock().is_empty() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), reported).await.unwrap();
+        assert_eq!(node.throughput.delivered(), 96);
+        recreate_topic(&node, vec![NewMessage::default()]).await;
+        assert!(!service.acquire_read_lease(&context, late).await);
+        raft.shutdown().await;
+    }
+}

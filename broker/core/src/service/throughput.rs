@@ -1,0 +1,96 @@
+//! Requests for the throughput statistics of the broker group, which the leader maintains.
+
+use serde::Deserialize;
+use serde::Serialize;
+
+use crate::log::clock;
+use crate::metrics::throughput::ConsumedVolume;
+use crate::node::Node;
+use crate::request::BrokerRequest;
+use crate::request::HandleError;
+use crate::request::RequestContext;
+use crate::request::Resources;
+use raftmq_state::MessageCounter;
+use raftmq_state::State;
+
+/// The message count since the broker group was created, and the rates over the last 10 s, 1 min
+/// and 10 min.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct FlowStats {
+    pub total: u64,
+    pub per_second: [f64; 3],
+    /// The value of `total` at the start of yesterday and at the start of today (UTC).
+    pub day_begins: [u64; 2],
+}
+
+/// A request for the `[inbound, outbound]` message statistics.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetThroughput;
+
+impl BrokerRequest for GetThroughput {
+    const NAME: &'static str = "get-traffic";
+    type Response = [FlowStats; 2];
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<[FlowStats; 2], HandleError> {
+        let [inbound, outbound] = {
+            let state = node.state.read();
+            state.totals(clock::not_before(state.time_ms))
+        };
+        let rates = node.throughput.rates();
+        let flow = |MessageCounter { current: total, at_day_start: day_begins }, per_second| {
+            FlowStats { total, per_second, day_begins }
+        };
+        Ok([flow(inbound, rates[0]), flow(outbound, rates[1])])
+    }
+}
+
+/// A request for the leader's average send latency. See [`crate::metrics::throughput::Throughput::send_latency_ms`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetSendLatency;
+
+impl BrokerRequest for GetSendLatency {
+    const NAME: &'static str = "get-send-time";
+    type Response = f64;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<f64, HandleError> {
+        Ok(node.throughput.send_latency_ms())
+    }
+}
+
+/// A request for the volume delivered to each of `groups` in the last minute, from one topic or
+/// from all topics.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GetConsumed {
+    pub groups: Vec<String>,
+    pub topic: Option<String>,
+}
+
+impl BrokerRequest for GetConsumed {
+    const NAME: &'static str = "get-consumed";
+    type Response = Vec<ConsumedVolume>;
+
+    fn resources(&self) -> Resources<'_> {
+        Resources::default()
+    }
+
+    async fn handle(
+        &self,
+        node: &Node,
+        _: &RequestContext,
+    ) -> Result<Vec<ConsumedVolume>, HandleError> {
+        // ID 0 is never assigned, so an unknown topic or group yields zero.
+        let topic_id = self.topic.as_ref().map(|topic| node.topic_id(topic).unwrap_or(0));
+        let id =
+            |state: &State, group: &String| Some(state.group(group).map_or(0, |record| record.id));
+        let group_ids = node.state.flat_map_in_steps(&self.groups, id).into_iter();
+        Ok(group_ids.map(|group_id| node.throughput.consumed(group_id, topic_id)).collect())
+    }
+}

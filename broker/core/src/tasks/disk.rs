@@ -1,0 +1,149 @@
+//! Monitors free disk space in the broker group and updates the disk budget (`node::disk_budget`). A
+//! leader whose disk is filling up transfers leadership to a follower with free space.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use raftmq_raft_store::MemberInfo;
+use tokio_util::sync::CancellationToken;
+
+use crate::admission::disk::DiskUsage;
+use crate::node::Node;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a status request. A slower follower is either not needed for the quorum, or the
+/// group has no quorum anyway.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Checks the disks periodically until `stop` is cancelled.
+pub async fn watch(node: Node, stop: CancellationToken) {
+    loop {
+        check_disks(&node).await;
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(POLL_INTERVAL) => (),
+        }
+    }
+}
+
+/// Returns whether the free space on the local disk is less than twice the reserve.
+pub(super) fn is_low_on_space(node: &Node) -> bool {
+    let local = DiskUsage::from_status(node.raft.status());
+    local.spare_bytes() < local.reserve_bytes()
+}
+
+async fn check_disks(node: &Node) {
+    // Read this first, so that concurrent writes are counted twice instead of being missed.
+    let finished_bytes = node.disk_budget.written_bytes();
+    let local = DiskUsage::from_status(node.raft.status());
+    if node.leading_term().is_none() {
+        return node.disk_budget.update(local, finished_bytes);
+    }
+    let (followers, needed) = follower_disks(node).await;
+    let successor = choose_successor(&local, &followers, needed);
+    let fullest = fullest_in_quorum(local, followers, needed);
+    if let Some(successor) = successor {
+        tracing::warn!(successor, "disk is filling up; transferring leadership to a follower");
+        if !node.disk_budget.borrow_reserve(&fullest, finished_bytes) {
+            node.disk_budget.update(fullest.clone(), finished_bytes);
+        }
+        match node.raft.transfer_leader(Some(successor)).await {
+            // The next check updates the budget. Until then, sends that still arrive are accepted.
+            Ok(()) => return,
+            Err(error) => tracing::warn!(error, "failed to transfer leadership"),
+        }
+    }
+    node.disk_budget.update(fullest, finished_bytes);
+}
+
+/// Returns the disk usage of the other reachable voters, and the number of followers that form a
+/// quorum with this node.
+async fn follower_disks(node: &Node) -> (Vec<DiskUsage>, usize) {
+    let voters: Vec<MemberInfo> =
+        node.raft.members().into_iter().filter(|member| member.voter).collect();
+    let needed = voters.len() / 2;
+    let others = voters.iter().filter(|member| member.node_id != node.config.node_id);
+    let requests =
+        others.map(|member| node.peers.peer_status(&member.peer_address, STATUS_TIMEOUT));
+    let responses = futures::future::join_all(requests).await;
+    (responses.into_iter().flatten().map(DiskUsage::from_status).collect(), needed)
+}
+
+/// Returns the fullest disk in the best quorum: the leader and the `needed` followers with the most
+/// free space.
+fn fullest_in_quorum(local: DiskUsage, mut followers: Vec<DiskUsage>, needed: usize) -> DiskUsage {
+    followers.sort_by_key(|disk| Reverse(disk.spare_bytes()));
+    followers.truncate(needed);
+    followers.push(local);
+    followers.into_iter().min_by_key(DiskUsage::spare_bytes).unwrap_or_default()
+}
+
+/// Returns the follower with the most free space, if the leader is about to reject sends and the
+/// followers with free space form a quorum without it.
+fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -> Option<u64> {
+    let has_space = |disk: &&DiskUsage| disk.spare_bytes() > disk.reserve_bytes() / 2;
+    let candidates: Vec<&DiskUsage> = followers.iter().filter(has_space).collect();
+    let should_transfer =
+        local.spare_bytes() < local.reserve_bytes() / 4 && candidates.len() > needed;
+    candidates
+        .into_iter()
+        .filter(|_| should_transfer)
+        .max_by_key(|disk| disk.spare_bytes())
+        .map(|disk| disk.node_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    const GIB: u64 = 1 << 30;
+
+    fn disk(node_id: u64, disk_free_bytes: u64) -> DiskUsage {
+        let disk_total_bytes = 10 * GIB;
+        DiskUsage::from_status(wire::NodeStatusResponse {
+            node_id,
+            disk_free_bytes,
+            disk_total_bytes,
+            ..Default::default()
+        })
+    }
+
+    #[test]
+    fn follower_disk_counts_only_if_needed_for_the_quorum() {
+        let fullest = |followers: &[u64]| {
+            let followers = (2..).zip(followers).map(|(id, free)| disk(id, *free)).collect();
+            fullest_in_quorum(disk(1, 5 * GIB), followers, 1).node_id
+        };
+        assert_eq!(fullest(&[0, 6 * GIB]), 1, "two nodes have free space");
+        assert_eq!(fullest(&[0, 4 * GIB]), 3, "the follower with more free space counts");
+        assert_eq!(fullest(&[0]), 2, "node 3 is unreachable");
+    }
+
+    #[test]
+    fn full_leader_transfers_leadership_if_followers_have_space() {
+        let successor = |leader, followers: [u64; 2]| {
+            choose_successor(&disk(1, leader), &[disk(2, followers[0]), disk(3, followers[1])], 1)
+        };
+        assert_eq!(successor(GIB, [5 * GIB, 6 * GIB]), Some(3));
+        assert_eq!(successor(2 * GIB, [5 * GIB, 6 * GIB]), None);
+        assert_eq!(successor(GIB, [GIB, 6 * GIB]), None, "two of three would be full");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn node_shuts_down_while_its_disk_is_full() {
+        let (node, raft, directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        // Every write to this file fails with ENOSPC.
+        let file = directory.path().join("log/meta.new");
+        while std::os::unix::fs::symlink("/dev/full", &file).is_err() {
+            tokio::task::yield_now().await;
+        }
+        let log = node.raft.log().clone();
+        tokio::spawn(async move { log.reserve_term(1_000).await });
+        let stopped = tokio::time::timeout(Duration::from_secs(30), raft.shutdown()).await;
+        stopped.expect("shutdown should not wait for free disk space");
+    }
+}

@@ -1,0 +1,22 @@
+//! The background tasks of a node. Each runs on the Tokio runtime until it is cancelled.
+//!
+//! - `metadata_sync` synchronizes topics, consumer groups and users between broker groups.
+//! - `disk` monitors free disk space.
+//! - `first_user` creates the initial super user.
+//! - `registrar` registers routes with the name servers.
+//! - `retention` deletes old messages.
+//! - `tiering` moves old segments to the object store.
+//! - `timers` fires delayed messages and transaction checks.
+//! - `redelivery` renews, releases and dead-letters in-flight messages.
+//!
+//! The tasks run on every node, but only the leader makes decisions. They change the replicated
+//! state only by proposing commands.
+
+pub mod disk;
+pub mod first_user;
+pub mod metadata_sync;
+pub mod redelivery;
+pub mod registrar;
+pub mod retention;
+pub mod tiering;
+pub mod timers;

@@ -1,0 +1,629 @@
+//! The leader's handling of deliveries whose invisible time is ending.
+//!
+//! The leader renews a delivery whose owner (the client that received it with automatic renewal) is
+//! alive, dead-letters a message that has no attempts left, and wakes long polls for the rest. It
+//! renews only confirmed deliveries, which are known to have reached their client.
+//!
+//! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
+//! and purges deleted topics after their grace period.
+
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::ops::Range;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use tokio_util::sync::CancellationToken;
+
+use crate::consume::ack;
+use crate::consume::flush_buffered_commits;
+use crate::consume::lite_topics;
+use crate::dispatch::long_filter_bytes;
+use crate::log::clock;
+use crate::node::Node;
+use raftmq_state::CommandReply;
+use raftmq_state::ConsumerState;
+use raftmq_state::DELETED_TOPIC_TTL_MS;
+use raftmq_state::Delivery;
+use raftmq_state::Inflight;
+use raftmq_state::RENEWAL_LEAD_MS;
+use raftmq_state::RENEWAL_MS;
+use raftmq_state::Topic;
+use raftmq_state::command::Command;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A poll interval that takes longer than this indicates that the process was paused.
+const PROCESS_PAUSE_THRESHOLD: Duration = Duration::from_secs(5);
+/// The maximum number of deliveries per action in one scan, so that a flood does not block other
+/// work. Renewals get twice this limit, to cover both expiring and overdue deliveries.
+const DUE_MAX: usize = 1024;
+/// The maximum number of deliveries in one `Renew` command.
+const RENEW_BATCH_MAX: usize = 256;
+/// The time for which a message stays reserved for its owner after its invisible time has ended.
+const OWNER_GRACE_MS: u64 = 2_000;
+/// The age of expired deliveries that every scan covers. Any delivery that a live consumer could
+/// lose is within this window.
+const RECENT_WINDOW_MS: u64 = RENEWAL_LEAD_MS + 2 * OWNER_GRACE_MS;
+/// The minimum interval between full scans, which include long-expired deliveries. These have no
+/// consumer, and may exist in very many consumer groups.
+const FULL_SCAN_INTERVAL_MS: u64 = 1_000;
+/// The minimum interval between full scans, as a multiple of the duration of the last one.
+const FULL_SCAN_BACKOFF_FACTOR: u64 = 20;
+/// The interval between scans for deliveries to renew. Each scan has to skip all deliveries left by
+/// dead clients.
+const RENEWALS_INTERVAL_MS: u64 = 1_000;
+/// The number of (consumer group, topic) pairs to scan before yielding to other tasks.
+const SCAN_BATCH_SIZE: usize = 64;
+/// The delay before the first renewal of a confirmed delivery. Most messages are acknowledged
+/// sooner, and need no renewal in the log.
+const FIRST_RENEWAL_DELAY: Duration = Duration::from_secs(1);
+/// The maximum number of first renewals in one scan.
+const FIRST_RENEWALS_MAX: usize = 256;
+/// The interval between cleanups of stale client and delivery records.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// The time for which messages are deferred for a filter that no consumer uses. A long poll lasts
+/// up to 20 s, and a busy consumer may need a while to poll again.
+const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
+/// The maximum time for which a delivery is renewed for its owner.
+const RENEWAL_LIMIT_MS: u64 = 3 * 3_600_000;
+/// The time for which long polls are woken for a message that has become visible again. After that,
+/// no waiting poll wants it; each also rechecks on its own every second.
+const WAKE_WINDOW_MS: u64 = OWNER_GRACE_MS + 1_000;
+
+/// Runs the redelivery and cleanup loops until `stop` is cancelled.
+pub async fn run(node: Node, stop: CancellationToken) {
+    tokio::select! {
+        () = stop.cancelled() => (),
+        () = run_deliveries(&node) => (),
+        () = renew_before_leader_transfers(&node) => (),
+        () = sweep(&node) => (),
+    }
+}
+
+async fn run_deliveries(node: &Node) {
+    let mut next = ScanSchedule::default();
+    loop {
+        let term = node.wait_for_leadership().await;
+        if !process_due(node, term, &mut next).await {
+            let started = Instant::now();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let pause = started.elapsed();
+            if pause > PROCESS_PAUSE_THRESHOLD {
+                node.clients.compensate_stall(pause);
+            }
+        }
+        flush_buffered_commits(node).await;
+    }
+}
+
+/// Renews recently confirmed deliveries before a leadership transfer, because the next leader would
+/// not know that they were confirmed.
+async fn renew_before_leader_transfers(node: &Node) {
+    let mut transfers = node.raft.subscribe_to_transfers();
+    while let Some(_transfer_guard) = transfers.recv().await {
+        let take =
+            |node: &Node| node.dispatchers.take_unrenewed(&node.state, Duration::ZERO, usize::MAX);
+        let confirmed = node.spawn_blocking(take).await.unwrap_or_default();
+        // Add 1 ms, so that a message delivered in this millisecond also counts as renewed.
+        let visible_at_ms = clock::not_before(node.state.read().time_ms) + RENEWAL_MS + 1;
+        renew(node, &confirmed, visible_at_ms, &[]).await;
+        flush_buffered_commits(node).await;
+    }
+}
+
+/// Renews `receipts` and releases `abandoned`, in small commands that interleave with client
+/// commands. Returns whether all were applied.
+async fn renew(
+    node: &Node,
+    receipts: &[wire::Receipt],
+    visible_at_ms: u64,
+    abandoned: &[wire::Receipt],
+) -> bool {
+    let empty = wire::Renew { visible_at_ms, ..Default::default() };
+    let renewals = receipts
+        .chunks(RENEW_BATCH_MAX)
+        .map(|batch| wire::Renew { receipts: batch.into(), ..empty.clone() });
+    let releases = abandoned
+        .chunks(RENEW_BATCH_MAX)
+        .map(|batch| wire::Renew { abandoned: batch.into(), ..empty.clone() });
+    let commands = Vec::from_iter(renewals.chain(releases).map(Command::Renew));
+    let outcomes = join_all(commands.iter().map(|command| node.proposer.propose(command))).await;
+    outcomes.iter().all(Result::is_ok)
+}
+
+async fn sweep(node: &Node) {
+    let (mut leading, mut reported) = ((0, Instant::now()), 0);
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        node.clients.mark_changed(node.clients.sweep());
+        node.throughput.sample();
+        if let Some(term) = node.leading_term() {
+            for member in node.raft.members().iter().filter(|member| member.unreachable) {
+                node.clients.mark_changed(node.clients.expire_unreachable_node(member.node_id));
+            }
+            if leading.0 != term {
+                leading = (term, Instant::now());
+            }
+            let (_, since) = leading;
+            report_messages_out(node, &mut reported).await;
+            // There may be very many dispatchers and deliveries, so keep this off the async worker
+            // threads.
+            let unused = node.spawn_blocking(move |node| sweep_dispatchers(node, term)).await;
+            for unsubscribe in unused.unwrap_or_default() {
+                // On failure, the next sweep retries.
+                let _ = node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await;
+            }
+            lite_topics::sweep(node, since.elapsed()).await;
+            purge_topics(node, clock::now_ms()).await;
+        } else {
+            node.dispatchers.filter_bytes.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Purges the deleted topics whose grace period has ended at `now_ms`.
+async fn purge_topics(node: &Node, now_ms: u64) {
+    let until_ms = now_ms.saturating_sub(DELETED_TOPIC_TTL_MS);
+    loop {
+        let expired = node.state.read().last_deleted(|topic| topic.deleted_ms <= until_ms);
+        let Some(topic) = expired else { return };
+        let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id });
+        if node.proposer.propose(&purge).await.is_err() {
+            // The next sweep retries.
+            return;
+        }
+        tracing::info!(
+            topic = topic.name.as_str(),
+            "purged a deleted topic after its grace period"
+        );
+    }
+}
+
+/// The times of the next infrequent scans, as Unix time in milliseconds.
+#[derive(Default)]
+struct ScanSchedule {
+    /// The next scan that includes long-expired deliveries.
+    full_scan_ms: u64,
+    /// The next scan for deliveries to renew.
+    renewals_ms: u64,
+}
+
+/// The actions that one scan has collected.
+#[derive(Default)]
+struct DueActions {
+    renew: Vec<wire::Receipt>,
+    /// Deliveries whose owner is gone.
+    abandoned: Vec<wire::Receipt>,
+    exhausted: Vec<wire::Receipt>,
+    wake: Vec<(u32, u32)>,
+    /// The lite topics whose long polls to wake, as (topic ID, queue ID).
+    wake_lite: Vec<(u32, u32)>,
+}
+
+/// Adds the messages that this node has delivered since the last report to the replicated total.
+/// `reported` is the number already reported. A leader crash loses the count of its last seconds.
+async fn report_messages_out(node: &Node, reported: &mut u64) {
+    let delivered = node.throughput.delivered();
+    let messages_out = delivered - *reported;
+    let command = Command::Renew(wire::Renew { messages_out, ..Default::default() });
+    if messages_out > 0 && node.proposer.propose(&command).await.is_ok() {
+        *reported = delivered;
+    }
+}
+
+/// Drops stale dispatcher state. Returns the subscriptions that no consumer has used recently; they
+/// must be removed, so that their messages are not deferred forever.
+fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
+    let subscribed =
+        node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
+            let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
+            Some((
+                *ids,
+                subscriptions.len(),
+                subscriptions.iter().map(long_filter_bytes).sum::<usize>(),
+            ))
+        });
+    node.dispatchers
+        .filter_bytes
+        .store(subscribed.iter().map(|usage| usage.2).sum(), Ordering::Relaxed);
+    // Include filters from previous terms, because they may use up a consumer group's filter limit.
+    for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
+        node.dispatchers.get_or_create(term, ids).refresh_filters(&node.state, ids);
+    }
+    let mut unused = Vec::new();
+    for (ids, dispatcher) in node.dispatchers.active(term) {
+        if node.state.read().consumer_states.get(&ids).is_none() {
+            // A long poll that waits on this dispatcher rechecks within a second.
+            node.dispatchers.remove(ids);
+            continue;
+        }
+        dispatcher.prune(&node.state, ids);
+        let unseen = dispatcher.idle_subscriptions(SUBSCRIPTION_TTL, &node.state, ids).into_iter();
+        unused.extend(unseen.map(|subscription| wire::Unsubscribe {
+            group_id: ids.0,
+            topic_id: ids.1,
+            subscription: Some(subscription),
+        }));
+    }
+    unused
+}
+
+/// Runs one scan and executes the resulting actions. Returns whether urgent work remains, in which
+/// case the caller must not sleep: live clients must not lose their messages.
+async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
+    // Start this term's collection of client lists, which `Clients::is_alive` depends on.
+    node.clients.begin_client_lists(term);
+    let now_ms = clock::not_before(node.state.read().time_ms);
+    let mut due = DueActions::default();
+    let (is_full_scan, with_renewals) = (now_ms >= next.full_scan_ms, now_ms >= next.renewals_ms);
+    let from_ms = if is_full_scan { 0 } else { now_ms.saturating_sub(RECENT_WINDOW_MS) };
+    let mut ids = Vec::from_iter(node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1));
+    let mut seen = HashSet::new();
+    ids.retain(|ids| seen.insert(*ids));
+    let started = Instant::now();
+    for batch in ids.chunks(SCAN_BATCH_SIZE) {
+        for ids in batch {
+            if with_renewals {
+                collect_renewals(node, term, *ids, now_ms, &mut due);
+            }
+            collect(node, term, *ids, now_ms, &mut due);
+        }
+        tokio::task::yield_now().await;
+    }
+    let elapsed_ms = started.elapsed().as_millis() as u64;
+    if with_renewals && due.renew.len() < DUE_MAX {
+        next.renewals_ms = now_ms + RENEWALS_INTERVAL_MS;
+    }
+    for ids in due.wake {
+        node.dispatchers.wake_dispatcher(ids);
+    }
+    node.dispatchers.wake_lite(&node.state, &due.wake_lite);
+    // A renewal in the log shows later leaders that the delivery was confirmed.
+    let confirmed =
+        node.dispatchers.take_unrenewed(&node.state, FIRST_RENEWAL_DELAY, FIRST_RENEWALS_MAX);
+    let has_more_confirmed = confirmed.len() >= FIRST_RENEWALS_MAX;
+    due.renew.extend(confirmed);
+    // If a renewal fails, a later scan finds the delivery again.
+    let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
+    let is_full = has_more_confirmed || due.renew.len().max(due.abandoned.len()) >= DUE_MAX;
+    let mut more = is_done && is_full;
+    // Each applied entry collects some garbage, so propose an empty renewal while any remains.
+    if node.state.read().has_garbage() {
+        more |= node.proposer.propose(&Command::Renew(wire::Renew::default())).await.is_ok();
+    }
+    let has_all_exhausted = due.exhausted.len() < DUE_MAX;
+    let exhausted = due.exhausted.into_iter().map(async |receipt| {
+        let command =
+            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: true });
+        if let Ok(CommandReply::Done) = node.proposer.propose(&command).await {
+            ack::count_dead_letter(node, (receipt.group_id, receipt.topic_id));
+        }
+    });
+    join_all(exhausted).await;
+    if is_full_scan && !more && has_all_exhausted {
+        next.full_scan_ms =
+            now_ms + FULL_SCAN_INTERVAL_MS.max(FULL_SCAN_BACKOFF_FACTOR * elapsed_ms);
+    }
+    more
+}
+
+/// Collects the actions for one consumer group and topic, within the limit for each action.
+fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+    collect_overdue(node, term, ids, now_ms, due);
+    let state = node.state.read();
+    let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
+    let max_attempts = state.groups.get(&ids.0).map_or(u32::MAX, |group| group.max_attempts);
+    let past = (0, 0, 0)..(now_ms + 1, 0, 0);
+    // Stale index entries left by an offset reset count towards the limit. They are removed soon.
+    let exhausted = consumer_state.unowned(max_attempts.., past.clone());
+    let exhausted = exhausted.take(DUE_MAX.saturating_sub(due.exhausted.len()));
+    due.exhausted.extend(exhausted.filter_map(|(_, queue_id, offset)| {
+        delivery(consumer_state, ids, queue_id, offset).map(|(_, receipt)| receipt)
+    }));
+    let recent = (now_ms.saturating_sub(WAKE_WINDOW_MS), 0, 0)..past.end;
+    let mut redeliverable = consumer_state.unowned(..max_attempts, recent);
+    if state.topics.get(&ids.1).is_some_and(Topic::is_lite) {
+        due.wake_lite.extend(redeliverable.take(DUE_MAX).map(|(_, queue_id, _)| (ids.1, queue_id)));
+    } else if redeliverable.next().is_some() {
+        due.wake.push(ids);
+    }
+}
+
+/// Returns the time before which a delivery must have expired for its owner's grace period to be
+/// over.
+fn grace_cutoff_ms(now_ms: u64) -> u64 {
+    (now_ms + 1).saturating_sub(OWNER_GRACE_MS)
+}
+
+/// Collects the deliveries of live clients that are about to expire. They are scanned separately,
+/// so that a large backlog from dead clients cannot delay them.
+fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+    let soon = grace_cutoff_ms(now_ms)..now_ms + RENEWAL_LEAD_MS + 1;
+    for_each_owned(node, term, ids, now_ms, soon, |receipt, should_renew| {
+        let has_capacity = due.renew.len() < DUE_MAX;
+        if should_renew && has_capacity {
+            due.renew.push(receipt);
+        }
+        has_capacity
+    });
+}
+
+/// Collects owned deliveries whose grace period is over. They are renewed if the owner is alive,
+/// and abandoned otherwise.
+fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+    for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, should_renew| {
+        let has_capacity = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
+        if has_capacity {
+            let receipts = if should_renew { &mut due.renew } else { &mut due.abandoned };
+            receipts.push(receipt);
+        }
+        has_capacity
+    });
+}
+
+/// Calls `add` for each owned delivery that expires within `times`, with a flag for whether to
+/// renew it. Stops when `add` returns `false`.
+fn for_each_owned(
+    node: &Node,
+    term: u64,
+    ids: (u32, u32),
+    now_ms: u64,
+    times: Range<u64>,
+    mut add: impl FnMut(wire::Receipt, bool) -> bool,
+) {
+    let dispatcher = node.dispatchers.get_or_create(term, ids);
+    let mut from = (times.start, 0, 0);
+    'steps: loop {
+        let state = node.state.read();
+        let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
+        // Cache liveness per client, because one client may own thousands of deliveries.
+        let mut alive: HashMap<&str, bool> = HashMap::new();
+        for key in consumer_state.owned.range(from..(times.end, 0, 0)) {
+            let (visible_at_ms, queue_id, offset) = *key;
+            // Skip stale index entries. An offset reset may leave very many of them.
+            if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
+                let owner = record.client_id().map_or("", |client_id| client_id);
+                let should_renew = now_ms.saturating_sub(record.delivered_ms) < RENEWAL_LIMIT_MS
+                    && *alive.entry(owner).or_insert_with(|| node.clients.is_alive(owner))
+                    // An earlier renewal proves that a previous leader confirmed the delivery.
+                    && (record.is_renewed() || dispatcher.is_confirmed(&receipt));
+                if !add(receipt, should_renew) {
+                    return;
+                }
+            }
+            if state.should_yield() {
+                from = (visible_at_ms, queue_id, offset + 1);
+                continue 'steps;
+            }
+        }
+        return;
+    }
+}
+
+/// Returns the in-flight record and the receipt of a delivery.
+fn delivery(
+    consumer_state: &ConsumerState,
+    (group_id, topic_id): (u32, u32),
+    queue_id: u32,
+    offset: u64,
+) -> Option<(&Inflight, wire::Receipt)> {
+    let record = consumer_state.delivery(queue_id, offset).and_then(Delivery::inflight)?;
+    let receipt = wire::Receipt { group_id, topic_id, queue_id, offset, nonce: record.nonce };
+    Some((record, receipt))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+
+    /// Delivers messages of topic 1 to a client of consumer group 1. Returns the last receipt.
+    pub(crate) async fn deliver(
+        node: &Node,
+        offsets: Range<u64>,
+        client_id: &str,
+        visible_at_ms: u64,
+    ) -> wire::Receipt {
+        let part = wire::QueuePop {
+            from_offset: offsets.start,
+            next_offset: offsets.end,
+            taken: offsets.collect(),
+            ..Default::default()
+        };
+        let pop = wire::Pop {
+            group_id: 1,
+            topic_id: 1,
+            queues: vec![part],
+            visible_at_ms,
+            renew_client_id: client_id.to_owned(),
+            ..Default::default()
+        };
+        let popped = match node.proposer.propose(&Command::Pop(pop)).await {
+            Ok(CommandReply::Popped(popped)) => popped,
+            other => panic!("{other:?}"),
+        };
+        let last = popped.last().unwrap();
+        let (queue_id, offset, nonce) = (last.queue_id, last.offset, last.nonce);
+        wire::Receipt { group_id: 1, topic_id: 1, queue_id, offset, nonce }
+    }
+
+    /// Creates topic 1 and consumer group 1. Returns the leader's term.
+    async fn create(node: &Node, max_attempts: u32) -> u64 {
+        let term = node.wait_for_leadership().await;
+        let (topic, group) = ("t".to_owned(), "g".to_owned());
+        let topic = Command::CreateTopic(wire::CreateTopic { name: topic, ..Default::default() });
+        let group = wire::CreateGroup { name: group, max_attempts, ..Default::default() };
+        for command in [topic, Command::CreateGroup(group)] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        term
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn filters_from_previous_terms_are_counted_and_expire() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 1).await;
+        for tag in ["a", "b"] {
+            let subscription =
+                wire::Subscription { expression: tag.repeat(1000), ..Default::default() };
+            let subscription = Some(subscription);
+            let subscribe =
+                wire::Subscribe { group_id: 1, topic_id: 1, subscription, from_first: false };
+            node.proposer.propose(&Command::Subscribe(subscribe)).await.unwrap();
+        }
+        assert!(sweep_dispatchers(&node, term).is_empty());
+        assert_eq!(node.dispatchers.filter_bytes.load(Ordering::Relaxed), 2000);
+        let unseen = node.dispatchers.get_or_create(term, (1, 1)).idle_subscriptions(
+            Duration::ZERO,
+            &node.state,
+            (1, 1),
+        );
+        assert_eq!(unseen.len(), 2);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn backlog_of_exhausted_messages_keeps_full_scans_running() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 1).await;
+        deliver(&node, 0..DUE_MAX as u64 + 1, "", 1).await;
+        let mut next = ScanSchedule::default();
+        process_due(&node, term, &mut next).await;
+        assert_eq!(next.full_scan_ms, 0, "one exhausted message remains");
+        process_due(&node, term, &mut next).await;
+        assert!(next.full_scan_ms > 0);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn abandoned_groups_are_skipped_between_full_scans() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 2).await;
+        deliver(&node, 0..1, "", 1).await;
+        let mut next = ScanSchedule::default();
+        for is_scanned in [true, false] {
+            process_due(&node, term, &mut next).await;
+            // Scanning a consumer group creates its dispatcher.
+            assert_eq!(!node.dispatchers.active(term).is_empty(), is_scanned);
+            node.dispatchers.remove((1, 1));
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn renewal_scan_runs_once_a_second_unless_there_is_a_backlog() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 2).await;
+        let mut next = ScanSchedule::default();
+        let count = DUE_MAX as u64 + 1;
+        deliver(&node, 0..count, "lives", clock::now_ms() + RENEWAL_LEAD_MS).await;
+        for offset in 0..count {
+            let state = node.state.read();
+            let consumer_state = state.consumer_states.get(&(1, 1)).unwrap();
+            let (_, receipt) = delivery(consumer_state, (1, 1), 0, offset).unwrap();
+            drop(state);
+            node.dispatchers.get_or_create(term, (1, 1)).confirm(&receipt);
+        }
+        assert!(process_due(&node, term, &mut next).await);
+        assert_eq!(next.renewals_ms, 0, "one renewal remains");
+        process_due(&node, term, &mut next).await;
+        assert!(next.renewals_ms > 0);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn live_client_keeps_its_message_despite_many_abandoned_ones() {
+        const MANY: u64 = 3 * DUE_MAX as u64;
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 2).await;
+        deliver(&node, 0..MANY, "", 1).await;
+        deliver(&node, MANY..2 * MANY, "gone", 1).await;
+        let soon_ms = clock::now_ms() + RENEWAL_LEAD_MS / 2;
+        let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
+        // Confirm only the live client's delivery.
+        node.dispatchers.get_or_create(term, (1, 1)).confirm(&receipt);
+        // The first scan must renew it, regardless of the backlog.
+        process_due(&node, term, &mut ScanSchedule::default()).await;
+        let record = node.state.read().delivery(&receipt).and_then(Delivery::inflight).cloned();
+        let visible_at_ms = record.unwrap().visible_at_ms;
+        assert!(visible_at_ms > soon_ms, "the delivery was not renewed");
+
+        let begin_ms = clock::now_ms();
+        let next = 2 * MANY + 1;
+        let receipts = [
+            deliver(&node, next..next + 1, "lives", begin_ms + RENEWAL_MS).await,
+            deliver(&node, next + 1..next + 2, "lives", begin_ms + RENEWAL_MS).await,
+        ];
+        node.dispatchers.confirm(Some(term), receipts[0]);
+        let is_renewed = |receipt: wire::Receipt| {
+            let state = node.state.read();
+            state.delivery(&receipt).and_then(Delivery::inflight).unwrap().is_renewed()
+        };
+        let scan = async || {
+            process_due(&node, term, &mut ScanSchedule::default()).await;
+            receipts.map(is_renewed)
+        };
+        assert_eq!(scan().await, [false, false], "the first renewal is delayed");
+        tokio::time::sleep(Duration::from_millis(1_010)).await;
+        assert_eq!(scan().await, [true, false], "only the confirmed delivery is renewed");
+
+        let soon_ms = clock::now_ms() + RENEWAL_MS;
+        let receipt = deliver(&node, next + 2..next + 3, "lives", soon_ms).await;
+        node.dispatchers.confirm(Some(term), receipt);
+        // Confirm the delivery as if another node had been the leader at the time.
+        node.dispatchers.confirm(None, receipts[1]);
+        tokio::select! {
+            biased;
+            () = renew_before_leader_transfers(&node) => unreachable!("the node is still running"),
+            // The transfer fails, because the group has only one node.
+            transferred = node.raft.transfer_leader(None) => assert!(transferred.is_err()),
+        }
+        let renewed = [receipt, receipts[1]].map(is_renewed);
+        assert_eq!(renewed, [true, true], "a leadership transfer renews without the delay");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn renewal_lost_in_a_leader_change_is_retried_by_the_next_leader() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let term = create(&node, 2).await;
+        let receipt = deliver(&node, 0..1, "lives", clock::now_ms() + RENEWAL_MS).await;
+        node.dispatchers.confirm(Some(term), receipt);
+        let take = || node.dispatchers.take_unrenewed(&node.state, Duration::ZERO, usize::MAX);
+        assert_eq!(take(), [receipt]);
+        // The renewal was not committed, so this node reports the delivery to the next leader, or
+        // renews it if it is elected again.
+        assert_eq!(node.dispatchers.confirmed_within(Duration::MAX), [receipt]);
+        assert_eq!(take(), [receipt]);
+        let renew = wire::Renew {
+            receipts: vec![receipt],
+            visible_at_ms: clock::now_ms() + RENEWAL_MS + 1,
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::Renew(renew)).await.unwrap();
+        assert!(take().is_empty());
+        assert!(node.dispatchers.confirmed_within(Duration::MAX).is_empty());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_deleted_topic_is_purged_after_its_grace_period() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let create = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
+        let version = wire::MetadataVersion { id: 7, ..Default::default() };
+        let create = Command::Versioned(Box::new(Command::CreateTopic(create)), version);
+        for command in [create, Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() })] {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        let deleted_ms = node.state.read().deleted_topics[&1].record.deleted_ms;
+        for (age_ms, count) in [(DELETED_TOPIC_TTL_MS - 1, 1), (DELETED_TOPIC_TTL_MS, 0)] {
+            purge_topics(&node, deleted_ms + age_ms).await;
+            assert_eq!(node.state.read().deleted_topics.len(), count);
+        }
+        raft.shutdown().await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Registers the broker group's route with the name servers while this node is the leader.
+//!
+//! Each name server has a dedicated task, so that an unreachable one does not delay the others.
+//! Connections are reused, and the host name is resolved again when one breaks. Changes to the
+//! leader, the members or the topics are sent immediately.
+//!
+//! The topic list is sent only when a name server requests it, so the cost of a heartbeat does not
+//! depend on the number of topics. Any topic change resends the whole list; with many topics,
+//! changes are batched.
+//!
+//! A new broker group adopts the cluster ID and the metadata of the other groups before it
+//! registers, so that clients routed to it find their topics and consumer groups. Any other leader
+//! waits a bounded time for its metadata sync (see `metadata_sync`).
+
+use std::time::Duration;
+
+use raftmq_env::net::Channel;
+use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::RegisterRequest;
+use raftmq_proto::raftmq::RegisterResponse;
+use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::Response;
+use tonic::Status;
+
+use super::metadata_sync;
+use crate::node::Node;
+use crate::node::cluster_view;
+use crate::peers::request_with_timeout;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The time after which a name server drops the route without a heartbeat. Tolerates three lost
+/// heartbeats.
+const TTL: Duration = Duration::from_secs(8);
+/// The minimum pause, per existing topic, before a topic change triggers another registration. The
+/// pause scales because the whole topic list is sent.
+const PAUSE_PER_TOPIC: Duration = Duration::from_micros(50);
+
+/// Sends heartbeats to `name_server` until `stop` is cancelled.
+pub async fn run(node: Node, name_server: String, stop: CancellationToken) {
+    let mut leadership = node.leadership.clone();
+    let mut metadata = node.metadata.clone();
+    let mut was_accepted = None;
+    loop {
+        leadership.mark_unchanged();
+        metadata.mark_unchanged();
+        let registered = match node.leading_term() {
+            Some(_) => register(&node, &name_server, &mut was_accepted).await,
+            None => {
+                was_accepted = None;
+                reserve_name(&node, &name_server).await;
+                Ok(())
+            }
+        };
+        let warning = registered
+            .err()
+            .map(|error| format!("failed to register with name server {name_server}: {error}"));
+        node.raft.set_problem(&name_server, warning.unwrap_or_default());
+        let topic_count = node.state.read().topics.len() as u32;
+        let pause = HEARTBEAT_INTERVAL.min(PAUSE_PER_TOPIC * topic_count);
+        let changed = async {
+            tokio::time::sleep(pause).await;
+            metadata.changed().await
+        };
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = leadership.changed() => (),
+            Ok(()) = changed => (),
+            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => (),
+        }
+    }
+}
+
+/// Reports a leaderless broker group to a name server, so that no other group can claim its name.
+async fn reserve_name(node: &Node, name_server: &str) {
+    let route = node.route_without_topics();
+    if route.is_leaderless
+        && node.raft.is_member()
+        && let Some(mut client) = node.peers.name_server_client(name_server)
+    {
+        // The next heartbeat retries.
+        let _failed = send_route(&mut client, route).await;
+    }
+}
+
+/// Registers the route. `was_accepted` stores the result of the previous registration, which is
+/// sent along because a restarted name server has lost the owner of each group name and its cluster
+/// ID.
+async fn register(
+    node: &Node,
+    name_server: &str,
+    was_accepted: &mut Option<bool>,
+) -> Result<(), String> {
+    if !node.wait_for_sync().await {
+        return Ok(());
+    }
+    if node.state.read().cluster_id == 0 {
+        Box::pin(metadata_sync::sync(node)).await?;
+    }
+    let client = node.peers.name_server_client(name_server);
+    let mut client = client.ok_or_else(|| "invalid address".to_owned())?;
+    let previous = *was_accepted;
+    let with_previous_result = |route| GroupRoute {
+        was_refused: previous == Some(false),
+        was_accepted: previous == Some(true),
+        ..route
+    };
+    let mut response =
+        send_route(&mut client, with_previous_result(node.route_without_topics())).await?;
+    if response.needs_topics {
+        let route = node.route().await.ok_or_else(|| "this node is shutting down".to_owned())?;
+        response = send_route(&mut client, with_previous_result(route)).await?;
+    }
+    *was_accepted = Some(response.refusal.is_empty());
+    if response.refusal.is_empty() { Ok(()) } else { Err(response.refusal) }
+}
+
+async fn send_route(
+    client: &mut NameServerClient<Channel>,
+    route: GroupRoute,
+) -> Result<RegisterResponse, String> {
+    let request = RegisterRequest { route: Some(route), ttl_ms: TTL.as_millis() as u64 };
+    let response =
+        client.register(request_with_timeout(cluster_view::NAME_SERVER_TIMEOUT, request)).await;
+    response.map(Response::into_inner).map_err(|status| describe_error(&status))
+}
+
+/// Describes a failed request. Adds a hint to errors that may indicate a wrong port, such as the
+/// name server's remoting port.
+fn describe_error(status: &Status) -> String {
+    let text = match status.message() {
+        "" => status.code().to_string(),
+        text => text.to_owned(),
+    };
+    match status.code() {
+        Code::Unimplemented | Code::Unknown | Code::Cancelled | Code::Internal => {
+            format!("{text} (check that this is a name server's `listen` port and TLS matches)")
+        }
+        _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn protocol_errors_hint_at_a_wrong_port() {
+        for status in [Status::unknown("transport error"), Status::unimplemented("")] {
+            let text = describe_error(&status);
+            assert!(text.contains(" (check that this is a name server's `listen` port"), "{text}");
+            assert!(!text.starts_with(' '), "{text}");
+        }
+        assert_eq!(
+            describe_error(&Status::unavailable("connection refused")),
+            "connection refused"
+        );
+    }
+}

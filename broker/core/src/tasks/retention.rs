@@ -1,0 +1,741 @@
+//! Retention: deletes old messages by age and by size, in whole segments. When a disk is nearly
+//! full, messages that all consumer groups have consumed are deleted early.
+//!
+//! The leader chooses a log index and proposes a trim, and every replica drops the index entries
+//! before it. The leader then marks the segments as expired in the manifest, and every node deletes
+//! their files. A segment's age is based on the timestamp of its last entry. A message's age counts
+//! from when it was enqueued: from the due time for a delayed message, and from the dead-lettering
+//! for a dead letter.
+//!
+//! A topic may have a shorter retention time, in which case its index entries are dropped before
+//! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
+//! uploaded instead of deleted.
+//!
+//! Pending delayed and half messages may wait for years, so they are relocated to the tail of the
+//! log, as are the messages of compacted topics. Any other message that is still needed keeps its
+//! segment for at most one more retention period.
+//!
+//! # Invariants
+//!
+//! - In-flight messages are pinned, and are never deleted. Neither are pending delayed and half
+//!   messages.
+//! - A message is deleted by age only if it was not in flight during the last retention period.
+//! - A reader that has opened a segment can read it to the end.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raftmq_env::time;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::RecordLocation;
+use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::manifest;
+use raftmq_raft_store::state::manifest::SegmentRecord;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::disk;
+use super::tiering;
+use crate::log::clock::now_ms;
+use crate::node::Node;
+use raftmq_state as state;
+use raftmq_state::CommandReply;
+use raftmq_state::QueueCursor;
+use raftmq_state::TrimBudget;
+use raftmq_state::TrimCandidate;
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::command::Command;
+use raftmq_state::command::Relocate;
+use raftmq_state::command::RelocatedRecord;
+
+/// The maximum number of records that one command relocates. Together with the byte limit, it
+/// bounds how long one entry blocks the applier.
+const RELOCATE_MAX: usize = CHANGES_MAX;
+const RELOCATE_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of bytes to relocate per round. They occupy the disk twice until the old
+/// segments are deleted.
+const RELOCATE_ROUND_BYTES_MAX: u64 = 256 << 20;
+/// The size of pending messages is cached for this multiple of the time that it took to compute.
+const CACHE_TTL_FACTOR: u32 = 20;
+
+/// The interval between rounds while a disk is nearly full.
+const URGENT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The time within which a consumer group with live members receives a failed consumer's message
+/// again. After that, the message counts as abandoned.
+const REDELIVERY_WINDOW: Duration = Duration::from_secs(30);
+
+/// The cost of trimming one queue, in changes and excluding its cursors: one search and up to 64
+/// key deletions.
+const QUEUE_TRIM_COST: usize = 10;
+/// The number of queues that one thread prefetches before a trim.
+const PREFETCH_BATCH_SIZE: usize = 8;
+/// The maximum number of trims per round for topics with a shorter retention time.
+const EXPIRING_TRIMS_MAX: usize = 1000;
+/// The maximum number of queues to scan while holding the state lock.
+const QUEUE_SCAN_MAX: usize = 500;
+
+/// Runs retention rounds until `stop` is cancelled.
+pub async fn run(node: Node, stop: CancellationToken) {
+    let (mut has_more, mut pending) = (false, PendingBytes::default());
+    loop {
+        tokio::select! {
+            () = stop.cancelled() => return,
+            () = wait_for_next_round(&node, has_more) => (),
+        }
+        let is_leader = node.leading_term().is_some();
+        has_more = is_leader && run_round(&node, &mut pending).await;
+        if is_leader {
+            expire_segments(&node).await;
+        }
+        if let Err(error) = node.raft.reclaim(disk::is_low_on_space(&node)).await {
+            tracing::warn!(error, "failed to delete expired segments");
+        }
+        node.raft.set_problem("tier_to", node.raft.tier_failure().unwrap_or_default());
+    }
+}
+
+/// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more` reports
+/// remaining work.
+pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
+    if has_more && node.disk_budget.shortfall_bytes() == 0 {
+        return;
+    }
+    let next = Instant::now() + node.config.retention_interval;
+    while Instant::now() < next {
+        tokio::time::sleep_until(next.min(Instant::now() + URGENT_INTERVAL)).await;
+        if has_more || node.disk_budget.shortfall_bytes() > 0 {
+            return;
+        }
+    }
+}
+
+/// Runs one retention round on the leader. Returns whether more can be deleted as soon as this
+/// round's segments are gone.
+async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
+    let now_ms = now_ms();
+    let has_time_limit = !node.config.retention.is_zero();
+    let expired_ms = match has_time_limit {
+        true => now_ms.saturating_sub(node.config.retention.as_millis() as u64),
+        false => 0,
+    };
+    let cached = *pending;
+    let Some((cutoffs, recounted)) = node
+        .spawn_blocking(move |node| {
+            compute_cutoffs(node, has_time_limit.then_some(expired_ms), cached)
+        })
+        .await
+    else {
+        return false;
+    };
+    *pending = recounted;
+    let Cutoffs { by_age: expired, overall: before } = cutoffs;
+    // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
+    // that has disappeared would fill the disk.
+    let abandoned_ms = now_ms.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64);
+    let pinned_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
+    let trim = |before_log_index, stored_before_ms| wire::Trim {
+        before_log_index,
+        stored_before_ms,
+        held_since_ms: pinned_since_ms,
+    };
+    let (mut before_log_index, mut has_more) = (0, false);
+    if before > 0 {
+        has_more = relocate(node, 0..before, RELOCATE_ROUND_BYTES_MAX, true).await;
+        let in_use =
+            node.spawn_blocking(move |node| oldest_in_use(node, before, pinned_since_ms)).await;
+        before_log_index = in_use.unwrap_or(0);
+    }
+    if before_log_index > node.state.read().trimmed_before {
+        tracing::info!(before_log_index, "retention is deleting old messages");
+        trim_queues(node, before_log_index, pinned_since_ms).await;
+        // Without a time limit, records about messages, such as their IDs, expire with the
+        // messages.
+        let stored_before_ms = match has_time_limit {
+            true => expired_ms,
+            false => {
+                node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
+            }
+        };
+        let trim = |step| {
+            trim(
+                step,
+                if has_time_limit || step == before_log_index { stored_before_ms } else { 0 },
+            )
+        };
+        trim_before(node, before_log_index, trim).await;
+    }
+    for _ in 0..EXPIRING_TRIMS_MAX {
+        // Use the round's start time. Under steady load, using the current time would never finish.
+        let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
+        let expired = expired == Some(true);
+        if !expired || node.proposer.propose(&Command::Trim(trim(0, expired_ms))).await.is_err() {
+            break;
+        }
+    }
+    has_more
+}
+
+/// Trims the messages enqueued before `before_log_index`, a few queues at a time. This leaves
+/// little for [`trim_before`], which cannot split up a log entry that wrote to many queues.
+async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
+    let mut last = (0, 0, 0);
+    loop {
+        let queues = next_queues(node, before_log_index, &mut last);
+        if queues.is_empty() {
+            return;
+        }
+        let candidates = state::trim_candidates(&node.state.read(), &queues);
+        read_ahead(node, before_log_index, &candidates).await;
+        let command = Command::TrimQueues(wire::TrimQueues {
+            before_log_index,
+            held_since_ms: pinned_since_ms,
+            queues,
+        });
+        loop {
+            match node.proposer.propose(&command).await {
+                // One command removes a limited number of deliveries, so repeat it.
+                Ok(CommandReply::Processed { .. }) => (),
+                Ok(_) => break,
+                Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Returns the next queues after `last` that have messages enqueued before log index `before`, and
+/// advances `last`. Returns as many as one command can trim, but at least one if any remain.
+fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire::QueueId> {
+    let state = node.state.read();
+    let (mut queues, mut changes) = (Vec::new(), 0);
+    for (index, topic_id, queue_id) in state.queues_older_than(before, *last) {
+        changes +=
+            QUEUE_TRIM_COST + state.consumer_states.for_topic(topic_id).take(CHANGES_MAX).count();
+        if changes > CHANGES_MAX && !queues.is_empty() {
+            break;
+        }
+        queues.push(wire::QueueId { topic_id, queue_id });
+        *last = (index, topic_id, queue_id);
+    }
+    queues
+}
+
+/// Trims all messages enqueued before `before_log_index`, in steps.
+async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> wire::Trim) {
+    loop {
+        let step = next_cut(node, before_log_index);
+        let candidates = state::trim_candidates_by_index(&node.state.read(), step);
+        read_ahead(node, step, &candidates).await;
+        match node.proposer.propose(&Command::Trim(trim(step))).await {
+            // One command removes a limited number of deliveries and requeued entries, so repeat
+            // it.
+            Ok(CommandReply::Processed { .. }) => continue,
+            Ok(_) => (),
+            Err(error) => {
+                tracing::debug!(%error, "failed to propose a trim; retrying in the next round");
+                return;
+            }
+        }
+        // If the trim stopped short, a message has been pinned since. The next round recomputes the
+        // limit.
+        if step == before_log_index || node.state.read().trimmed_before < step {
+            return;
+        }
+    }
+}
+
+/// Prefetches the keys that a trim will read, so that a slow disk does not stall the applier.
+async fn read_ahead(node: &Node, before: u64, candidates: &[TrimCandidate]) {
+    let reads = candidates.chunks(PREFETCH_BATCH_SIZE).map(|batch| {
+        let batch = batch.to_vec();
+        node.raft.query_state(move |store| state::prefetch_candidates(store, before, &batch))
+    });
+    join_all(reads).await;
+}
+
+/// Returns how far one trim may advance towards `before`. Each trimmed queue adds to the time for
+/// which the applier is blocked.
+fn next_cut(node: &Node, before: u64) -> u64 {
+    let state = node.state.read();
+    // Skip queues listed before the last trim: their first messages were removed in another way,
+    // and they are empty.
+    let mut queues = state.queues_older_than(before, (state.trimmed_before, 0, 0));
+    let mut budget = TrimBudget::default();
+    let next = queues.find(|(_, topic_id, _)| !budget.charge(&state, *topic_id));
+    let step = next.map_or(before, |(index, ..)| index);
+    // Always advance, even if a single entry wrote to more queues than the budget allows.
+    step.max(state.trimmed_before + 1).min(before)
+}
+
+/// Returns whether any queue has messages that exceed its topic's retention time at `time_ms`.
+/// Scans as many queues as one trim does, which also warms the cache for that trim.
+fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
+    let store = node.raft.store();
+    let expired = Vec::from_iter(node.state.read().expired_queues(time_ms));
+    let mut pin_hint = state::PinHint::default();
+    let is_expired = |ids: &(u32, u32)| {
+        state::has_expired_messages(&node.state, store, *ids, time_ms, &mut pin_hint)
+    };
+    let expired = expired.into_iter().filter(is_expired);
+    let mut budget = TrimBudget::default();
+    expired.take_while(|(topic_id, _)| budget.charge(&node.state.read(), *topic_id)).count() > 0
+}
+
+/// The log indexes before which entries may be deleted.
+struct Cutoffs {
+    /// The cutoff by age alone.
+    by_age: u64,
+    /// The cutoff by age, size limit or low disk space, whichever is highest.
+    overall: u64,
+}
+
+/// The cached total size of pending delayed and half messages.
+#[derive(Clone, Copy, Default)]
+struct PendingBytes {
+    bytes: u64,
+    /// The size of pending and compacted messages in deleted topics that can still be restored.
+    deleted_bytes: u64,
+    /// The expiry of the cached sizes, or `None` if they have not been computed yet.
+    valid_until: Option<time::Instant>,
+}
+
+impl PendingBytes {
+    fn count(node: &Node) -> Self {
+        let started = time::Instant::now();
+        let topic_ids =
+            BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.record.id)));
+        let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
+        for (topic_id, topic) in &node.state.read().deleted_topics {
+            deleted_ids.insert(*topic_id);
+            deleted_bytes +=
+                topic.queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>();
+        }
+        let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
+        state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
+            // Messages of compacted topics are counted separately.
+            if timer.newest.is_none() && topic_ids.contains(&timer.topic_id) {
+                bytes += u64::from(entry.length);
+            } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id) {
+                deleted_bytes += u64::from(entry.length);
+            }
+            true
+        });
+        let valid_until = time::Instant::now() + started.elapsed() * CACHE_TTL_FACTOR;
+        Self { bytes, deleted_bytes, valid_until: Some(valid_until) }
+    }
+}
+
+/// The local segments according to the manifest, and the disk space that they use.
+pub(super) struct Usage {
+    pub(super) local: Vec<SegmentRecord>,
+    /// The total size of the local segments in bytes, including the open segment.
+    pub(super) total: u64,
+    /// The number of bytes that a disk still lacks after all non-local segment files are deleted.
+    pub(super) shortfall: u64,
+}
+
+impl Usage {
+    /// Reads the manifest, starting at the segment that contains log index `index`.
+    pub(super) fn from_manifest(node: &Node, index: u64) -> Self {
+        let mut local = Vec::new();
+        node.raft.store().manifest().scan(index, |segment| {
+            local.extend(Some(segment).filter(|segment| segment.state() == manifest::State::Local));
+            true
+        });
+        let total = local.iter().map(|segment| segment.bytes).sum::<u64>()
+            + node.raft.applied().open_segment.bytes;
+        let reclaimable = node.raft.log().disk_bytes().saturating_sub(total);
+        Self {
+            local,
+            total,
+            shortfall: node.disk_budget.shortfall_bytes().saturating_sub(reclaimable),
+        }
+    }
+
+    /// Accounts for the removal of a segment from the local disks.
+    pub(super) fn remove(&mut self, segment: &SegmentRecord) {
+        self.total = self.total.saturating_sub(segment.bytes);
+        self.shortfall = self.shortfall.saturating_sub(segment.bytes);
+    }
+}
+
+/// Computes the cutoffs for this round. Segments sealed at or before `expired_ms` are too old.
+fn compute_cutoffs(
+    node: &Node,
+    expired_ms: Option<u64>,
+    mut pending: PendingBytes,
+) -> (Cutoffs, PendingBytes) {
+    let (config, manifest) = (&node.config, node.raft.store().manifest());
+    let mut expired = 0;
+    manifest.scan(0, |segment| {
+        let is_too_old = Some(segment.time_ms) <= expired_ms;
+        expired = if is_too_old { segment.next_index } else { expired };
+        is_too_old || segment.state() == manifest::State::Expired
+    });
+    let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
+    // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
+    // early only if uploads fail and sends are being rejected.
+    if tiering::is_enabled(node)
+        && (node.raft.tier_write_failure().is_none()
+            || node.disk_budget.send_block_reason().is_none())
+    {
+        return (cutoffs, pending);
+    }
+    // Deleting a local segment also deletes all remote segments, which are older, even if they are
+    // unconsumed. So the size limit does not apply.
+    let is_tiered = tiering::is_enabled(node) || manifest.has_remote();
+    let exceeds_size_limit =
+        |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
+    let mut usage = Usage::from_manifest(node, node.raft.log().log_start_index());
+    if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
+        return (cutoffs, pending);
+    }
+    if pending.valid_until.is_none_or(|until| time::Instant::now() >= until) {
+        pending = PendingBytes::count(node);
+    }
+    let deleted_bytes = if usage.shortfall > 0 { 0 } else { pending.deleted_bytes };
+    let relocatable_bytes = compacted_bytes(node) + pending.bytes + deleted_bytes;
+    let first_relocatable = first_timer_index(node.raft.store(), u64::MAX);
+    let consumed = if usage.shortfall > 0 { consumed_before(node) } else { 0 };
+    for segment in std::mem::take(&mut usage.local) {
+        let frees_space = usage.shortfall > 0 && segment.next_index <= consumed;
+        // Relocation frees almost nothing if the relocated records make up most of the log.
+        let is_worth_it =
+            segment.next_index <= first_relocatable || usage.total / 4 * 3 >= relocatable_bytes;
+        if segment.next_index > expired
+            && !(is_worth_it && (exceeds_size_limit(usage.total) || frees_space))
+        {
+            break;
+        }
+        cutoffs.overall = segment.next_index.max(expired);
+        usage.remove(&segment);
+    }
+    (cutoffs, pending)
+}
+
+/// Returns the first log index before `before` with a record that must be relocated before its
+/// segment is deleted, or `before` if there is none.
+fn first_timer_index(store: &StateStore, before: u64) -> u64 {
+    let mut first = before;
+    state::timers_in_log(store, 0..before, |timer| {
+        let entry = state::timer(store, &timer).map(|(_, entry)| entry);
+        first = first.min(entry.map_or(first, |entry| entry.log_index));
+        entry.is_none()
+    });
+    first
+}
+
+/// Returns the total size of the messages in compacted topics.
+fn compacted_bytes(node: &Node) -> u64 {
+    let topic_ids = Vec::from_iter(node.state.read().compacted.iter().copied());
+    let bytes = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
+        let queues = state.topics.get(topic_id).map_or(&[][..], |topic| &topic.queues);
+        Some(queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>())
+    });
+    bytes.into_iter().sum()
+}
+
+/// Returns the Unix time in milliseconds by which all segments before `log_index` were sealed.
+fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
+    let mut time_ms = 0;
+    store.manifest().scan(0, |segment| {
+        let is_before = segment.next_index <= log_index;
+        time_ms = if is_before { segment.time_ms } else { time_ms };
+        is_before
+    });
+    time_ms
+}
+
+/// Returns the log index before which every message has been consumed by all consumer groups of its
+/// topic. Messages in lite topics, and in topics without a consumer group, count as unconsumed.
+fn consumed_before(node: &Node) -> u64 {
+    // Read the applied index before the state, which may already include later messages.
+    let before = node.raft.applied().position.map_or(0, |applied| applied.index + 1);
+    first_enqueued(node, before, |topic_id, queue_id| unconsumed_offsets(node, topic_id, queue_id))
+}
+
+/// Returns the lowest log index that enqueued one of the selected messages, capped at `before`.
+/// `find` selects an offset range for each topic ID and queue ID.
+fn first_enqueued(
+    node: &Node,
+    mut before: u64,
+    find: impl Fn(u32, u32) -> Option<Range<u64>>,
+) -> u64 {
+    let (store, mut last) = (node.raft.store(), (0, 0, 0));
+    loop {
+        let queues =
+            Vec::from_iter(node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX));
+        let Some(&end) = queues.last() else { return before };
+        last = end;
+        for (_, topic_id, queue_id) in queues {
+            let Some(Range { start, end }) = find(topic_id, queue_id) else { continue };
+            let first = state::first_index_entry(store, topic_id, queue_id, start, end);
+            before = first.map_or(before, |(_, entry)| before.min(entry.enqueued_index()));
+        }
+    }
+}
+
+/// Returns the offsets of a queue, starting at the first one that some consumer group has not
+/// consumed.
+fn unconsumed_offsets(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
+    let state = node.state.read();
+    let queue = state.topics.get(&topic_id)?.queue(queue_id)?;
+    let groups = state.consumer_states.for_topic(topic_id).filter(|_| !state::is_lite(queue_id));
+    let consumed =
+        groups.map(|(_, consumer)| consumer.cursor(queue_id).map_or(0, QueueCursor::commit_offset));
+    let next = consumed.min().unwrap_or(0).max(queue.min);
+    (next < queue.max).then_some(next..queue.max)
+}
+
+/// Relocates up to `bytes_max` bytes of timer records from `entries` to the tail of the log.
+/// Includes compacted topics only if `with_compacted` is set. Returns whether more records may
+/// remain.
+pub(super) async fn relocate(
+    node: &Node,
+    mut entries: Range<u64>,
+    bytes_max: u64,
+    with_compacted: bool,
+) -> bool {
+    let bytes_max = node.disk_budget.relocation_bytes_max().min(bytes_max);
+    let mut bytes = 0;
+    loop {
+        let (has_budget, remaining) = (bytes < bytes_max, entries.clone());
+        let find =
+            move |node: &Node| next_relocation_batch(node, remaining, has_budget, with_compacted);
+        let Some(timers) = node.spawn_blocking(find).await else { return false };
+        if let Some((_, last)) = timers.last() {
+            // Do not rescan the records before this index that were not relocated.
+            entries.start = last.index;
+        }
+        let locations = timers.iter().map(|(_, location)| *location).collect();
+        let records = timers.into_iter().zip(node.raft.read_records(locations).await);
+        let records = records.filter_map(|((timer, _), record)| {
+            let is_deleted = || {
+                let record = state::timer(node.raft.store(), &timer);
+                record.is_some_and(|(record, _)| {
+                    !node.state.read().topics.contains_key(&record.topic_id)
+                })
+            };
+            // An unreadable record keeps its segment until it is repaired or an admin intervenes,
+            // unless its topic is deleted.
+            let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
+            Some(RelocatedRecord { timer, record, record_offset: 0 })
+        });
+        let records = Vec::from_iter(records);
+        if records.is_empty() {
+            return bytes > 0 && !has_budget;
+        }
+        bytes += records.iter().map(|relocated| relocated.record.len() as u64).sum::<u64>();
+        metrics::counter!("raftmq_carried_records_total", node.labels())
+            .increment(records.len() as u64);
+        let command = Command::Relocate(Relocate { records });
+        if let Err(error) = node.proposer.propose(&command).await {
+            tracing::debug!(%error, "failed to relocate records; retrying in the next round");
+            return false;
+        }
+    }
+}
+
+/// Returns the first timers in `entries` with their record locations, as many as one command can
+/// relocate. Without `has_budget`, stops at the first record that would have to be copied.
+fn next_relocation_batch(
+    node: &Node,
+    entries: Range<u64>,
+    has_budget: bool,
+    with_compacted: bool,
+) -> Vec<(wire::Timer, RecordLocation)> {
+    let store = node.raft.store();
+    let (mut timers, mut bytes) = (Vec::new(), 0);
+    state::timers_in_log(store, entries, |timer| {
+        if timers.len() >= RELOCATE_MAX || bytes >= RELOCATE_BYTES_MAX {
+            return false;
+        }
+        if let Some((record, entry)) = state::timer(store, &timer)
+            && (with_compacted || record.newest.is_none())
+        {
+            let location = entry.record();
+            bytes += location.length as usize;
+            timers.push((timer, record.topic_id, location));
+        }
+        true
+    });
+    // When retention needs disk space, the records of deleted topics are dropped.
+    let keeps_deleted = !with_compacted || node.disk_budget.shortfall_bytes() == 0;
+    let state = node.state.read();
+    let skip_if_deleted = |(timer, topic_id, location): (wire::Timer, u32, RecordLocation)| {
+        // If the topic is gone, the applier removes the timer, so the record need not be copied.
+        let topic = if keeps_deleted {
+            state.topic_including_deleted(topic_id)
+        } else {
+            state.topics.get(&topic_id)
+        };
+        let length = if topic.is_some() { location.length } else { 0 };
+        (timer, RecordLocation { length, ..location })
+    };
+    let timers = timers.into_iter().map(skip_if_deleted);
+    timers.take_while(|(_, location)| has_budget || location.length == 0).collect()
+}
+
+/// Returns the first log index that must be retained, capped at `old`. It protects timer records,
+/// and messages that were in flight at `since_ms` or later.
+fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
+    let cut = first_timer_index(node.raft.store(), cutoff);
+    let cut = first_enqueued(node, cut, |topic_id, queue_id| {
+        let offset = first_pinned(node, topic_id, queue_id, since_ms)?;
+        Some(offset..offset + 1)
+    });
+    let pinned_index = if cut < cutoff { cut as f64 } else { 0.0 };
+    metrics::gauge!("raftmq_retention_held_index", node.labels()).set(pinned_index);
+    cut
+}
+
+/// Returns the first offset in a queue that is pinned, meaning in flight at `since_ms` or later.
+/// Releases the state lock between steps; if an earlier message is delivered concurrently, the
+/// applier detects that and skips the trim.
+fn first_pinned(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
+    let groups = Vec::from_iter(node.state.read().consumer_states.ids_for_topic(topic_id));
+    groups.into_iter().filter_map(|ids| first_pinned_by_group(node, ids, queue_id, since_ms)).min()
+}
+
+fn first_pinned_by_group(
+    node: &Node,
+    ids: (u32, u32),
+    queue_id: u32,
+    since_ms: u64,
+) -> Option<u64> {
+    let mut from = 0;
+    'steps: loop {
+        let state = node.state.read();
+        let cursor = state.consumer_states.get(&ids)?.cursor(queue_id)?;
+        for (offset, delivery) in cursor.inflight.range(from..) {
+            if delivery.is_pinned(since_ms) {
+                return Some(*offset);
+            }
+            if state.should_yield() {
+                from = offset + 1;
+                continue 'steps;
+            }
+        }
+        return None;
+    }
+}
+
+/// Marks trimmed segments as expired once no queue refers to any of their records.
+///
+/// A requeued record keeps only its segment; the other messages in that segment are still trimmed.
+/// Otherwise each requeued record would pull the cutoff back past other messages, and a steady
+/// stream of delayed messages would stop retention entirely.
+async fn expire_segments(node: &Node) {
+    let find = |node: &Node| {
+        let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
+        let expire_before = node.state.read().first_needed_index(store);
+        let oldest = manifest.find(0, |segment| segment.state() != manifest::State::Expired)?;
+        (oldest.next_index <= expire_before).then_some(expire_before)
+    };
+    let Some(expire_before) = node.spawn_blocking(find).await.flatten() else { return };
+    let update = wire::UpdateManifest { expire_before, ..Default::default() };
+    if let Err(error) = node.proposer.propose(&Command::UpdateManifest(update)).await {
+        tracing::debug!(%error, "failed to expire segments; retrying in the next round");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture_with;
+    use crate::tasks::redelivery::tests::deliver;
+    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::Send;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn abandoned_messages_pin_an_oversized_log_for_30_seconds() {
+        let (node, raft, _directory) = single_node_fixture_with(|config| {
+            config.segment_bytes = 64 << 10;
+            config.retention_bytes = 1;
+        })
+        .await;
+        node.wait_for_leadership().await;
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 1, ..Default::default() };
+        let group = |name: &str| {
+            let name = name.to_owned();
+            Command::CreateGroup(wire::CreateGroup { name, max_attempts: 2, ..Default::default() })
+        };
+        // The second consumer group never receives a message.
+        let idle = wire::Subscribe { group_id: 2, topic_id: 1, ..Default::default() };
+        let send = |number: u8| {
+            let (message_id, record) = (vec![number].into(), vec![number; 50 << 10].into());
+            let message = NewMessage { message_id, record, ..Default::default() };
+            Command::Send(Send { topic_id: 1, messages: vec![message] })
+        };
+        let commands =
+            [Command::CreateTopic(topic), group("g"), group("idle"), Command::Subscribe(idle)];
+        for command in commands.into_iter().chain((0..10).map(send)) {
+            node.proposer.propose(&command).await.unwrap();
+        }
+        deliver(&node, 0..4, "", now_ms() - 31_000).await;
+        deliver(&node, 4..5, "", now_ms()).await;
+        run_round(&node, &mut PendingBytes::default()).await;
+        let first = node.state.read().topics[&1].queues[0].min;
+        assert_eq!(first, 4, "a live consumer could still receive offset 4 again");
+        let term = node.leading_term().unwrap();
+        for group_id in [1, 2] {
+            let state = node.state.read();
+            let consumer_state = state.consumer_states.get(&(group_id, 1)).unwrap();
+            assert_eq!(
+                consumer_state.expired_count(term),
+                4,
+                "group {group_id} never consumed them"
+            );
+            assert_eq!(consumer_state.expired_count(term + 1), 0, "a restart reapplies entries");
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn continuously_expiring_messages_need_one_trim_per_round() {
+        let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
+        node.wait_for_leadership().await;
+        let (name, retention_ms) = ("t".to_owned(), 300);
+        let topic = wire::CreateTopic { name, queue_count: 1, retention_ms, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let mut until_ms = u64::MAX;
+        for number in 0_u32.. {
+            let message_id = number.to_be_bytes().to_vec().into();
+            let messages = vec![NewMessage { message_id, ..Default::default() }];
+            node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+            until_ms = until_ms.min(now_ms() + retention_ms + 10);
+            if now_ms() > until_ms {
+                break;
+            }
+        }
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        run_round(&node, &mut PendingBytes::default()).await;
+        assert_eq!(applied() - before, 1);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn entry_that_wrote_to_many_queues_is_trimmed_in_batches() {
+        let (node, raft, _directory) = single_node_fixture_with(|_| ()).await;
+        node.wait_for_leadership().await;
+        let (name, queue_count) = ("t".to_owned(), 120);
+        let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let message = |queue_id: u32| {
+            let message_id = queue_id.to_be_bytes().to_vec().into();
+            NewMessage { queue_id, message_id, ..Default::default() }
+        };
+        let send = Send { topic_id: 1, messages: (0..queue_count).map(message).collect() };
+        node.proposer.propose(&Command::Send(send)).await.unwrap();
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        trim_queues(&node, before + 1, 0).await;
+        assert!(applied() - before >= 3);
+        assert!(node.state.read().topics[&1].queues.iter().all(|queue| queue.min == 1));
+        raft.shutdown().await;
+    }
+}

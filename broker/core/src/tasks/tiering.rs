@@ -1,0 +1,170 @@
+//! Tiered storage: moves old segments from the local disks to the object store (`tier_to`).
+//!
+//! The leader uploads sealed segments, oldest first, and marks each as remote in the manifest.
+//! Every node then deletes its local file and reads the entries from the object store. A recovered
+//! broker group also copies the old group's objects into its own folder.
+//!
+//! Before an upload, pending delayed and half messages are normally relocated to the tail of the
+//! log, so that their delivery does not depend on the object store. Messages of compacted topics
+//! stay in the object store until retention relocates them.
+//!
+//! The leader also deletes the objects of expired segments, and orphans left by previous leaders.
+//!
+//! The `raft-store` crate implements the uploads, reads and deletions.
+
+use std::time::Duration;
+
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::state::manifest::SegmentRecord;
+use raftmq_raft_store::state::manifest::State;
+use tokio_util::sync::CancellationToken;
+
+use super::retention;
+use super::retention::Usage;
+use crate::log::clock::now_ms;
+use crate::node::Node;
+use raftmq_state::command::Command;
+
+/// The maximum number of segments whose objects are deleted in one round.
+const DELETED_MAX: usize = 1000;
+/// Limits relocation before an upload to this fraction (1/n) of the segment; the rest stays in the
+/// object store. Otherwise pending messages could fill the log and be rewritten continuously.
+const RELOCATE_DIVISOR: u64 = 4;
+/// The interval between scans for orphaned objects. It is long because listing objects costs money.
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(86_400);
+
+/// Returns whether tiered storage is configured.
+pub(super) fn is_enabled(node: &Node) -> bool {
+    node.config.tier_to.is_some()
+}
+
+/// Runs tiering rounds until `stop` is cancelled.
+pub async fn run(node: Node, stop: CancellationToken) {
+    tokio::select! {
+        () = stop.cancelled() => (),
+        () = run_rounds(&node) => (),
+    }
+}
+
+async fn run_rounds(node: &Node) {
+    let mut last_orphan_scan: Option<Instant> = None;
+    let mut cursor = 0;
+    loop {
+        retention::wait_for_next_round(node, false).await;
+        if node.leading_term().is_none() || !is_enabled(node) {
+            last_orphan_scan = None;
+            report_inherited(node, 0);
+            continue;
+        }
+        for result in [upload_due_segments(node, &mut cursor).await, delete_expired(node).await] {
+            if let Err(error) = result {
+                tracing::warn!(
+                    error,
+                    "failed to update tiered storage; retrying in the next round"
+                );
+            }
+        }
+        // Scan only after `upload_due_segments`, which redoes the uploads that the previous leader did not
+        // finish.
+        if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
+            last_orphan_scan = Some(Instant::now());
+            if let Err(error) = node.raft.delete_orphans().await {
+                tracing::warn!(%error, "failed to delete orphaned objects; retrying in 24 hours");
+            }
+        }
+    }
+}
+
+/// Uploads the segments that are due. No segment before `cursor` needs an upload.
+async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String> {
+    let from = *cursor;
+    let Some((first, due)) = node.spawn_blocking(move |node| due_segments(node, from)).await else {
+        return Ok(());
+    };
+    *cursor = first;
+    let mut inherited = due.iter().filter(|segment| segment.state() == State::Remote).count();
+    report_inherited(node, inherited);
+    for segment in due {
+        if segment.state() == State::Local {
+            retention::relocate(
+                node,
+                segment.first_index..segment.next_index,
+                segment.bytes / RELOCATE_DIVISOR,
+                false,
+            )
+            .await;
+        }
+        let uploaded = node.raft.upload(&segment).await.map_err(|error| error.to_string())?;
+        update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;
+        if segment.state() == State::Remote {
+            inherited -= 1;
+            report_inherited(node, inherited);
+        }
+    }
+    Ok(())
+}
+
+/// Sets a node warning that an older broker group's folder is still needed. Clears it when `count`
+/// is 0.
+fn report_inherited(node: &Node, count: usize) {
+    let text = format!(
+        "{count} segments are still being copied from an older group's folder in tier_to; keep \
+         that folder"
+    );
+    node.raft.set_problem("inherited", if count > 0 { text } else { String::new() });
+}
+
+/// Returns the first log index at or after `from` that this broker group has not uploaded, and the
+/// segments to upload now. A segment is due if it is old enough, if the disks are over their limit,
+/// or if its objects belong to another group.
+fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
+    let (config, manifest) = (&node.config, node.raft.store().manifest());
+    let mut first = node.raft.applied().open_segment.first_index;
+    let mut due = Vec::new();
+    manifest.scan(from, |segment| {
+        let is_foreign =
+            segment.objects.iter().any(|object| object.group_id != node.raft.broker_group_id());
+        let is_inherited = segment.state() == State::Remote && is_foreign;
+        if is_inherited || segment.state() == State::Local {
+            first = first.min(segment.first_index);
+        }
+        due.extend(is_inherited.then_some(segment));
+        true
+    });
+    let (mut usage, now_ms) = (Usage::from_manifest(node, first), now_ms());
+    for segment in std::mem::take(&mut usage.local) {
+        let is_old =
+            Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.tier_after;
+        let exceeds_size_limit = config.retention_bytes > 0 && usage.total > config.retention_bytes;
+        if !is_old && !exceeds_size_limit && usage.shortfall == 0 {
+            break;
+        }
+        usage.remove(&segment);
+        due.push(segment);
+    }
+    due.sort_by_key(|segment| segment.first_index);
+    (first, due)
+}
+
+/// Deletes the objects of expired segments, and then their rows in the manifest.
+async fn delete_expired(node: &Node) -> Result<(), String> {
+    let expired = node.raft.query_state(|store| {
+        let mut expired = Vec::new();
+        store.manifest().scan(0, |segment| {
+            let is_expired = segment.state() == State::Expired && expired.len() < DELETED_MAX;
+            expired.extend(is_expired.then_some(segment));
+            is_expired
+        });
+        expired
+    });
+    let expired = expired.await;
+    let Some(forget_before) = expired.last().map(|last| last.next_index) else { return Ok(()) };
+    node.raft.delete_objects(&expired).await.map_err(|error| error.to_string())?;
+    update(node, wire::UpdateManifest { forget_before, ..Default::default() }).await
+}
+
+async fn update(node: &Node, update: wire::UpdateManifest) -> Result<(), String> {
+    let applied = node.proposer.propose(&Command::UpdateManifest(update)).await;
+    applied.map(drop).map_err(|error| error.to_string())
+}

@@ -1,0 +1,153 @@
+//! The timer task: the leader proposes a `FireTimers` command when a delayed message or a transaction
+//! check is due.
+//!
+//! Timers never fire early. The timestamp of the log entry determines which timers fire; this task
+//! only waits for that time.
+//!
+//! `state::apply` fires the timers, and `produce::transaction` sends the checks to producers.
+
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use tokio_util::sync::CancellationToken;
+
+use crate::log::clock;
+use crate::node::Node;
+use crate::produce::transaction;
+use crate::request::HandleError;
+use raftmq_state::CommandReply;
+use raftmq_state::FiredTimers;
+use raftmq_state::command::CHANGES_MAX;
+use raftmq_state::command::Command;
+
+/// The maximum time between two clock checks.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The usual number of timers per command. It is small, so that the command can share a log entry.
+const FIRE_DEFAULT: u32 = 50;
+/// The number of timers per command when the previous command left a backlog. Bounds how long one
+/// entry blocks the applier.
+const FIRE_MAX: u32 = CHANGES_MAX as u32;
+/// The pause after a failed proposal, for example after a loss of leadership.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Fires timers until `stop` is cancelled.
+pub async fn run(node: Node, stop: CancellationToken) {
+    tokio::select! {
+        () = stop.cancelled() => (),
+        () = fire_when_due(&node) => (),
+    }
+}
+
+async fn fire_when_due(node: &Node) {
+    let mut next_due = node.next_due.clone();
+    let mut fired_until_ms = 0;
+    loop {
+        let term = node.wait_for_leadership().await;
+        let next_due_ms = *next_due.borrow_and_update();
+        let now_ms = clock::not_before(node.state.read().time_ms);
+        if next_due_ms > now_ms {
+            tokio::select! {
+                changed = next_due.changed() => if changed.is_err() { return },
+                () = sleep_until_due(next_due_ms, now_ms) => (),
+                () = node.wait_for_leadership_loss(term) => (),
+            }
+            continue;
+        }
+        let count = if next_due_ms <= fired_until_ms { FIRE_MAX } else { FIRE_DEFAULT };
+        fired_until_ms = now_ms;
+        match fire(node, now_ms, count).await {
+            Ok(fired) => handle_fired(node, fired),
+            Err(error) => {
+                tracing::debug!(%error, "failed to fire timers; retrying");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+}
+
+async fn sleep_until_due(next_due_ms: u64, now_ms: u64) {
+    tokio::time::sleep(pause(next_due_ms, now_ms)).await;
+}
+
+/// Returns the time to sleep before the next check. It is capped because `sleep` can drift from the
+/// log clock: it pauses while the machine is suspended, and ignores wall clock changes.
+fn pause(next_due_ms: u64, now_ms: u64) -> Duration {
+    Duration::from_millis(next_due_ms - now_ms).min(POLL_INTERVAL)
+}
+
+async fn fire(node: &Node, until_ms: u64, count: u32) -> Result<FiredTimers, HandleError> {
+    let config = &node.config;
+    let command = Command::FireTimers(wire::FireTimers {
+        until_ms,
+        count,
+        check_interval_ms: config.transaction_check_interval.as_millis() as u64,
+        check_max: match config.transaction_check_max {
+            0 => u32::MAX,
+            check_max => check_max,
+        },
+    });
+    match node.proposer.propose(&command).await? {
+        CommandReply::Fired(fired) => Ok(fired),
+        CommandReply::Rejected(error) => Err(error.into()),
+        other => panic!("unexpected reply to a timer command: {other:?}"),
+    }
+}
+
+fn handle_fired(node: &Node, fired: FiredTimers) {
+    let lateness = metrics::histogram!("raftmq_delay_lateness_seconds", node.labels());
+    for late_ms in fired.late_ms {
+        lateness.record(late_ms as f64 / 1e3);
+    }
+    for topic_id in fired.rolled_back {
+        transaction::count_abandoned(node, topic_id);
+    }
+    if !fired.checks.is_empty() {
+        raftmq_env::task::spawn(transaction::send_checks(node.clone(), fired.checks));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::test_util::single_node_fixture;
+    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::Send;
+    use raftmq_state::command::Visibility;
+
+    #[test]
+    fn sleep_is_capped_for_distant_timers() {
+        const DAY_MS: u64 = 86_400_000;
+        assert_eq!(pause(DAY_MS + 5, DAY_MS), Duration::from_millis(5));
+        assert_eq!(pause(10 * DAY_MS, DAY_MS), POLL_INTERVAL);
+        assert_eq!(pause(u64::MAX, DAY_MS), POLL_INTERVAL);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn burst_of_due_timers_is_split_across_log_entries() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let topic = wire::CreateTopic { name: "t".to_owned(), ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let release = Visibility::Delayed(clock::now_ms() + 1000);
+        let message = |number: u32| {
+            let message_id = number.to_be_bytes().to_vec().into();
+            NewMessage { message_id, visibility: release, ..Default::default() }
+        };
+        let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
+        node.proposer.propose(&Command::Send(send)).await.unwrap();
+        let applied = || node.raft.applied().position.unwrap().index;
+        let before = applied();
+        let delivered = || node.state.read().topics[&1].queues[0].max;
+        let all_delivered = async {
+            while delivered() < 600 {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = fire_when_due(&node) => (),
+            () = all_delivered => (),
+        }
+        assert!(applied() - before >= 2);
+        raft.shutdown().await;
+    }
+}

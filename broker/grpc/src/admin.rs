@@ -1,0 +1,64 @@
+//! The routes of the admin port.
+
+use raftmq_proto::raftmq::admin_server::AdminServer;
+use raftmq_transport::AdmissionError;
+use raftmq_transport::BudgetedService;
+use raftmq_transport::ConnectionInfo;
+use tonic::Status;
+use tonic::service::Routes;
+
+use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::node::Node;
+use raftmq_core::service::admin_api::AdminOrigin;
+use raftmq_core::service::admin_api::AdminService;
+
+/// Returns the routes of the admin port. As on the client port, requests count against the memory
+/// budget and must arrive within a timeout.
+pub fn routes(node: Node) -> Routes {
+    let memory = node.memory.clone();
+    let reserve = move |connection: Option<&ConnectionInfo>| {
+        memory.request_permit(connection.map(|connection| connection.address))
+    };
+    let server = AdminServer::new(AdminService::new(node, AdminOrigin::AdminPort));
+    Routes::new(BudgetedService::new(server, reserve, admission_error_status))
+}
+
+fn admission_error_status(error: AdmissionError) -> Status {
+    match error {
+        AdmissionError::TooManyBytes => {
+            Status::resource_exhausted(request_budget_exceeded().to_string())
+        }
+        AdmissionError::Timeout(text) => Status::deadline_exceeded(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::body::Body;
+    use bytes::Bytes;
+    use tokio_stream::StreamExt;
+    use tonic::codegen::Service;
+    use tonic::codegen::http;
+    use tonic::server::NamedService;
+
+    use super::*;
+    use raftmq_core::node::test_util::single_node_fixture;
+
+    #[tokio::test]
+    async fn request_counts_against_the_budget_from_its_first_byte() {
+        let (node, _raft, _directory) = single_node_fixture().await;
+        // This is the gRPC frame header and first byte of a 256-byte message.
+        let first = Ok::<_, Status>(Bytes::from_static(&[0, 0, 0, 1, 0, 10]));
+        let chunks = tokio_stream::iter([first]).chain(tokio_stream::pending());
+        let body = Body::from_stream(chunks);
+        let path = format!("/{}/CreateTopic", AdminServer::<AdminService>::NAME);
+        let request = http::Request::post(path).body(body).unwrap();
+        let mut response = routes(node.clone()).call(request);
+        assert!(tokio::time::timeout(Duration::from_millis(20), &mut response).await.is_err());
+        assert_eq!(node.memory.request_bytes(), 6);
+        drop(response);
+        assert_eq!(node.memory.request_bytes(), 0);
+    }
+}

@@ -1,0 +1,151 @@
+//! Admission control for gRPC client requests.
+//!
+//! Before a request reaches the service, this layer authenticates it, limits its size and arrival
+//! time, and counts it against the node's memory budget. The codec checks the sizes of individual
+//! fields (see `raftmq_proto::limits`).
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
+
+use raftmq_proto::limits::RejectedRequest;
+use raftmq_proto::signature::SignedRequest;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
+use raftmq_transport::AdmissionError;
+use raftmq_transport::BudgetedService;
+use raftmq_transport::ConnectionInfo as Connection;
+use raftmq_transport::hold_until_sent;
+use raftmq_transport::track_response;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http;
+use tonic::server::NamedService;
+
+use crate::codes;
+use crate::messaging::MessagingService;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::node::Node;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::RequestName;
+
+/// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
+const SEND_BYTES_MAX: usize = 17 << 20;
+/// The maximum size of a lite subscription request in bytes, which is enough for 100,000 names of
+/// 64 bytes.
+const LITE_BYTES_MAX: usize = 8 << 20;
+/// The maximum size of any other request in bytes.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+
+type Server = MessagingServiceServer<MessagingService>;
+
+/// The client API service, wrapped with authentication and per-method size limits.
+#[derive(Clone)]
+pub struct AdmissionLayer {
+    /// The node, in an `Arc` because the HTTP router clones this service for each request.
+    node: Arc<Node>,
+    sends: Server,
+    lite: Server,
+    others: Server,
+}
+
+impl AdmissionLayer {
+    pub fn new(service: MessagingService) -> BudgetedService<Self> {
+        let node = Arc::new(service.service.node.clone());
+        let memory = node.memory.clone();
+        let reserve = move |connection: Option<&Connection>| {
+            memory.request_permit(connection.map(|connection| connection.address))
+        };
+        let server = Server::new(service);
+        let layer = Self {
+            node,
+            sends: server.clone().max_decoding_message_size(SEND_BYTES_MAX),
+            lite: server.clone().max_decoding_message_size(LITE_BYTES_MAX),
+            others: server.max_decoding_message_size(REQUEST_BYTES_MAX),
+        };
+        BudgetedService::new(layer, reserve, admission_error_status)
+    }
+}
+
+impl NamedService for AdmissionLayer {
+    const NAME: &'static str = Server::NAME;
+}
+
+impl Service<http::Request<Body>> for AdmissionLayer {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        let method = request.uri().path().rsplit('/').next();
+        let is_streaming = matches!(method, Some("Telemetry" | "ReceiveMessage" | "PullMessage"));
+        let server = match method {
+            Some("SendMessage") => &mut self.sends,
+            Some("SyncLiteSubscription") => &mut self.lite,
+            _ => &mut self.others,
+        };
+        let connection = request.extensions().get::<Connection>();
+        // Authenticate before reading the body, so that requests without a valid signature are
+        // cheap to reject.
+        let signed = || SignedRequest::from_headers(request.headers());
+        let source_ip =
+            connection.map_or(AuthContext::default().from, |connection| connection.address.ip());
+        let access =
+            match self.node.authenticate(RequestName::Method("gRPC call"), source_ip, signed) {
+                Ok(access) => access,
+                Err(error) => {
+                    let response =
+                        raftmq_proto::move_error_to_body(error_status(&error).into_http());
+                    return Box::pin(std::future::ready(Ok(response)));
+                }
+            };
+        // When the port is full, the listener evicts only connections that are not marked as kept.
+        if let Some(connection) = connection {
+            connection.protect_connection();
+        }
+        let call = connection.map(Connection::begin_request);
+        if access.user.is_some() {
+            request.extensions_mut().insert(access);
+        }
+        let response = server.call(request);
+        Box::pin(async move {
+            response.await.map(|response| {
+                let response = raftmq_proto::move_error_to_body(response);
+                // Small responses are not counted against the budget, because they take less memory
+                // than their requests.
+                let is_counted = response.extensions().get::<Arc<ResponsePermit>>().is_some();
+                let response = hold_until_sent::<ResponsePermit>(response);
+                let Some(mut call) = call else { return response };
+                if !is_streaming {
+                    call.complete();
+                }
+                match is_streaming || is_counted {
+                    true => track_response(response, call),
+                    false => response,
+                }
+            })
+        })
+    }
+}
+
+fn error_status(error: &RequestError) -> Status {
+    RejectedRequest { code: codes::code(error), message: error.to_string() }.into()
+}
+
+fn admission_error_status(error: AdmissionError) -> Status {
+    match error {
+        AdmissionError::TooManyBytes => error_status(&request_budget_exceeded()),
+        AdmissionError::Timeout(message) => {
+            RejectedRequest { code: Code::RequestTimeout, message }.into()
+        }
+    }
+}

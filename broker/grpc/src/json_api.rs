@@ -1,0 +1,88 @@
+//! Sends and receives for the console's JSON API. They are translated into gRPC client requests, so
+//! that the same validation and limits apply.
+
+use std::time::Duration;
+
+use prost_types::Timestamp;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2;
+
+use crate::MessagingService;
+use crate::message::delivered;
+use raftmq_core::api_types::resource;
+use raftmq_core::log::clock::now_ms;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::service::Service;
+
+const INVISIBLE_DEFAULT_MS: u64 = 30_000;
+
+pub async fn send(
+    service: &Service,
+    caller: &RequestContext,
+    request: wire::SendRequest,
+) -> Result<wire::SendResponse, RequestError> {
+    let request = v2::SendMessageRequest { messages: vec![message(request)] };
+    let messaging = MessagingService::new(service.clone());
+    let mut sent = messaging.send(caller, request).await?;
+    let v2::SendResultEntry { message_id, offset, recall_handle, .. } =
+        sent.entries.pop().unwrap_or_default();
+    // An offset of -1 means that the message is not in a queue yet.
+    let offset = u64::try_from(offset).ok();
+    Ok(wire::SendResponse { message_id, offset, recall_handle })
+}
+
+pub async fn receive(
+    service: &Service,
+    caller: &RequestContext,
+    request: wire::ReceiveRequest,
+) -> Result<wire::ReceiveResponse, RequestError> {
+    let duration = |ms| prost_types::Duration::try_from(Duration::from_millis(ms)).ok();
+    let topic = resource(&request.topic);
+    let request = v2::ReceiveMessageRequest {
+        group: Some(resource(&request.group)),
+        message_queue: Some(v2::MessageQueue { topic: Some(topic.clone()), ..Default::default() }),
+        filter_expression: request.filter,
+        batch_size: i32::try_from(request.count).unwrap_or(i32::MAX),
+        invisible_duration: duration(match request.invisible_ms {
+            0 => INVISIBLE_DEFAULT_MS,
+            invisible_ms => invisible_ms,
+        }),
+        long_polling_timeout: duration(request.wait_ms),
+        ..Default::default()
+    };
+    let receive = crate::receive::parse_receive(&request, caller).await?;
+    let received = service.call(caller, &receive).await?;
+    let messages =
+        received.into_iter().map(|message| delivered(message, &topic, receive.invisible));
+    Ok(wire::ReceiveResponse { messages: messages.collect() })
+}
+
+/// Builds the message that a gRPC client would send.
+fn message(sent: wire::SendRequest) -> v2::Message {
+    let timestamp = |time_ms: u64| Timestamp {
+        seconds: (time_ms / 1000) as i64,
+        nanos: (time_ms % 1000 * 1_000_000) as i32,
+    };
+    let non_empty = |text: String| Some(text).filter(|text| !text.is_empty());
+    let message_id = non_empty(sent.message_id);
+    let due_ms = (sent.delay_ms > 0).then(|| now_ms().saturating_add(sent.delay_ms));
+    let system_properties = v2::SystemProperties {
+        tag: non_empty(sent.tag),
+        keys: sent.keys,
+        message_id: message_id.unwrap_or_else(|| format!("{:032X}", rand::random::<u128>())),
+        body_encoding: v2::Encoding::Identity.into(),
+        born_timestamp: Some(timestamp(now_ms())),
+        delivery_timestamp: due_ms.map(timestamp),
+        message_group: non_empty(sent.message_group),
+        lite_topic: non_empty(sent.lite_topic),
+        priority: sent.priority.map(|priority| i32::try_from(priority).unwrap_or(i32::MAX)),
+        ..Default::default()
+    };
+    v2::Message {
+        topic: Some(resource(&sent.topic)),
+        user_properties: sent.properties,
+        system_properties: Some(system_properties),
+        body: sent.body,
+    }
+}

@@ -1,0 +1,926 @@
+//! The `MessagingService` of the gRPC client API (`GrpcMessagingApplication` in the RocketMQ
+//! proxy). Each method translates its request for the `Service` and encodes the result.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::Stream;
+use raftmq_proto::header;
+use raftmq_proto::limits::LABEL_BYTES_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::RouteTopic;
+use raftmq_proto::route;
+use raftmq_proto::v2;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::QueryOffsetPolicy;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_transport::ConnectionInfo as Connection;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::Response;
+use tonic::Status;
+use tonic::Streaming;
+use tonic::metadata::MetadataMap;
+
+use crate::codes;
+use crate::message;
+use crate::receive;
+use crate::receive::qualified_name;
+use crate::subscribe_lite;
+use crate::telemetry;
+use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
+use raftmq_core::admission::memory::RequestPermit;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::api_types::parse_enum;
+use raftmq_core::clients::ClientKind;
+use raftmq_core::clients::Member;
+use raftmq_core::clients::Profile;
+use raftmq_core::consume;
+use raftmq_core::consume::Ack;
+use raftmq_core::consume::ChangeInvisible;
+use raftmq_core::consume::ClientTermination;
+use raftmq_core::consume::CommitOffset;
+use raftmq_core::consume::ForwardToDeadLetter;
+use raftmq_core::consume::GetOffset;
+use raftmq_core::consume::Position;
+use raftmq_core::consume::Pulled;
+use raftmq_core::consume::QueryOffset;
+use raftmq_core::log::Record;
+use raftmq_core::node::Node;
+use raftmq_core::node::route_topic;
+use raftmq_core::produce::EndTransaction;
+use raftmq_core::produce::Recall;
+use raftmq_core::produce::SendMessages;
+use raftmq_core::produce::Stored;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::BrokerRequest;
+use raftmq_core::request::InvalidMessage;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::RequestName;
+use raftmq_core::request::Resources;
+use raftmq_core::request::compression;
+use raftmq_core::service::Service;
+
+/// The values of `x-mq-language` that clients send although they are not in the API's `Language`
+/// enum.
+const OTHER_LANGUAGES: &[&str] = &["DOTNET", "GO", "HTTP", "OTHER"];
+/// The timeout of a request that has no `grpc-timeout` header.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The maximum timeout. Some streams set a deadline of decades, which would overflow the clock on
+/// some systems.
+const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
+
+/// The implementation of the gRPC client API.
+#[derive(Clone)]
+pub struct MessagingService {
+    pub(super) service: Service,
+}
+
+/// A response type with a status field, which can report an error instead of a result.
+trait StatusResponse: prost::Message + Default {
+    fn with_status(self, status: v2::Status) -> Self;
+}
+
+macro_rules! impl_status_response {
+    ($($answer:ident),* $(,)?) => {
+        $(impl StatusResponse for v2::$answer {
+            fn with_status(mut self, status: v2::Status) -> Self {
+                self.status = Some(status);
+                self
+            }
+        })*
+    };
+}
+
+impl_status_response!(
+    QueryRouteResponse,
+    HeartbeatResponse,
+    SendMessageResponse,
+    QueryAssignmentResponse,
+    AckMessageResponse,
+    ForwardMessageToDeadLetterQueueResponse,
+    UpdateOffsetResponse,
+    GetOffsetResponse,
+    QueryOffsetResponse,
+    EndTransactionResponse,
+    NotifyClientTerminationResponse,
+    ChangeInvisibleDurationResponse,
+    RecallMessageResponse,
+    SyncLiteSubscriptionResponse,
+);
+
+impl MessagingService {
+    pub fn new(service: Service) -> Self {
+        Self { service }
+    }
+
+    /// Builds the context for a request to the method `call`, and records that the client is alive.
+    ///
+    /// # Errors
+    /// Returns an error if the client ID is missing, is too long, or belongs to another user.
+    pub(super) fn context<T>(
+        &self,
+        method: &'static str,
+        request: &Request<T>,
+    ) -> Result<RequestContext, RequestError> {
+        let (node, metadata) = (&self.service.node, request.metadata());
+        let client_id = header(metadata, "x-mq-client-id");
+        if client_id.trim().is_empty() {
+            return Err(RequestError::NoClientId);
+        }
+        if client_id.len() > LABEL_BYTES_MAX {
+            return Err(RequestError::LongClientId(client_id.len()));
+        }
+        let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
+        node.clients.touch(client_id, access.user.as_deref())?;
+        let connection = request.extensions().get::<Connection>();
+        let address =
+            connection.map_or_else(String::new, |connection| connection.address.to_string());
+        Ok(RequestContext {
+            client_id: client_id.to_owned(),
+            language: language(metadata).to_owned(),
+            namespace: header(metadata, names::NAMESPACE_HEADER).to_owned(),
+            response_permit: node.memory.response_permit(client_id, &address),
+            address,
+            deadline: Instant::now() + timeout(metadata),
+            access: AuthContext { request: RequestName::Method(method), ..access },
+        })
+    }
+
+    /// Returns the memory permit for the response. A request without a valid context gets an
+    /// anonymous permit, because its error response is tiny.
+    fn response_permit(
+        &self,
+        caller: &Result<RequestContext, RequestError>,
+    ) -> Arc<ResponsePermit> {
+        let anonymous = |_: &RequestError| self.service.node.memory.response_permit("", "");
+        caller.as_ref().map_or_else(anonymous, |caller| caller.response_permit.clone())
+    }
+
+    /// Runs the handler of a unary method and records its metrics under the name `call`. An error
+    /// becomes a status in the response body.
+    async fn handle_unary<Q, A, F>(
+        &self,
+        method: &'static str,
+        request: Request<Q>,
+        handler: impl FnOnce(RequestContext, Q) -> F,
+    ) -> Result<Response<A>, Status>
+    where
+        A: StatusResponse,
+        F: Future<Output = Result<A, RequestError>>,
+    {
+        let started = std::time::Instant::now();
+        let caller = self.context(method, &request);
+        let permit = self.response_permit(&caller);
+        let result = match caller {
+            Ok(caller) => handler(caller, request.into_inner()).await,
+            Err(error) => Err(error),
+        };
+        record_outcome(&self.service.node, method, started, result.as_ref().err());
+        let response =
+            result.unwrap_or_else(|error| A::default().with_status(codes::status(&error)));
+        Ok(match permit.reserve_unless_small(response.encoded_len()).await {
+            Some(permit) => permit.into_response(response),
+            None => Response::new(response),
+        })
+    }
+
+    pub(super) async fn send(
+        &self,
+        caller: &RequestContext,
+        request: v2::SendMessageRequest,
+    ) -> Result<v2::SendMessageResponse, RequestError> {
+        let node = &self.service.node;
+        let record = |sent: v2::Message| {
+            let topic = qualified_name(caller, sent.topic.as_ref());
+            message::from_client(sent, topic, &caller.address, &node.config.client_advertise)
+        };
+        let messages: Vec<Record> =
+            request.messages.into_iter().map(record).collect::<Result<_, _>>()?;
+        let is_half = |message: &Record| {
+            message.message_type() == raftmq_proto::raftmq::MessageType::Transaction
+        };
+        let topic = messages.first().ok_or(InvalidMessage::NoMessage)?.topic.clone();
+        // Register the producer for the topic, so that it can receive transaction checks. These
+        // include the message, so authorize it first.
+        if messages.iter().any(is_half) {
+            node.authorize(&caller.access, Resources::topic(&topic))?;
+            node.clients.record_published_topics(&caller.client_id, [topic.clone()]);
+        }
+        compression::check(&messages, caller.deadline).await?;
+        let send = SendMessages::new(topic, messages, None);
+        let stored = self.service.call(caller, &send).await?;
+        let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
+            status: Some(codes::ok()),
+            message_id: message.message_id.clone(),
+            transaction_id: match is_half(message) {
+                true => message.message_id.clone(),
+                false => String::new(),
+            },
+            // A message that is not in a queue yet gets offset -1.
+            offset: stored.offset as i64,
+            recall_handle: stored.recall_handle,
+        };
+        let entries = send.messages.iter().zip(stored).map(entry).collect();
+        Ok(v2::SendMessageResponse { status: Some(codes::ok()), entries })
+    }
+
+    async fn ack(
+        &self,
+        caller: &RequestContext,
+        request: v2::AckMessageRequest,
+    ) -> Result<v2::AckMessageResponse, RequestError> {
+        let handle = |entry: &v2::AckMessageEntry| entry.receipt_handle.clone();
+        let ack = Ack {
+            topic: qualified_name(caller, request.topic.as_ref()),
+            group: qualified_name(caller, request.group.as_ref()),
+            receipt_handles: request.entries.iter().map(handle).collect(),
+        };
+        let outcomes = self.service.call(caller, &ack).await.map_err(map_delivery_error)?;
+        let entry = |(entry, outcome): (v2::AckMessageEntry, Result<(), RequestError>)| {
+            let status = outcome.map_or_else(|error| codes::status(&error), |()| codes::ok());
+            v2::AckMessageResultEntry {
+                message_id: entry.message_id,
+                receipt_handle: entry.receipt_handle,
+                status: Some(status),
+            }
+        };
+        let entries: Vec<_> = request.entries.into_iter().zip(outcomes).map(entry).collect();
+        Ok(v2::AckMessageResponse { status: Some(overall_status(&entries)), entries })
+    }
+
+    /// Returns the routes of the broker group and the topic, creating the topic first if automatic
+    /// creation applies.
+    async fn route(
+        &self,
+        caller: &RequestContext,
+        topic: &v2::Resource,
+    ) -> Result<(GroupRoute, RouteTopic), RequestError> {
+        let (node, topic) = (&self.service.node, qualified_name(caller, Some(topic)));
+        self.service.ensure_exists(caller, Resources::topic(&topic)).await?;
+        let group = node.route_without_topics();
+        let state = node.state.read();
+        let found =
+            state.topic(&topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
+        Ok((group, route_topic(&found.record)))
+    }
+
+    async fn heartbeat(
+        &self,
+        caller: RequestContext,
+        request: v2::HeartbeatRequest,
+    ) -> Result<v2::HeartbeatResponse, RequestError> {
+        let group = qualified_name(&caller, request.group.as_ref());
+        if !group.is_empty() {
+            self.service.node.authorize(&caller.access, Resources::group(&group))?;
+        }
+        let kind = client_kind(request.client_type());
+        // Some clients do not resend their settings after a node restart. The heartbeat contains
+        // enough to register them as alive.
+        let registered = self.service.node.clients.profile(&caller.client_id);
+        let reported = || kind.map(|kind| profile(&caller, kind, &group));
+        let profile = registered.or_else(reported);
+        let profile =
+            profile.ok_or_else(|| RequestError::UnknownClient(caller.client_id.clone()))?;
+        let is_producer = profile.kind == ClientKind::Producer;
+        self.service.register_client(&caller, profile)?;
+        // Record this address too: a registered profile has the address that sent the settings, and
+        // a name server may forward heartbeats from another host.
+        self.service.node.clients.record_host(&caller.client_id, &caller.address);
+        if !is_producer {
+            let subject = Resources::group(&group);
+            match self.service.ensure_exists(&caller, subject).await {
+                // A missing group is reported when the client receives.
+                Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(v2::HeartbeatResponse { status: Some(codes::ok()) })
+    }
+}
+
+/// Maps the error of a request about a delivery. A deleted topic or consumer group is reported as
+/// an invalid receipt handle, because push consumers retry every other error forever.
+fn map_delivery_error(error: RequestError) -> RequestError {
+    match error {
+        RequestError::TopicNotFound(_) | RequestError::GroupNotFound(_) => {
+            RequestError::ForeignReceipt
+        }
+        other => other,
+    }
+}
+
+/// Returns the status that all entries share, or `MULTIPLE_RESULTS` if their codes differ.
+fn overall_status(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
+    let mut statuses = entries.iter().filter_map(|entry| entry.status.clone());
+    let Some(first) = statuses.next() else {
+        let text = "an acknowledgement request must have at least one entry".to_owned();
+        return codes::status(&RequestError::Invalid(text));
+    };
+    if statuses.all(|status| status.code == first.code) {
+        first
+    } else {
+        let text = "the entries have different results";
+        v2::Status { code: Code::MultipleResults.into(), message: text.to_owned() }
+    }
+}
+
+/// Builds the profile of the requesting client. `group` is its consumer group, or empty if it has
+/// none.
+pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) -> Profile {
+    let groups = Some(group).filter(|group| !group.is_empty());
+    Profile {
+        kind,
+        language: caller.language.clone(),
+        address: caller.address.clone(),
+        version: 0,
+        release: String::new(),
+        groups: groups.into_iter().map(|group| (group.to_owned(), Member::default())).collect(),
+        producer_groups: BTreeSet::new(),
+        user: None,
+    }
+}
+
+/// Converts the client type. Returns `None` if it is unspecified.
+pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
+    Some(match client_type {
+        v2::ClientType::Unspecified => return None,
+        v2::ClientType::Producer => ClientKind::Producer,
+        v2::ClientType::PushConsumer => ClientKind::PushConsumer,
+        v2::ClientType::SimpleConsumer => ClientKind::SimpleConsumer,
+        v2::ClientType::PullConsumer => ClientKind::PullConsumer,
+        v2::ClientType::LitePushConsumer => ClientKind::LitePushConsumer,
+        v2::ClientType::LiteSimpleConsumer => ClientKind::LiteSimpleConsumer,
+    })
+}
+
+/// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
+/// cardinality of the metric label.
+fn language(metadata: &MetadataMap) -> &str {
+    let language = header(metadata, "x-mq-language");
+    let is_known =
+        OTHER_LANGUAGES.contains(&language) || v2::Language::from_str_name(language).is_some();
+    if is_known { language } else { "unknown" }
+}
+
+/// Returns how long the client waits for the response.
+fn timeout(metadata: &MetadataMap) -> Duration {
+    parse_timeout(header(metadata, "grpc-timeout")).unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)
+}
+
+/// Parses the value of a `grpc-timeout` header, which consists of up to 8 digits and a unit.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let value: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(value.checked_mul(3600)?),
+        "M" => Duration::from_secs(value.checked_mul(60)?),
+        "S" => Duration::from_secs(value),
+        "m" => Duration::from_millis(value),
+        "u" => Duration::from_micros(value),
+        "n" => Duration::from_nanos(value),
+        _ => return None,
+    })
+}
+
+fn record_outcome(
+    node: &Node,
+    method: &'static str,
+    started: std::time::Instant,
+    error: Option<&RequestError>,
+) {
+    let code = error.map_or("ok", |error| codes::code(error).as_str_name());
+    node.record_request("grpc", method, code, started.elapsed());
+    if let Some(error) = error {
+        tracing::debug!(method = method, code, reason = %error, "rejected a gRPC request");
+    }
+}
+
+type GrpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+
+#[tonic::async_trait]
+impl v2::messaging_service_server::MessagingService for MessagingService {
+    async fn query_route(
+        &self,
+        request: Request<v2::QueryRouteRequest>,
+    ) -> GrpcResult<v2::QueryRouteResponse> {
+        self.handle_unary("query_route", request, async |caller, request| {
+            let topic = request.topic.unwrap_or_default();
+            let (group, found) = self.route(&caller, &topic).await?;
+            let shape = route::Shape::for_language(&caller.language);
+            let message_queues = route::message_queues(&group, &found, &topic, shape).collect();
+            Ok(v2::QueryRouteResponse { status: Some(codes::ok()), message_queues })
+        })
+        .await
+    }
+
+    async fn query_assignment(
+        &self,
+        request: Request<v2::QueryAssignmentRequest>,
+    ) -> GrpcResult<v2::QueryAssignmentResponse> {
+        self.handle_unary("query_assignment", request, async |caller, request| {
+            let names = [&request.topic, &request.group]
+                .map(|resource| qualified_name(&caller, resource.as_ref()));
+            let subject = Resources::topic_and_group(&names[0], &names[1]);
+            self.service.node.authorize(&caller.access, subject)?;
+            raftmq_core::service::validate_names(subject)?;
+            let topic = request.topic.unwrap_or_default();
+            let (group, found) = self.route(&caller, &topic).await?;
+            let shape = route::Shape::for_language(&caller.language);
+            let assignments = route::assignments(&group, &found, &topic, shape);
+            Ok(v2::QueryAssignmentResponse { status: Some(codes::ok()), assignments })
+        })
+        .await
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<v2::HeartbeatRequest>,
+    ) -> GrpcResult<v2::HeartbeatResponse> {
+        self.handle_unary("heartbeat", request, async |caller, request| {
+            self.heartbeat(caller, request).await
+        })
+        .await
+    }
+
+    async fn send_message(
+        &self,
+        request: Request<v2::SendMessageRequest>,
+    ) -> GrpcResult<v2::SendMessageResponse> {
+        let reservation = RequestPermit::from_request(&request);
+        self.handle_unary("send_message", request, async |caller, request| {
+            let bytes = request.messages.len() * MESSAGE_OVERHEAD_BYTES;
+            if reservation.as_ref().is_some_and(|reservation| !reservation.add(bytes)) {
+                return Err(request_budget_exceeded());
+            }
+            self.send(&caller, request).await
+        })
+        .await
+    }
+
+    type ReceiveMessageStream = ResponseStream<v2::ReceiveMessageResponse>;
+
+    async fn receive_message(
+        &self,
+        request: Request<v2::ReceiveMessageRequest>,
+    ) -> GrpcResult<Self::ReceiveMessageStream> {
+        let caller = self.context("receive_message", &request);
+        let permit = self.response_permit(&caller);
+        let reservation = RequestPermit::from_request(&request);
+        let (service, request) = (self.service.clone(), request.into_inner());
+        let responses = async move {
+            let started = std::time::Instant::now();
+            let mut handles = Vec::new();
+            let received = async {
+                let caller = caller?;
+                let receive = receive::parse_receive(&request, &caller).await?;
+                let messages = service.call(&caller, &receive).await?;
+                handles = receive.receipt_handles(&messages);
+                Ok((messages, receive.invisible))
+            };
+            let received = received.await;
+            drop(reservation);
+            record_outcome(&service.node, "receive_message", started, received.as_ref().err());
+            let responses = receive::receive_responses(&request, received);
+            // Once the stream is polled to its end, all messages have been written to the
+            // connection and the deliveries can be confirmed.
+            let sent = std::iter::from_fn(move || {
+                consume::confirm_deliveries(&service.node, &std::mem::take(&mut handles));
+                None
+            });
+            futures::stream::iter(responses.map(Ok).chain(sent))
+        };
+        // Return the stream before long polling starts, because clients wait for the response
+        // headers.
+        Ok(permit.into_response(Box::pin(responses.flatten_stream())))
+    }
+
+    async fn ack_message(
+        &self,
+        request: Request<v2::AckMessageRequest>,
+    ) -> GrpcResult<v2::AckMessageResponse> {
+        self.handle_unary("ack_message", request, async |caller, request| {
+            self.ack(&caller, request).await
+        })
+        .await
+    }
+
+    async fn change_invisible_duration(
+        &self,
+        request: Request<v2::ChangeInvisibleDurationRequest>,
+    ) -> GrpcResult<v2::ChangeInvisibleDurationResponse> {
+        // Some clients adopt the response's receipt handle even on error, so the old handle is
+        // echoed in that case.
+        let receipt_handle = request.get_ref().receipt_handle.clone();
+        let response =
+            self.handle_unary("change_invisible_duration", request, async |caller, request| {
+                let change = ChangeInvisible {
+                    topic: qualified_name(&caller, request.topic.as_ref()),
+                    group: qualified_name(&caller, request.group.as_ref()),
+                    invisible: receive::invisible_duration(
+                        request.invisible_duration,
+                        Duration::ZERO,
+                    )?,
+                    suspend: request.suspend(),
+                    receipt_handle: request.receipt_handle,
+                };
+                let changed = self.service.call(&caller, &change).await;
+                let receipt_handle = changed.map_err(map_delivery_error)?;
+                let status = Some(codes::ok());
+                Ok(v2::ChangeInvisibleDurationResponse { status, receipt_handle })
+            });
+        let mut response = response.await?;
+        if response.get_ref().receipt_handle.is_empty() {
+            response.get_mut().receipt_handle = receipt_handle;
+        }
+        Ok(response)
+    }
+
+    async fn forward_message_to_dead_letter_queue(
+        &self,
+        request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
+    ) -> GrpcResult<v2::ForwardMessageToDeadLetterQueueResponse> {
+        self.handle_unary(
+            "forward_message_to_dead_letter_queue",
+            request,
+            async |caller, request| {
+                let forward = ForwardToDeadLetter {
+                    topic: qualified_name(&caller, request.topic.as_ref()),
+                    group: qualified_name(&caller, request.group.as_ref()),
+                    receipt_handle: request.receipt_handle,
+                };
+                let status =
+                    match self.service.call(&caller, &forward).await.map_err(map_delivery_error) {
+                        Ok(()) => codes::ok(),
+                        // Report success: clients retry this request until it succeeds, and some block the
+                        // rest of the received batch until then. If the message still exists, it is
+                        // redelivered automatically.
+                        Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
+                            v2::Status { message: error.to_string(), ..codes::ok() }
+                        }
+                        Err(error) => return Err(error),
+                    };
+                Ok(v2::ForwardMessageToDeadLetterQueueResponse { status: Some(status) })
+            },
+        )
+        .await
+    }
+
+    type PullMessageStream = ResponseStream<v2::PullMessageResponse>;
+
+    async fn pull_message(
+        &self,
+        request: Request<v2::PullMessageRequest>,
+    ) -> GrpcResult<Self::PullMessageStream> {
+        let started = std::time::Instant::now();
+        let caller = self.context("pull_message", &request);
+        let permit = self.response_permit(&caller);
+        let request = request.into_inner();
+        let pulled = async {
+            let caller = caller?;
+            let pull = receive::parse_pull(&request, &caller).await?;
+            self.service.pull(&caller, &pull).await
+        };
+        let pulled: Result<Pulled, RequestError> = pulled.await;
+        record_outcome(&self.service.node, "pull_message", started, pulled.as_ref().err());
+        let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
+        let responses = receive::pull_responses(topic, pulled);
+        Ok(permit.into_response(Box::pin(futures::stream::iter(responses.map(Ok)))))
+    }
+
+    async fn update_offset(
+        &self,
+        request: Request<v2::UpdateOffsetRequest>,
+    ) -> GrpcResult<v2::UpdateOffsetResponse> {
+        self.handle_unary("update_offset", request, async |caller, request| {
+            let queue = request.message_queue.unwrap_or_default();
+            let commit = CommitOffset {
+                topic: qualified_name(&caller, queue.topic.as_ref()),
+                group: qualified_name(&caller, request.group.as_ref()),
+                queue_id: queue.id.into(),
+                offset: request.offset,
+                has_joined: false,
+            };
+            self.service.call(&caller, &commit).await?;
+            Ok(v2::UpdateOffsetResponse { status: Some(codes::ok()) })
+        })
+        .await
+    }
+
+    async fn get_offset(
+        &self,
+        request: Request<v2::GetOffsetRequest>,
+    ) -> GrpcResult<v2::GetOffsetResponse> {
+        self.handle_unary("get_offset", request, async |caller, request| {
+            let queue = request.message_queue.unwrap_or_default();
+            let get = GetOffset {
+                topic: qualified_name(&caller, queue.topic.as_ref()),
+                group: qualified_name(&caller, request.group.as_ref()),
+                queue_id: queue.id.into(),
+                whole_if_younger: false,
+            };
+            let offset = self.service.call(&caller, &get).await? as i64;
+            Ok(v2::GetOffsetResponse { status: Some(codes::ok()), offset })
+        })
+        .await
+    }
+
+    async fn query_offset(
+        &self,
+        request: Request<v2::QueryOffsetRequest>,
+    ) -> GrpcResult<v2::QueryOffsetResponse> {
+        self.handle_unary("query_offset", request, async |caller, request| {
+            let policy =
+                parse_enum::<QueryOffsetPolicy>("offset policy", request.query_offset_policy)?;
+            let position = match (policy, request.timestamp) {
+                (QueryOffsetPolicy::Beginning, _) => Position::Begin,
+                (QueryOffsetPolicy::End, _) => Position::End,
+                (QueryOffsetPolicy::Timestamp, Some(time)) => {
+                    Position::Time(message::to_ms_floor(time))
+                }
+                (QueryOffsetPolicy::Timestamp, None) => {
+                    let text = "the TIMESTAMP offset policy requires a timestamp";
+                    return Err(RequestError::Invalid(text.to_owned()));
+                }
+            };
+            let queue = request.message_queue.unwrap_or_default();
+            let (topic, queue_id) =
+                (qualified_name(&caller, queue.topic.as_ref()), queue.id.into());
+            let query = QueryOffset { topic, queue_id, position };
+            let offset = self.service.call(&caller, &query).await? as i64;
+            Ok(v2::QueryOffsetResponse { status: Some(codes::ok()), offset })
+        })
+        .await
+    }
+
+    async fn end_transaction(
+        &self,
+        request: Request<v2::EndTransactionRequest>,
+    ) -> GrpcResult<v2::EndTransactionResponse> {
+        self.handle_unary("end_transaction", request, async |caller, request| {
+            let resolution = parse_enum::<TransactionResolution>("resolution", request.resolution)?;
+            let end = EndTransaction {
+                topic: qualified_name(&caller, request.topic.as_ref()),
+                transaction_id: request.transaction_id,
+                commit: resolution == TransactionResolution::Commit,
+            };
+            // Without a resolution, the transaction stays pending.
+            if resolution != TransactionResolution::Unspecified {
+                self.service.call(&caller, &end).await?;
+            }
+            Ok(v2::EndTransactionResponse { status: Some(codes::ok()) })
+        })
+        .await
+    }
+
+    type TelemetryStream = ResponseStream<v2::TelemetryCommand>;
+
+    async fn telemetry(
+        &self,
+        request: Request<Streaming<v2::TelemetryCommand>>,
+    ) -> GrpcResult<Self::TelemetryStream> {
+        Ok(Response::new(match self.context("telemetry", &request) {
+            Ok(caller) => telemetry::serve(self.service.clone(), caller, request),
+            Err(error) => telemetry::error_stream(&error),
+        }))
+    }
+
+    /// Unregisters a client that is shutting down, and makes the messages that the broker kept
+    /// invisible for it visible again.
+    async fn notify_client_termination(
+        &self,
+        request: Request<v2::NotifyClientTerminationRequest>,
+    ) -> GrpcResult<v2::NotifyClientTerminationResponse> {
+        self.handle_unary("notify_client_termination", request, async |caller, _| {
+            let (clients, id) = (&self.service.node.clients, &caller.client_id);
+            let user = caller.access.user.as_deref();
+            if !clients.is_owned_by(id, user, &caller.address) || !clients.remove(id) {
+                return Err(RequestError::UnknownClient(caller.client_id));
+            }
+            self.service.call(&caller, &ClientTermination).await?;
+            Ok(v2::NotifyClientTerminationResponse { status: Some(codes::ok()) })
+        })
+        .await
+    }
+
+    async fn recall_message(
+        &self,
+        request: Request<v2::RecallMessageRequest>,
+    ) -> GrpcResult<v2::RecallMessageResponse> {
+        self.handle_unary("recall_message", request, async |caller, request| {
+            let topic = qualified_name(&caller, request.topic.as_ref());
+            let recall = Recall { topic, recall_handle: request.recall_handle };
+            let message_id = self.service.call(&caller, &recall).await?;
+            Ok(v2::RecallMessageResponse { status: Some(codes::ok()), message_id })
+        })
+        .await
+    }
+
+    async fn sync_lite_subscription(
+        &self,
+        request: Request<v2::SyncLiteSubscriptionRequest>,
+    ) -> GrpcResult<v2::SyncLiteSubscriptionResponse> {
+        self.handle_unary("sync_lite_subscription", request, async |caller, request| {
+            let names = [&request.topic, &request.group]
+                .map(|resource| qualified_name(&caller, resource.as_ref()));
+            let subscribe = subscribe_lite::from_client(request, names)?;
+            self.service.call(&caller, &subscribe).await?;
+            Ok(v2::SyncLiteSubscriptionResponse { status: Some(codes::ok()) })
+        })
+        .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use raftmq_proto::raftmq as wire;
+    use raftmq_proto::v2::messaging_service_server::MessagingService as _;
+
+    use super::*;
+    use raftmq_core::node::test_util::single_node_fixture;
+    use raftmq_state::command::Command;
+
+    async fn create_topics(node: &Node, numbers: Range<u32>) {
+        let command = |number: u32| {
+            let name = format!("t-{number}");
+            Command::CreateTopic(wire::CreateTopic { name, ..Default::default() })
+        };
+        let commands = Vec::from_iter(numbers.map(command));
+        let created = commands.iter().map(|command| node.proposer.propose(command));
+        assert!(futures::future::join_all(created).await.iter().all(Result::is_ok));
+    }
+
+    /// Returns the median latency of an assignment query.
+    async fn assignment_time(service: &MessagingService) -> Duration {
+        let resource = |name: &str| v2::Resource { name: name.to_owned(), ..Default::default() };
+        let mut times = Vec::new();
+        for _ in 0..101 {
+            let mut request = Request::new(v2::QueryAssignmentRequest {
+                topic: Some(resource("t-0")),
+                group: Some(resource("g")),
+                ..Default::default()
+            });
+            request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
+            let begin = Instant::now();
+            let response = service.query_assignment(request).await.unwrap().into_inner();
+            times.push(begin.elapsed());
+            assert_eq!(response.status, Some(codes::ok()));
+        }
+        times.sort_unstable();
+        times[50]
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn assignment_latency_is_independent_of_the_topic_count() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        create_topics(&node, 0..10).await;
+        let few = assignment_time(&service).await;
+        create_topics(&node, 10..5000).await;
+        // Take the best of several runs, because other work on the machine can slow any one of
+        // them.
+        let mut many = Duration::MAX;
+        for _ in 0..5 {
+            many = many.min(assignment_time(&service).await);
+        }
+        assert!(many < 5 * few, "{many:?} with 5,000 topics, {few:?} with 10");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn large_response_counts_against_the_budget_until_sent() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        let (name, queue_count) = ("t".to_owned(), 1000);
+        let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
+        node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
+        let topic = Some(v2::Resource { name: "t".to_owned(), ..Default::default() });
+        let mut request = Request::new(v2::QueryRouteRequest { topic, ..Default::default() });
+        request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
+        let response = service.query_route(request).await.unwrap();
+        assert_eq!(response.get_ref().message_queues.len(), 1000);
+        assert!(node.memory.response_bytes() > 10_000);
+        drop(response);
+        assert_eq!(node.memory.response_bytes(), 0);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn missing_request_fields_map_to_specific_codes() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        let caller = RequestContext::for_test(&node);
+        let error = service.send(&caller, v2::SendMessageRequest::default()).await.unwrap_err();
+        assert_eq!(codes::code(&error), Code::MessageCorrupted);
+        let client_type = v2::ClientType::PushConsumer.into();
+        let heartbeat = v2::HeartbeatRequest { group: None, client_type };
+        let error = service.heartbeat(caller, heartbeat).await.unwrap_err();
+        assert_eq!(codes::code(&error), Code::IllegalConsumerGroup);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn client_can_be_terminated_from_any_host_that_sent_a_heartbeat() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        for address in ["10.0.0.1:5", "10.0.0.2:5"] {
+            let caller =
+                RequestContext { address: address.to_owned(), ..RequestContext::for_test(&node) };
+            let client_type = v2::ClientType::Producer.into();
+            let heartbeat = v2::HeartbeatRequest { group: None, client_type };
+            service.heartbeat(caller, heartbeat).await.unwrap();
+        }
+        let is_own = |address: &str| node.clients.is_owned_by("c", None, address);
+        assert_eq!(["10.0.0.1:6", "10.0.0.2:6", "10.0.0.3:6"].map(is_own), [true, true, false]);
+        raft.shutdown().await;
+    }
+
+    /// Builds a request from a client with the given language.
+    fn request<T>(language: &str, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert("x-mq-client-id", "c".parse().unwrap());
+        request.metadata_mut().insert("x-mq-language", language.parse().unwrap());
+        request
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn deleted_topic_does_not_make_push_consumers_retry_forever() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let service = MessagingService::new(Service::new(node.clone()));
+        // The topic and the consumer group do not exist, as if they were deleted while messages
+        // were in flight.
+        let resource =
+            |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
+        let ack = v2::AckMessageRequest {
+            topic: resource("t"),
+            group: resource("g"),
+            entries: vec![v2::AckMessageEntry::default()],
+        };
+        let response = service.ack_message(request("JAVA", ack)).await.unwrap().into_inner();
+        assert_eq!(response.status.unwrap().code(), Code::InvalidReceiptHandle);
+        let change = v2::ChangeInvisibleDurationRequest {
+            topic: resource("t"),
+            group: resource("g"),
+            ..Default::default()
+        };
+        let response = service.change_invisible_duration(request("JAVA", change)).await.unwrap();
+        assert_eq!(response.into_inner().status.unwrap().code(), Code::InvalidReceiptHandle);
+        let forward = v2::ForwardMessageToDeadLetterQueueRequest {
+            topic: resource("t"),
+            group: resource("g"),
+            ..Default::default()
+        };
+        let response = service.forward_message_to_dead_letter_queue(request("JAVA", forward)).await;
+        let status = response.unwrap().into_inner().status.unwrap();
+        assert_eq!(status.code(), Code::Ok);
+        assert_eq!(status.message, RequestError::ForeignReceipt.to_string());
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn go_and_dotnet_push_consumers_get_one_message_per_group() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let service = MessagingService::new(Service::new(node));
+        for (language, expected) in [("GO", true), ("DOTNET", true), ("JAVA", false)] {
+            let receive = v2::ReceiveMessageRequest { auto_renew: true, ..Default::default() };
+            let request = request(language, receive);
+            let caller = service.context("receive_message", &request).unwrap();
+            let receive = receive::parse_receive(request.get_ref(), &caller).await.unwrap();
+            assert_eq!(receive.one_per_message_group, expected, "{language}");
+        }
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn unknown_language_is_not_used_as_a_metric_label() {
+        let language_of = |text: &str| {
+            let mut metadata = MetadataMap::new();
+            metadata.insert("x-mq-language", text.parse().unwrap());
+            language(&metadata).to_owned()
+        };
+        assert_eq!(["JAVA", "GO", "client-1"].map(language_of), ["JAVA", "GO", "unknown"]);
+    }
+
+    #[test]
+    fn timeouts_have_units() {
+        assert_eq!(parse_timeout("3S"), Some(Duration::from_secs(3)));
+        assert_eq!(parse_timeout("2999999u"), Some(Duration::from_micros(2_999_999)));
+        assert_eq!(parse_timeout("1H"), Some(Duration::from_secs(3600)));
+        assert_eq!(parse_timeout(""), None);
+        assert_eq!(parse_timeout("S"), None);
+        assert_eq!(parse_timeout("3x"), None);
+    }
+}

@@ -1,0 +1,208 @@
+//! Request parsing and response streams for the long-polling methods `ReceiveMessage` and
+//! `PullMessage`.
+
+use std::iter;
+use std::time::Duration;
+
+use raftmq_proto::names;
+use raftmq_proto::v2;
+use raftmq_proto::v2::Code;
+use raftmq_proto::v2::pull_message_response::Content as PullContent;
+use raftmq_proto::v2::receive_message_response::Content;
+
+use crate::codes;
+use crate::message;
+use raftmq_core::api_types;
+use raftmq_core::api_types::parse_filter;
+use raftmq_core::consume::Delivered;
+use raftmq_core::consume::Pull;
+use raftmq_core::consume::Pulled;
+use raftmq_core::consume::RESPONSE_MARGIN;
+use raftmq_core::consume::Receive;
+use raftmq_core::log::Record;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_filter::Filter;
+use raftmq_state::RENEWAL_MS;
+use raftmq_state::command::message_group_hash;
+
+/// The maximum number of messages in one response. A larger batch size is clamped.
+const MESSAGES_MAX: i32 = 32;
+/// The invisible duration of deliveries that the broker renews automatically. A failed consumer's
+/// messages become visible after this duration plus the time needed to detect the failure.
+const RENEWED_INVISIBLE: Duration = Duration::from_millis(RENEWAL_MS);
+const INVISIBLE_MIN: Duration = Duration::from_secs(10);
+const INVISIBLE_MAX: Duration = Duration::from_secs(12 * 3600);
+/// The maximum long polling time.
+const POLLING_MAX: Duration = Duration::from_secs(20);
+/// The minimum to which the long polling time is shortened to fit the deadline. Below this, the
+/// receive is rejected.
+const POLLING_MIN: Duration = Duration::from_secs(5);
+
+pub(super) async fn parse_receive(
+    request: &v2::ReceiveMessageRequest,
+    caller: &RequestContext,
+) -> Result<Receive, RequestError> {
+    let topic = request.message_queue.as_ref().and_then(|queue| queue.topic.as_ref());
+    let invisible = match request.auto_renew {
+        true => RENEWED_INVISIBLE,
+        false => invisible_duration(request.invisible_duration, INVISIBLE_MIN)?,
+    };
+    Ok(Receive {
+        topic: qualified_name(caller, topic),
+        group: qualified_name(caller, request.group.as_ref()),
+        filter: filter(request.filter_expression.as_ref()).await?,
+        count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
+        wait: polling_time(request, caller)?,
+        invisible,
+        renew: request.auto_renew,
+        attempt_hash: message_group_hash(request.attempt_id.as_deref()),
+        // The Go and C# push consumers continue with the next message after a failure, which would
+        // break the order within a message group.
+        one_per_message_group: request.auto_renew && matches!(&*caller.language, "GO" | "DOTNET"),
+    })
+}
+
+pub(super) async fn parse_pull(
+    request: &v2::PullMessageRequest,
+    caller: &RequestContext,
+) -> Result<Pull, RequestError> {
+    let queue = request.message_queue.clone().unwrap_or_default();
+    let wait = request.long_polling_timeout.and_then(duration);
+    Ok(Pull {
+        topic: qualified_name(caller, queue.topic.as_ref()),
+        group: qualified_name(caller, request.group.as_ref()),
+        queue_id: queue.id.into(),
+        offset: request.offset,
+        filter: filter(request.filter_expression.as_ref()).await?,
+        count: request.batch_size.clamp(1, MESSAGES_MAX) as usize,
+        wait: wait.unwrap_or_default().min(POLLING_MAX),
+        commit: None,
+        commit_at: None,
+    })
+}
+
+/// Returns the namespace-qualified name of a topic or consumer group. The resource's namespace
+/// takes precedence over the namespace header.
+pub(super) fn qualified_name(caller: &RequestContext, resource: Option<&v2::Resource>) -> String {
+    let Some(resource) = resource else { return String::new() };
+    let namespace = match resource.resource_namespace.as_str() {
+        "" => caller.namespace.as_str(),
+        explicit => explicit,
+    };
+    names::in_namespace(namespace, &resource.name)
+}
+
+async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, RequestError> {
+    let Some(expression) = expression else { return Ok(Filter::All) };
+    let _permit = Filter::acquire_parse_permit(&expression.expression).await;
+    parse_filter(expression)
+}
+
+/// Converts a protobuf duration, or returns `None` if it is negative. The sign is checked first
+/// because prost's conversion panics on the minimum value in debug builds.
+pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
+    let is_positive = duration.seconds >= 0 && duration.nanos >= 0;
+    is_positive.then(|| Duration::try_from(duration).ok()).flatten()
+}
+
+/// Validates an invisible duration. A missing duration counts as zero.
+///
+/// # Errors
+/// Returns an error if the duration is shorter than `min` or longer than 12 hours.
+pub(super) fn invisible_duration(
+    invisible: Option<prost_types::Duration>,
+    min: Duration,
+) -> Result<Duration, RequestError> {
+    let invisible = duration(invisible.unwrap_or_default()).unwrap_or(Duration::MAX);
+    match (min..=INVISIBLE_MAX).contains(&invisible) {
+        true => Ok(invisible),
+        false => {
+            let (min_s, max_s) = (min.as_secs(), INVISIBLE_MAX.as_secs());
+            Err(RequestError::InvisibleDuration { min_s, max_s })
+        }
+    }
+}
+
+/// Returns the long polling time: the requested time, capped at 20 s and at the time left before
+/// the deadline.
+fn polling_time(
+    request: &v2::ReceiveMessageRequest,
+    caller: &RequestContext,
+) -> Result<Duration, RequestError> {
+    let available = caller.remaining().saturating_sub(RESPONSE_MARGIN);
+    let requested = request
+        .long_polling_timeout
+        .and_then(duration)
+        .map_or(POLLING_MAX, |requested| requested.min(POLLING_MAX));
+    // Some clients set the polling time equal to the deadline. It is then shortened only by the
+    // response's transit time.
+    let fits = requested <= available + 2 * RESPONSE_MARGIN;
+    let is_unset = request.long_polling_timeout.is_none();
+    if fits || is_unset || available >= POLLING_MIN {
+        return Ok(requested.min(available));
+    }
+    let (available_ms, requested_ms) = (available.as_millis() as u64, requested.as_millis() as u64);
+    Err(RequestError::PollingTime { available_ms, asked_ms: requested_ms })
+}
+
+/// Returns the response stream of a receive. Messages are converted lazily, because decompressing
+/// all of them at once could take gigabytes.
+pub(super) fn receive_responses(
+    request: &v2::ReceiveMessageRequest,
+    received: Result<(Vec<Delivered>, Duration), RequestError>,
+) -> impl Iterator<Item = v2::ReceiveMessageResponse> + use<> {
+    let queue = request.message_queue.as_ref();
+    let topic = queue.and_then(|queue| queue.topic.clone()).unwrap_or_default();
+    let (status, messages, invisible) = match received {
+        Err(error) => (codes::status(&error), Vec::new(), Duration::ZERO),
+        Ok((messages, invisible)) if messages.is_empty() => {
+            let message = "no message arrived before the polling timeout".to_owned();
+            (v2::Status { code: Code::MessageNotFound.into(), message }, messages, invisible)
+        }
+        Ok((messages, invisible)) => (codes::ok(), messages, invisible),
+    };
+    let messages = Record::decode_lazily(messages, |delivered| &mut delivered.placed.message);
+    let messages = messages.map(move |delivered| {
+        Content::Message(message::delivered(delivered, &topic, invisible).into())
+    });
+    let time = Content::DeliveryTimestamp(std::time::SystemTime::now().into());
+    let contents = iter::once(Content::Status(status)).chain(messages).chain(iter::once(time));
+    contents.map(|content| v2::ReceiveMessageResponse { content: Some(content) })
+}
+
+/// Returns the response stream of a pull: the status, the lazily converted messages and the next
+/// offset. An empty pull also succeeds, because the offset may have advanced.
+pub(super) fn pull_responses(
+    topic: v2::Resource,
+    pulled: Result<Pulled, RequestError>,
+) -> impl Iterator<Item = v2::PullMessageResponse> {
+    let (status, messages, next_offset) = match pulled {
+        Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset as i64)),
+        Err(error) => (codes::status(&error), Vec::new(), None),
+    };
+    let messages = Record::decode_lazily(messages, |queued| &mut queued.message);
+    let messages =
+        messages.map(move |queued| PullContent::Message(api_types::queued(queued, &topic)));
+    let next_offset = next_offset.map(PullContent::NextOffset);
+    let contents = iter::once(PullContent::Status(status)).chain(messages).chain(next_offset);
+    contents.map(|content| v2::PullMessageResponse { content: Some(content) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extreme_durations_do_not_panic() {
+        let extremes = [i64::MIN, -1, 0, 1, i64::MAX];
+        for (seconds, nanos) in
+            extremes.into_iter().flat_map(|seconds| [(seconds, i32::MIN), (seconds, i32::MAX)])
+        {
+            let sent = prost_types::Duration { seconds, nanos };
+            assert_eq!(duration(sent).is_some(), seconds >= 0 && nanos >= 0, "{sent:?}");
+            assert!(invisible_duration(Some(sent), INVISIBLE_MIN).is_err(), "{sent:?}");
+        }
+        assert_eq!(invisible_duration(None, Duration::ZERO), Ok(Duration::ZERO));
+    }
+}

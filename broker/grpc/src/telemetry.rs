@@ -1,0 +1,325 @@
+//! The bidirectional `Telemetry` stream.
+//!
+//! A client sends its settings, and does not start until the broker responds with the settings that
+//! it must use. The stream then stays open as a liveness signal and delivers the broker's
+//! notifications.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::Stream;
+use futures::StreamExt;
+use prost::Message as _;
+use raftmq_proto::CODE_TRAILER;
+use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::limits::LITE_TOPIC_BYTES_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2;
+use raftmq_proto::v2::settings::PubSub;
+use raftmq_proto::v2::telemetry_command::Command;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::Status;
+use tonic::Streaming;
+
+use crate::codes;
+use crate::messaging::client_kind;
+use crate::messaging::profile;
+use crate::receive::qualified_name;
+use raftmq_core::admission::memory::RequestPermit;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::api_types;
+use raftmq_core::clients::ClientKind;
+use raftmq_core::clients::Profile;
+use raftmq_core::clients::QueuedNotification;
+use raftmq_core::clients::notification::Notification;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::service::Service;
+use raftmq_state as state;
+
+/// The default retry delays of a push consumer in seconds, indexed by attempt.
+const RETRY_DELAYS_S: [i64; 18] =
+    [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
+/// The time that clients wait for the response to their settings.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of queued notifications per client. Further ones are dropped, which is safe
+/// for transaction checks because they are repeated.
+const NOTIFICATIONS_MAX: usize = 64;
+
+/// The stream of commands from the broker to a client.
+pub(super) type ResponseStream =
+    Pin<Box<dyn Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
+
+/// Returns a stream that yields only an error status.
+pub(super) fn error_stream(error: &RequestError) -> ResponseStream {
+    let command = v2::TelemetryCommand { status: Some(codes::status(error)), command: None };
+    Box::pin(futures::stream::iter([Ok(command)]))
+}
+
+/// Serves a telemetry stream until the client closes it or the node stops.
+pub(super) fn serve(
+    service: Service,
+    caller: RequestContext,
+    request: Request<Streaming<v2::TelemetryCommand>>,
+) -> ResponseStream {
+    let request_reservation = RequestPermit::from_request(&request);
+    let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
+    let session = Session {
+        service,
+        caller,
+        request_reservation,
+        response_permit: None,
+        notifications,
+        stream: None,
+    };
+    let state = (request.into_inner(), notification_rx, session);
+    let responses = futures::stream::unfold(Some(state), |state| async move {
+        let (mut commands, mut notification_rx, mut session) = state?;
+        // The stream is being polled again, so the connection has accepted the previous item.
+        drop(session.response_permit.take());
+        loop {
+            // The stream ends when the client closes it, the connection fails or this node stops.
+            let command = tokio::select! {
+                command = commands.message() => match command {
+                    Ok(command) => command?,
+                    Err(status) => return Some((Err(status), None)),
+                },
+                Some((notification, permit)) = notification_rx.recv() => match session.to_client(notification) {
+                    Some(command) => {
+                        session.response_permit = Some(permit);
+                        return Some((Ok(command), Some((commands, notification_rx, session))));
+                    }
+                    // The user's secret key has changed. End the stream, so that the client reopens
+                    // it with the new key.
+                    None if session.service.node.has_stale_key(&session.caller.access) => return None,
+                    None => continue,
+                },
+                () = session.service.node.stop.cancelled() => return None,
+            };
+            match session.handle(command).await {
+                Some(Ok(response)) => {
+                    return Some((Ok(response), Some((commands, notification_rx, session))));
+                }
+                Some(Err(status)) => return Some((Err(status), None)),
+                None => (),
+            }
+        }
+    });
+    responses.boxed()
+}
+
+/// The state of one telemetry stream.
+struct Session {
+    service: Service,
+    /// The context of the request that opened the stream.
+    caller: RequestContext,
+    /// The memory reservation for the received bytes of the next command.
+    request_reservation: Option<Arc<RequestPermit>>,
+    /// The memory reservation for the last outgoing command, held until the connection accepts the
+    /// command.
+    response_permit: Option<Arc<ResponsePermit>>,
+    /// The sender of the client's notification queue.
+    notifications: mpsc::Sender<QueuedNotification>,
+    /// The ID of the notification stream, set once the client has sent its settings.
+    stream: Option<u64>,
+}
+
+impl Session {
+    /// Converts a notification to a command. Returns `None` if it applies only to remoting clients,
+    /// or if the client may no longer send to the transaction's topic.
+    fn to_client(&self, notification: Notification) -> Option<v2::TelemetryCommand> {
+        let command = match notification {
+            Notification::CheckTransaction { transaction_id, message } => {
+                let topic = Resources::topic(&message.topic);
+                if !self.service.node.is_authorized(&self.caller.access, topic) {
+                    return None;
+                }
+                let mut message = api_types::to_client(*message);
+                if let Some(topic) = &mut message.topic {
+                    let namespace = &self.caller.namespace;
+                    topic.name = names::without_namespace(namespace, &topic.name).to_owned();
+                }
+                Command::RecoverOrphanedTransactionCommand(v2::RecoverOrphanedTransactionCommand {
+                    message: Some(message),
+                    transaction_id,
+                })
+            }
+            Notification::LiteTopicTaken(lite_topic) => {
+                Command::NotifyUnsubscribeLiteCommand(v2::NotifyUnsubscribeLiteCommand {
+                    lite_topic,
+                })
+            }
+            Notification::MembersChanged(_)
+            | Notification::OffsetsReset { .. }
+            | Notification::Question { .. }
+            | Notification::Reply { .. } => return None,
+        };
+        Some(v2::TelemetryCommand { status: None, command: Some(command) })
+    }
+
+    async fn handle(
+        &mut self,
+        command: v2::TelemetryCommand,
+    ) -> Option<Result<v2::TelemetryCommand, Status>> {
+        let settings = match command.command {
+            Some(Command::Settings(settings)) => Some(self.settings(settings).await),
+            // The broker has no use for the client's responses to its commands.
+            _ => None,
+        };
+        if let Some(Ok(settings)) = &settings {
+            let RequestContext { client_id, address, .. } = &self.caller;
+            let permit = self.service.node.memory.response_permit(client_id, address);
+            self.response_permit = permit.reserve_unless_small(settings.encoded_len()).await;
+        }
+        // Release the request's memory only now, so that it stays counted while the response waits
+        // for budget.
+        if let Some(reservation) = &self.request_reservation {
+            reservation.clear();
+        }
+        Some(match settings? {
+            Ok(settings) => Ok(v2::TelemetryCommand {
+                status: Some(codes::ok()),
+                command: Some(Command::Settings(settings)),
+            }),
+            Err(error) => {
+                let mut status = Status::invalid_argument(error.to_string());
+                let code = i32::from(codes::code(&error));
+                status.metadata_mut().insert(CODE_TRAILER, code.into());
+                Err(status)
+            }
+        })
+    }
+
+    /// Registers the client and returns its settings, completed with the values that the broker
+    /// controls.
+    async fn settings(&mut self, mut settings: v2::Settings) -> Result<v2::Settings, RequestError> {
+        // Older clients in some languages do not report their client type.
+        let kind = client_kind(settings.client_type());
+        let mut topics = Vec::new();
+        let (kind, group) = match &mut settings.pub_sub {
+            Some(PubSub::Publishing(publishing)) => {
+                topics.extend(
+                    publishing.topics.iter().map(|topic| qualified_name(&self.caller, Some(topic))),
+                );
+                publishing.max_body_size = BODY_BYTES_MAX as i32;
+                publishing.validate_message_type = true;
+                settings.backoff_policy = Some(send_policy(send_attempts(&self.caller.language)));
+                (kind.unwrap_or(ClientKind::Producer), String::new())
+            }
+            Some(PubSub::Subscription(subscription)) => {
+                let kind = kind.unwrap_or(ClientKind::PushConsumer);
+                let group = qualified_name(&self.caller, subscription.group.as_ref());
+                let record = self.group(&group).await?;
+                // Lite topics are always consumed in order.
+                subscription.fifo = Some(record.fifo || kind.is_lite());
+                subscription.receive_batch_size = Some(32);
+                subscription.long_polling_timeout =
+                    Some(prost_types::Duration { seconds: 20, nanos: 0 });
+                let lite_quota = state::lite_subscriptions_max(&record);
+                let lite_quota = i32::try_from(lite_quota).unwrap_or(i32::MAX);
+                subscription.lite_subscription_quota = Some(lite_quota);
+                subscription.max_lite_topic_size = Some(LITE_TOPIC_BYTES_MAX as i32);
+                settings.backoff_policy = Some(retry_policy(&record));
+                (kind, group)
+            }
+            None => {
+                let text = "the settings must include either publishing or subscription";
+                return Err(RequestError::Invalid(text.to_owned()));
+            }
+        };
+        settings.metric = Some(v2::Metric { on: false, endpoints: None });
+        let release =
+            settings.user_agent.as_ref().map_or_else(String::new, |agent| agent.version.clone());
+        self.register(Profile { release, ..profile(&self.caller, kind, &group) }, topics)?;
+        Ok(settings)
+    }
+
+    async fn group(&self, group: &str) -> Result<wire::GroupRecord, RequestError> {
+        // Use a separate timeout, because the stream's deadline may be years away.
+        let deadline = Instant::now() + SETTINGS_TIMEOUT;
+        let caller = RequestContext { deadline, ..self.caller.clone() };
+        let subject = Resources::group(group);
+        self.service.ensure_exists(&caller, subject).await?;
+        let state = self.service.node.state.read();
+        state.group(group).cloned().ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))
+    }
+
+    fn register(&mut self, profile: Profile, topics: Vec<String>) -> Result<(), RequestError> {
+        for topic in &topics {
+            self.service.node.authorize(&self.caller.access, Resources::topic(topic))?;
+        }
+        let (clients, client_id) = (&self.service.node.clients, &self.caller.client_id);
+        self.service.register_client(&self.caller, profile)?;
+        if self.stream.is_none() {
+            self.stream = clients.stream_opened(client_id, self.notifications.clone());
+        }
+        clients.record_published_topics(client_id, topics);
+        Ok(())
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(stream) = self.stream {
+            self.service.node.clients.stream_closed(&self.caller.client_id, stream);
+        }
+    }
+}
+
+/// Returns the number of send attempts for a client language. Each retry follows immediately.
+///
+/// Three attempts reach three different brokers if the client moves to the next broker and skips
+/// brokers that have failed.
+fn send_attempts(language: &str) -> i32 {
+    match language {
+        // The Python client retries on any queue, so on average a third of the attempts reach the
+        // failed node.
+        "PYTHON" => 16,
+        // The Node.js client isolates a failed broker permanently, so all attempts of a send may
+        // reach the same node.
+        "HTTP" | "NODE_JS" => 16,
+        // In the Go client, dialing an unreachable broker takes up to 5 s of an attempt and blocks
+        // other sends.
+        "GO" => 6,
+        _ => 3,
+    }
+}
+
+fn send_policy(max_attempts: i32) -> v2::RetryPolicy {
+    let strategy = v2::retry_policy::Strategy::ExponentialBackoff(v2::ExponentialBackoff {
+        initial: Some(prost_types::Duration { seconds: 0, nanos: 10_000_000 }),
+        max: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
+        multiplier: 2.0,
+    });
+    v2::RetryPolicy { max_attempts, strategy: Some(strategy) }
+}
+
+/// Returns the backoff that the group's push consumers apply after a failed delivery attempt.
+fn retry_policy(group: &wire::GroupRecord) -> v2::RetryPolicy {
+    let strategy = match &group.backoff {
+        None => customized(RETRY_DELAYS_S.iter().map(|seconds| seconds * 1000)),
+        Some(backoff) if !backoff.delays_ms.is_empty() => {
+            customized(backoff.delays_ms.iter().map(|delay_ms| *delay_ms as i64))
+        }
+        Some(backoff) => v2::retry_policy::Strategy::ExponentialBackoff(v2::ExponentialBackoff {
+            initial: Some(duration(backoff.initial_ms as i64)),
+            max: Some(duration(backoff.max_ms as i64)),
+            multiplier: backoff.multiplier,
+        }),
+    };
+    v2::RetryPolicy { max_attempts: group.max_attempts as i32, strategy: Some(strategy) }
+}
+
+fn customized(delays_ms: impl Iterator<Item = i64>) -> v2::retry_policy::Strategy {
+    let next = delays_ms.map(duration).collect();
+    v2::retry_policy::Strategy::CustomizedBackoff(v2::CustomizedBackoff { next })
+}
+
+fn duration(ms: i64) -> prost_types::Duration {
+    prost_types::Duration { seconds: ms / 1000, nanos: (ms % 1000 * 1_000_000) as i32 }
+}

@@ -1,0 +1,160 @@
+//! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
+//! age of a queue.
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::find_messages_request::By;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::route::RemotingQueue;
+use tonic::Request;
+
+use super::RemotingError;
+use super::Session;
+use super::TargetBroker;
+use super::admin_service;
+use crate::codes;
+use crate::codes::bad_request;
+use crate::consume;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_state::key_index;
+
+const MESSAGES_MAX: i64 = 100;
+/// The body size in bytes above which no more messages are added to a response.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The maximum number of retries or dead letters that are scanned to find one by its ID.
+const SCAN_MESSAGES_MAX: u64 = 1000;
+const SCAN_BYTES_MAX: usize = 64 << 20;
+
+/// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`). It returns only messages in the addressed
+/// broker name's queues, because the tools query every broker name and merge the results.
+pub(crate) async fn query_messages(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let target = TargetBroker::from_request(session, request)?;
+    let (topic, key) = (request.field("topic"), request.field("key").to_owned());
+    // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
+    // clients use a different ID format.
+    let is_id = request.bool_field("_UNIQUE_KEY_QUERY");
+    let time = |name, default| match is_id {
+        true => default,
+        false => request.int_field(name).map_or(default, |ms| ms.max(0) as u64),
+    };
+    let times = time("beginTimestamp", 0)..=time("endTimestamp", u64::MAX);
+    let count = request.int_field("maxNum").unwrap_or(MESSAGES_MAX).clamp(1, MESSAGES_MAX) as u32;
+    let text = format!("no message with key or ID {key} was found in topic {topic}");
+    let by = Some(if is_id { By::MessageId(key.clone()) } else { By::Key(key.clone()) });
+    let find =
+        wire::FindMessagesRequest { topic: topic.to_owned(), by, count, ..Default::default() };
+    let found = admin_service(session, caller)
+        .find_messages(Request::new(find))
+        .await?
+        .into_inner()
+        .messages;
+    let found = found.iter().filter(|message| times.contains(&message.since_ms));
+    // Skip messages that are not currently in a queue.
+    let mut positions =
+        Vec::from_iter(found.filter_map(|message| message.queue_id.zip(message.offset)));
+    if is_id && positions.is_empty() && target.index == 0 {
+        positions.extend(find_retry_or_dead_letter(&session.service.node, topic, &key).await);
+    }
+    let mut body = Vec::new();
+    if is_id
+        && positions.is_empty()
+        && let Some((topic_id, queued)) = find_pending(&session.service.node, topic, &key).await
+        && RemotingQueue::from_queue_id(queued.queue_id).broker_index == target.index
+    {
+        consume::encode(session, topic, topic_id, &queued, &mut body);
+    }
+    for position in positions {
+        if body.len() < RESPONSE_BYTES_MAX
+            && RemotingQueue::from_queue_id(position.0).broker_index == target.index
+        {
+            consume::encode_at(session, topic, position, &mut body).await;
+        }
+    }
+    match body.is_empty() {
+        true => Err(RemotingError::new(codes::QUERY_NOT_FOUND, text)),
+        false => Ok(request
+            .response(codes::SUCCESS)
+            .with("indexLastUpdateTimestamp", clock::now_ms())
+            .with("indexLastUpdatePhyoffset", 0)
+            .with_body(body)),
+    }
+}
+
+/// Scans a retry or dead-letter topic backwards for a message ID, and returns the queue ID and
+/// offset of the newest match.
+///
+/// Clients identify these messages by the ID of the original message, but the index maps that ID
+/// only to the original.
+async fn find_retry_or_dead_letter(node: &Node, topic: &str, id: &str) -> Option<(u32, u64)> {
+    names::group_of_topic(topic)?;
+    let (topic_id, queue) = {
+        let state = node.state.read();
+        let topic = state.topic(topic)?;
+        // Retry and dead-letter topics have a single queue.
+        (topic.record.id, topic.queues.first().copied()?)
+    };
+    let (begin, mut bytes) = (queue.max.saturating_sub(SCAN_MESSAGES_MAX).max(queue.min), 0);
+    for offset in (begin..queue.max).rev() {
+        let Some(entry) = node.index_entry(topic_id, 0, offset).await else { continue };
+        bytes += entry.length as usize;
+        if bytes > SCAN_BYTES_MAX {
+            break;
+        }
+        if node.read_one(&entry).await.is_ok_and(|message| message.message_id == id) {
+            return Some((0, offset));
+        }
+    }
+    None
+}
+
+/// Finds a delayed message or half message that is not in a queue yet, and returns it with its
+/// topic ID. RocketMQ also finds these messages, in internal topics.
+async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(u32, QueuedMessage)> {
+    /// An offset beyond every committed offset, so that the tools show the message as not yet
+    /// consumed.
+    const OFFSET: u64 = i64::MAX as u64;
+    let topic_id = node.topic_id(topic).ok()?;
+    let id = id.as_bytes().to_vec();
+    let read = move |node: &Node| {
+        let (timer, entry) = key_index::pending_message(node.raft.store(), topic_id, &id)?;
+        let message = node.read(&entry).ok()?;
+        Some((topic_id, QueuedMessage::new(message, timer.queue_id, OFFSET, &entry)))
+    };
+    node.spawn_blocking(read).await?
+}
+
+/// Handles `GET_EARLIEST_MSG_STORETIME` (`GetEarliestMsgStoretimeRequestHeader`). For an empty
+/// queue, it returns the current time.
+pub(crate) async fn earliest_store_time(
+    session: &Session,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let (node, name) = (&session.service.node, request.field("topic"));
+    let queue_id = session.queue(request)?.queue_id();
+    let (topic_id, queue) = {
+        let state = node.state.read();
+        let topic =
+            state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
+        let queue = topic.queues.get(queue_id as usize).copied();
+        (
+            topic.record.id,
+            queue.ok_or_else(|| bad_request(format!("topic {name} has no such queue")))?,
+        )
+    };
+    let stored_ms = match queue.min < queue.max {
+        true => {
+            let entry = node.index_entry(topic_id, queue_id, queue.min).await;
+            entry.map_or(0, |entry| entry.stored_ms)
+        }
+        false => clock::now_ms(),
+    };
+    Ok(request.response(codes::SUCCESS).with("timestamp", stored_ms))
+}

@@ -1,0 +1,663 @@
+//! Admin handlers for consumer groups: configuration, offsets and connected clients.
+
+use std::collections::BTreeMap;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::reset_offset_request::To;
+use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::signature::without_credentials;
+use serde::Deserialize;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Code;
+use tonic::Request;
+
+use super::APPLY_TIMEOUT;
+use super::MINUTE;
+use super::RemotingError;
+use super::Session;
+use super::TargetBroker;
+use super::admin_service;
+use super::ignore_not_found;
+use super::message_queue_json;
+use super::object_keyed_map;
+use super::store_time_before;
+use super::topics::data_version;
+use crate::codes;
+use crate::codes::bad_request;
+use crate::consume::read_by_physical_offset;
+use crate::physical_offset::PhysicalOffset;
+use raftmq_core::admin::run_blocking;
+use raftmq_core::clients::ClientKind;
+use raftmq_core::clients::ConsumeFrom;
+use raftmq_core::clients::Member;
+use raftmq_core::clients::Profile;
+use raftmq_core::clients::notification::ClientQuery;
+use raftmq_core::log::clock;
+use raftmq_core::metrics::throughput::ConsumedVolume;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::service::admin_api::audit_change;
+use raftmq_core::service::members::ListGroupClients;
+use raftmq_core::service::throughput::GetConsumed;
+use raftmq_state::Queue;
+use raftmq_state::QueueCursor;
+
+/// The supported fields of RocketMQ's `SubscriptionGroupConfig`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SubscriptionGroupConfig {
+    group_name: String,
+    #[serde(default = "retries_default")]
+    retry_max_times: u32,
+    #[serde(default)]
+    consume_message_orderly: bool,
+    consume_enable: Option<bool>,
+    group_retry_policy: Option<RetryPolicy>,
+}
+
+/// The backoff between delivery attempts (`GroupRetryPolicy` in RocketMQ 5).
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct RetryPolicy {
+    #[serde(rename = "type")]
+    kind: String,
+    customized_retry_policy: Option<CustomizedRetryPolicy>,
+    exponential_retry_policy: Option<ExponentialRetryPolicy>,
+}
+
+/// A list of delays in milliseconds (`CustomizedRetryPolicy` in RocketMQ).
+#[derive(Deserialize)]
+struct CustomizedRetryPolicy {
+    next: Vec<u64>,
+}
+
+/// An exponential backoff with delays in milliseconds (`ExponentialRetryPolicy` in RocketMQ).
+#[derive(Deserialize)]
+struct ExponentialRetryPolicy {
+    initial: u64,
+    max: u64,
+    multiplier: f32,
+}
+
+impl RetryPolicy {
+    /// Converts the policy. Returns `None` if it has no parameters, as when the tools update an
+    /// unrelated setting.
+    fn backoff(self) -> Option<wire::Backoff> {
+        if self.kind == "EXPONENTIAL" {
+            let ExponentialRetryPolicy { initial, max, multiplier } =
+                self.exponential_retry_policy?;
+            let delays_ms = Vec::new();
+            return Some(wire::Backoff { delays_ms, initial_ms: initial, max_ms: max, multiplier });
+        }
+        let delays_ms = self.customized_retry_policy?.next;
+        (!delays_ms.is_empty()).then(|| wire::Backoff { delays_ms, ..Default::default() })
+    }
+}
+
+/// The size limit in bytes for the statistics of all groups. Clients reject responses larger than
+/// 16 MiB.
+const ALL_STATS_BYTES_MAX: usize = 8 << 20;
+
+fn retries_default() -> u32 {
+    16
+}
+
+/// Handles `UPDATE_AND_CREATE_SUBSCRIPTION_GROUP`. The tools send it to every broker name, so it
+/// must be idempotent.
+pub(super) async fn create(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
+    if config.consume_enable == Some(false) {
+        return Err(bad_request("consumer groups cannot be disabled; stop the consumers instead"));
+    }
+    let max_attempts = config.retry_max_times.saturating_add(1);
+    let backoff = config.group_retry_policy.and_then(RetryPolicy::backoff);
+    let create = wire::CreateGroupRequest {
+        name: config.group_name.clone(),
+        max_attempts,
+        fifo: config.consume_message_orderly,
+        backoff: backoff.clone(),
+        ..Default::default()
+    };
+    match admin_service(session, caller).create_group(Request::new(create)).await {
+        Ok(_) => Ok(String::new()),
+        Err(status) if status.code() == Code::AlreadyExists => {
+            let existing = session
+                .service
+                .node
+                .wait_for_applied(|state| state.group(&config.group_name).cloned());
+            let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
+                return Err(status.into());
+            };
+            if existing.fifo != config.consume_message_orderly {
+                let name = config.group_name;
+                return Err(bad_request(format!(
+                    "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
+                )));
+            }
+            // Skip a no-op update, because a user who may create groups is not necessarily allowed
+            // to update them.
+            if existing.max_attempts != max_attempts
+                || backoff.is_some() && existing.backoff != backoff
+            {
+                let update = wire::UpdateGroupRequest {
+                    name: config.group_name,
+                    max_attempts: Some(max_attempts),
+                    backoff,
+                    ..Default::default()
+                };
+                admin_service(session, caller).update_group(Request::new(update)).await?;
+            }
+            Ok(String::new())
+        }
+        Err(status) => Err(status.into()),
+    }
+}
+
+/// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
+pub(super) async fn delete(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let delete = wire::DeleteGroupRequest { name: request.field("groupName").to_owned() };
+    ignore_not_found(admin_service(session, caller).delete_group(Request::new(delete)).await)
+}
+
+/// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
+pub(super) async fn configs(session: &Session) -> Result<String, RemotingError> {
+    let body = run_blocking(&session.service.node, |node| {
+        // Read the revision before the groups. If they change in between, the tool sees an outdated
+        // revision and fetches them again.
+        let revision = node.state.read().revision;
+        let groups = node.state.map_groups(Clone::clone);
+        let groups = groups.iter().map(|group| (group.name.clone(), group_config_json(group)));
+        let groups: serde_json::Map<String, Value> = groups.collect();
+        let body = json!({
+            "dataVersion": data_version(revision),
+            "forbiddenTable": {},
+            "subscriptionGroupTable": groups,
+        });
+        Ok(body.to_string())
+    });
+    Ok(body.await?)
+}
+
+/// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
+pub(super) fn config(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let (state, name) = (session.service.node.state.read(), request.field("group"));
+    let group = state.group(name).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))?;
+    Ok(group_config_json(group).to_string())
+}
+
+fn group_config_json(group: &wire::GroupRecord) -> Value {
+    let mut config = json!({
+        "attributes": {},
+        "brokerId": 0,
+        "consumeBroadcastEnable": true,
+        "consumeEnable": true,
+        "consumeFromMinEnable": true,
+        "consumeMessageOrderly": group.fifo,
+        "consumeTimeoutMinute": 15,
+        "groupName": group.name,
+        "groupSysFlag": 0,
+        "notifyConsumerIdsChangedEnable": true,
+        "retryMaxTimes": group.max_attempts.saturating_sub(1),
+        "retryQueueNums": 1,
+        "whichBrokerWhenConsumeSlowly": 1,
+    });
+    if let Some(policy) = group.backoff.as_ref().and_then(retry_policy) {
+        config["groupRetryPolicy"] = policy;
+    }
+    config
+}
+
+/// Converts a backoff to the JSON form of [`RetryPolicy`]. Returns `None` for a fractional
+/// multiplier, because the tools support only integers and would write back a wrong value.
+fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
+    let wire::Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;
+    if !delays_ms.is_empty() {
+        let policy = json!({ "next": delays_ms });
+        return Some(json!({ "type": "CUSTOMIZED", "customizedRetryPolicy": policy }));
+    }
+    let whole = *multiplier as u64;
+    let policy = json!({ "initial": initial_ms, "max": max_ms, "multiplier": whole });
+    (whole as f32 == *multiplier)
+        .then(|| json!({ "type": "EXPONENTIAL", "exponentialRetryPolicy": policy }))
+}
+
+/// A consumer group's committed offset in one queue.
+struct QueueProgress {
+    topic_id: u32,
+    topic: String,
+    queue_id: u32,
+    queue: Queue,
+    offset: u64,
+}
+
+/// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for one topic or for all its
+/// topics.
+pub(super) async fn progress(
+    session: &Session,
+    caller: &RequestContext,
+    target: &TargetBroker,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
+    let throughput = consumed(session, caller, group, topic).await?;
+    let (target, group, topic) = (target.clone(), group.to_owned(), topic.to_owned());
+    let read = run_blocking(&session.service.node, move |node| {
+        Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topic)))
+    });
+    Ok(read.await?)
+}
+
+/// Returns what a group consumed from a topic in the last minute. An empty `topic` selects all
+/// topics.
+pub(super) async fn consumed(
+    session: &Session,
+    caller: &RequestContext,
+    group: &str,
+    topic: &str,
+) -> Result<ConsumedVolume, RemotingError> {
+    let topic = (!topic.is_empty()).then(|| topic.to_owned());
+    let query = GetConsumed { groups: vec![group.to_owned()], topic };
+    Ok(session.service.call(caller, &query).await?.pop().unwrap_or_default())
+}
+
+/// Formats a `ConsumeStats` body. `got` is the group's consumption in the last minute. This blocks,
+/// because it reads the state store once per queue.
+fn consume_stats_json(node: &Node, throughput: &ConsumedVolume, rows: &[QueueProgress]) -> String {
+    let offsets = object_keyed_map(rows.iter().map(|row| {
+        let offsets = json!({
+            "brokerOffset": row.queue.max,
+            "consumerOffset": row.offset,
+            "lastTimestamp": store_time_before(node, row.topic_id, row.queue_id, row.offset),
+            "pullOffset": row.offset,
+        });
+        (message_queue_json(node, &row.topic, row.queue_id), offsets)
+    }));
+    let per_second = throughput.messages / f64::from(BROKER_NAME_COUNT) / MINUTE.as_secs_f64();
+    format!(r#"{{"consumeTps":{per_second},"offsetTable":{offsets}}}"#)
+}
+
+/// Handles `GET_BROKER_CONSUME_STATS` and returns a `ConsumeStatsList` with the offsets of all
+/// groups and their total lag.
+pub(super) async fn all_progress(
+    session: &Session,
+    caller: &RequestContext,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let groups = session.service.node.state.map_groups(|group| group.name.clone());
+    let query = GetConsumed { groups, topic: None };
+    let throughputs = session.service.call(caller, &query).await?;
+    let (target, address) = (target.clone(), json!(session.local_address.to_string()));
+    let read = run_blocking(&session.service.node, move |node| {
+        let (mut all, mut total_lag, mut bytes) = (Vec::new(), 0, 0);
+        for (group, throughput) in query.groups.into_iter().zip(throughputs) {
+            if bytes > ALL_STATS_BYTES_MAX {
+                return Ok(None);
+            }
+            let rows = queue_progress(node, &target, &group, "");
+            if rows.is_empty() {
+                continue;
+            }
+            total_lag +=
+                rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
+            all.push(format!(
+                "{{{}:[{}]}}",
+                json!(group),
+                consume_stats_json(node, &throughput, &rows)
+            ));
+            bytes += all.last().map_or(0, String::len);
+        }
+        let all = all.join(",");
+        Ok(Some(format!(
+            r#"{{"brokerAddr":{address},"consumeStatsList":[{all}],"totalDiff":{total_lag}}}"#
+        )))
+    });
+    let text = "too many consumer groups for one response; query one group with consumerProgress";
+    read.await?.ok_or_else(|| bad_request(text))
+}
+
+/// Returns a group's progress in the broker name's queues, for the topic `topic_filter` or, if that is
+/// empty, for all topics.
+///
+/// An unknown group yields an empty list, because the tools query the brokers of all clusters and
+/// abort at the first error.
+fn queue_progress(
+    node: &Node,
+    target: &TargetBroker,
+    group: &str,
+    topic_filter: &str,
+) -> Vec<QueueProgress> {
+    let consumed = match topic_filter {
+        "" => node.consumed_topics(group).unwrap_or_default(),
+        topic => Vec::from_iter(node.group_id(group).ok().zip(node.topic_id(topic).ok())),
+    };
+    node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.1));
+        let Some((consumption, topic)) = found else { return Vec::new() };
+        let row = |(queue_id, queue): (u32, Queue)| QueueProgress {
+            topic_id: ids.1,
+            topic: topic.record.name.clone(),
+            queue_id,
+            queue,
+            offset: consumption.cursor(queue_id).map_or(queue.min, QueueCursor::commit_offset),
+        };
+        target.queues(topic).map(row).collect()
+    })
+}
+
+/// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
+/// `TopicList`.
+pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let node = &session.service.node;
+    let topics = node
+        .state
+        .flat_map_in_steps(&node.consumed_topics(request.field("group"))?, |state, ids| {
+            state.topics.get(&ids.1).map(|topic| topic.record.name.clone())
+        });
+    Ok(json!({ "topicList": topics }).to_string())
+}
+
+/// Handles `INVOKE_BROKER_TO_RESET_OFFSET` (`ResetOffsetRequestHeader`), which moves a group's
+/// offsets in a topic backward or forward. The members resume at the new offsets after a few
+/// seconds.
+///
+/// The tools send the request to every broker name, and the first one resets all queues. The others
+/// avoid repeating the reset, because members pause for 10 s on each notification.
+pub(super) async fn reset(
+    session: &Session,
+    caller: &RequestContext,
+    target: &TargetBroker,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let topic = request.field("topic").to_owned();
+    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
+    // `queueId` and `offset` reset a single queue. Otherwise both are -1 or absent.
+    let single_offset = number("queueId").and_then(|_| number("offset"));
+    let to = match (single_offset, request.int_field("timestamp").map(u64::try_from)) {
+        (Some(offset), _) => To::Offset(offset),
+        (None, None) => return Err(bad_request("the timestamp is missing")),
+        (None, Some(time_ms)) => To::Position(match time_ms {
+            // A timestamp of -1 means the end of the queue.
+            Err(_) => wire::Start { kind: Kind::Last.into(), timestamp_ms: 0 },
+            Ok(0) => wire::Start { kind: Kind::First.into(), timestamp_ms: 0 },
+            Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
+        }),
+    };
+    let queue_id = single_offset.map(|_| session.queue(request)).transpose()?;
+    let mut reset = wire::ResetOffsetRequest {
+        group: request.field("group").to_owned(),
+        topic: topic.clone(),
+        queue_id: queue_id.map(|queue| queue.queue_id()),
+        to: Some(to),
+        ..Default::default()
+    };
+    let rewind_only = request.field("isForce") == "false";
+    if single_offset.is_none() && (target.index > 0 || rewind_only) {
+        let preview = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
+        let queues = admin_service(session, caller)
+            .reset_offset(Request::new(preview))
+            .await?
+            .into_inner()
+            .queues;
+        if rewind_only && queues.iter().any(|queue| queue.to_offset > queue.from_offset) {
+            return Err(bad_request(
+                "the reset would skip messages: choose an earlier time, or force it (-f true)",
+            ));
+        }
+        let is_at_target = |queue: &wire::ResetQueue| {
+            queue.from_offset == queue.to_offset && queue.inflight_count == 0
+        };
+        reset.dry_run = target.index > 0 && queues.iter().all(is_at_target);
+    }
+    let queues =
+        admin_service(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
+    let mut offsets =
+        Vec::from_iter(queues.into_iter().map(|queue| (queue.queue_id, queue.to_offset)));
+    offsets.retain(|(queue_id, _)| {
+        RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
+    });
+    Ok(offset_table(session, &topic, &offsets))
+}
+
+/// Formats offsets by queue as a `ResetOffsetBody`, which both the tools and the clients read.
+fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
+    let offsets = offsets
+        .iter()
+        .map(|(id, offset)| (message_queue_json(&session.service.node, topic, *id), json!(offset)));
+    format!(r#"{{"offsetTable":{}}}"#, object_keyed_map(offsets))
+}
+
+/// Formats offsets as a `ResetOffsetBodyForC`. It uses a list, because C++ clients cannot parse
+/// objects as map keys.
+fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
+    let offsets = offsets.iter().map(|(id, offset)| {
+        let mut queue = message_queue_json(&session.service.node, topic, *id);
+        queue["offset"] = json!(offset);
+        queue
+    });
+    json!({ "offsetTable": Vec::from_iter(offsets) }).to_string()
+}
+
+/// Builds the `RESET_CONSUMER_CLIENT_OFFSET` request that notifies a member of its group's new
+/// offsets.
+pub(crate) fn reset_notification(
+    session: &Session,
+    group: &str,
+    topic: &str,
+    offsets: &[(u32, u64)],
+) -> Frame {
+    let request = Frame::request(codes::RESET_CONSUMER_CLIENT_OFFSET)
+        .with("topic", topic)
+        .with("group", group)
+        .with("timestamp", clock::now_ms())
+        .with("isForce", true);
+    let body = match session.is_cpp() {
+        true => offset_list(session, topic, offsets),
+        false => offset_table(session, topic, offsets),
+    };
+    request.one_way().with_body(body)
+}
+
+/// Forwards a request to the client in its `clientId` field, and returns that client's response.
+pub(super) async fn forward_to_client(
+    session: &Session,
+    request: &Frame,
+    body: Vec<u8>,
+) -> Result<Frame, RemotingError> {
+    let client_id = request.field("clientId");
+    let forwarded =
+        ClientQuery { code: request.code, fields: without_credentials(&request.fields), body };
+    let response =
+        session.service.node.query_client(client_id, &forwarded).await.ok_or_else(|| {
+            let text = format!(
+                "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
+            );
+            RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
+        })?;
+    Ok(request.response_with_remark(response.code, response.remark).with_body(response.body))
+}
+
+/// Handles `CONSUME_MESSAGE_DIRECTLY` (`ConsumeMessageDirectlyResultRequestHeader`), which makes a
+/// consumer process one message.
+///
+/// The admin service audits its own methods but has none for this request, so this handler writes
+/// the audit log entry.
+pub(super) async fn consume_directly(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let result = async {
+        let message = read_message(session, caller, request).await?;
+        forward_to_client(session, request, message).await
+    };
+    let result = result.await;
+    let description = format!("{:?}", without_credentials(&request.fields));
+    audit_change(
+        &caller.access,
+        &description,
+        result.as_ref().err().map(|error| error.remark.as_str()),
+    );
+    result
+}
+
+/// Reads and encodes the message that the request's `msgId` field refers to.
+async fn read_message(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Vec<u8>, RemotingError> {
+    // The last 16 hex digits of an offset message ID are the physical offset.
+    let id = request.field("msgId");
+    let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
+    let offset = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
+    read_by_physical_offset(
+        session,
+        caller,
+        offset.and_then(PhysicalOffset::decode),
+        request.field("topic"),
+    )
+    .await
+}
+
+/// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). Each client chooses pop
+/// or pull mode itself, so `POP` is a no-op and any other mode is rejected.
+pub(super) fn set_mode(request: &Frame) -> Result<String, RemotingError> {
+    #[derive(Deserialize)]
+    struct Mode {
+        mode: String,
+    }
+    match crate::parse_json::<Mode>(&request.body)?.mode.as_str() {
+        "POP" => Ok(String::new()),
+        _ => Err(bad_request(
+            "the request mode is chosen by the client: consumers with setClientRebalance(false) \
+             use pop mode, and all others pull",
+        )),
+    }
+}
+
+/// Handles `GET_CONSUMER_CONNECTION_LIST` and returns a group's members and subscriptions as a
+/// `ConsumerConnection`.
+pub(super) async fn consumers(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let group = request.field("consumerGroup").to_owned();
+    let connected = ListGroupClients { group: group.clone(), producers: false };
+    let clients = session.service.call(caller, &connected).await?;
+    let members =
+        clients.iter().filter_map(|(_, profile)| Some((profile.kind, profile.groups.get(&group)?)));
+    let Some((kind, member)) = members.clone().next() else {
+        let text = format!("consumer group {group} has no connected members");
+        return Err(RemotingError::new(codes::CONSUMER_NOT_ONLINE, text));
+    };
+    let pushes = member.pushes || kind == ClientKind::PushConsumer;
+    let subscriptions = members.flat_map(|(_, member)| subscriptions(member));
+    let subscriptions: serde_json::Map<String, Value> = subscriptions.collect();
+    let body = json!({
+        "connectionSet": Vec::from_iter(clients.iter().map(connection)),
+        "consumeFromWhere": match member.start {
+            ConsumeFrom::First => "CONSUME_FROM_FIRST_OFFSET",
+            ConsumeFrom::Last => "CONSUME_FROM_LAST_OFFSET",
+            ConsumeFrom::Timestamp => "CONSUME_FROM_TIMESTAMP",
+        },
+        "consumeType": if pushes { "CONSUME_PASSIVELY" } else { "CONSUME_ACTIVELY" },
+        "messageModel": if member.broadcasts { "BROADCASTING" } else { "CLUSTERING" },
+        "subscriptionTable": subscriptions,
+    });
+    Ok(body.to_string())
+}
+
+fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
+    member.filters.iter().map(|(topic, filter)| {
+        // The tools use the tags to determine whether the group consumed a message or filtered it
+        // out.
+        let tags = match filter.is_sql || filter.expression == "*" {
+            true => "",
+            false => filter.expression.as_str(),
+        };
+        let tags = tags.split("||").map(str::trim).filter(|tag| !tag.is_empty());
+        let subscription = json!({
+            "classFilterMode": false,
+            "codeSet": [],
+            "expressionType": if filter.is_sql { "SQL92" } else { "TAG" },
+            "subString": filter.expression,
+            "subVersion": filter.version,
+            "tagsSet": Vec::from_iter(tags),
+            "topic": topic,
+        });
+        (topic.clone(), subscription)
+    })
+}
+
+/// Handles `GET_PRODUCER_CONNECTION_LIST` and returns a group's producers as a
+/// `ProducerConnection`.
+pub(super) async fn producers(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let group = request.field("producerGroup").to_owned();
+    if group.is_empty() {
+        return Err(bad_request("the producerGroup field is missing"));
+    }
+    let connected = ListGroupClients { group: group.clone(), producers: true };
+    let clients = session.service.call(caller, &connected).await?;
+    if clients.is_empty() {
+        return Err(bad_request(format!("producer group {group} has no connected producers")));
+    }
+    let connections = Vec::from_iter(clients.iter().map(connection));
+    Ok(json!({ "connectionSet": connections }).to_string())
+}
+
+/// Handles `GET_ALL_PRODUCER_INFO` and returns all producers by group as a `ProducerTableInfo`.
+pub(super) async fn all_producers(
+    session: &Session,
+    caller: &RequestContext,
+) -> Result<String, RemotingError> {
+    let connected = ListGroupClients { group: String::new(), producers: true };
+    let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for client in session.service.call(caller, &connected).await? {
+        let mut producer = connection(&client);
+        producer["remoteIP"] = producer["clientAddr"].take();
+        producer["lastUpdateTimestamp"] = json!(clock::now_ms());
+        for producer_group in &client.1.producer_groups {
+            groups.entry(producer_group.clone()).or_default().push(producer.clone());
+        }
+    }
+    Ok(json!({ "data": groups }).to_string())
+}
+
+fn connection((id, profile): &(String, Profile)) -> Value {
+    // The tools recognize only these languages.
+    const LANGUAGES: [&str; 6] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP"];
+    let language =
+        LANGUAGES.into_iter().find(|known| *known == profile.language).unwrap_or("OTHER");
+    json!({
+        "clientAddr": profile.address,
+        "clientId": id,
+        "language": language,
+        "version": profile.version,
+    })
+}
+
+/// Runs this module's JSON body parser on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    if let Ok(config) = crate::parse_json::<SubscriptionGroupConfig>(body) {
+        let _ = config.group_retry_policy.and_then(RetryPolicy::backoff);
+    }
+}

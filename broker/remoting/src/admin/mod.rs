@@ -1,0 +1,218 @@
+//! Handlers for the RocketMQ admin tools: `mqadmin`, the Dashboard and the Prometheus exporter.
+//! They mirror RocketMQ's `AdminBrokerProcessor`.
+//!
+//! The tools query every broker name and merge the responses, so each broker name reports only its
+//! own queues and its share of any total. They also send each change to every broker name, so
+//! changes must be idempotent.
+//!
+//! Reads are served from the state that this node has applied. Changes are forwarded to the leader.
+
+pub(super) mod find;
+mod groups;
+mod status;
+mod topics;
+mod users;
+
+use std::time::Duration;
+
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::RemotingQueue;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Code;
+use tonic::Response;
+use tonic::Status;
+
+pub(super) use self::groups::reset_notification;
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::session::Session;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::service::admin_api::AdminOrigin;
+use raftmq_core::service::admin_api::AdminService;
+use raftmq_state as state;
+use raftmq_state::Queue;
+use raftmq_state::Topic;
+
+/// The window over which the tools expect rates.
+const MINUTE: Duration = Duration::from_secs(60);
+/// The maximum wait for this node to apply a change that the leader has already applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
+pub(super) async fn dispatch(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let target = || TargetBroker::from_request(session, request);
+    let body = match request.code {
+        codes::UPDATE_AND_CREATE_TOPIC => topics::create(session, caller, request).await?,
+        codes::DELETE_TOPIC_IN_BROKER => topics::delete(session, caller, request).await?,
+        codes::GET_ALL_TOPIC_CONFIG => topics::configs(session, &target()?).await?,
+        codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(session),
+        codes::GET_TOPIC_CONFIG => topics::config(session, &target()?, request)?,
+        codes::GET_TOPIC_STATS_INFO => topics::stats(session, &target()?, request).await?,
+        codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(session, request)?,
+        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => {
+            groups::create(session, caller, request).await?
+        }
+        codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(session, caller, request).await?,
+        codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(session).await?,
+        codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(session, request)?,
+        codes::GET_CONSUME_STATS => groups::progress(session, caller, &target()?, request).await?,
+        codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(session, request)?,
+        codes::INVOKE_BROKER_TO_RESET_OFFSET => {
+            groups::reset(session, caller, &target()?, request).await?
+        }
+        codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(session, caller, request).await?,
+        codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(session, caller, request).await?,
+        codes::GET_BROKER_RUNTIME_INFO => status::runtime(session, caller, &target()?).await?,
+        codes::GET_BROKER_CONFIG => status::config(session, &target()?),
+        codes::GET_ALL_PRODUCER_INFO => groups::all_producers(session, caller).await?,
+        codes::VIEW_BROKER_STATS_DATA => {
+            status::rates(session, caller, &target()?, request).await?
+        }
+        codes::GET_BROKER_CONSUME_STATS => {
+            groups::all_progress(session, caller, &target()?).await?
+        }
+        codes::GET_CONSUMER_RUNNING_INFO => {
+            return groups::forward_to_client(session, request, Vec::new()).await;
+        }
+        codes::CONSUME_MESSAGE_DIRECTLY => {
+            return groups::consume_directly(session, caller, request).await;
+        }
+        codes::SET_MESSAGE_REQUEST_MODE => groups::set_mode(request)?,
+        codes::AUTH_CREATE_USER => users::create(session, caller, request).await?,
+        codes::AUTH_UPDATE_USER => users::update(session, caller, request).await?,
+        codes::AUTH_DELETE_USER => users::delete(session, caller, request).await?,
+        codes::AUTH_GET_USER => users::get(session, request)?,
+        codes::AUTH_LIST_USER => users::list(session, request),
+        codes::AUTH_CREATE_ACL | codes::AUTH_UPDATE_ACL => {
+            users::put_policies(session, caller, request).await?
+        }
+        codes::AUTH_DELETE_ACL => users::delete_policies(session, caller, request).await?,
+        codes::AUTH_GET_ACL => users::policies(session, request)?,
+        codes::AUTH_LIST_ACL => users::all_policies(session, request),
+        code => {
+            let text = codes::unsupported_request_message(code);
+            return Err(RemotingError::new(codes::REQUEST_CODE_NOT_SUPPORTED, text));
+        }
+    };
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+impl From<Status> for RemotingError {
+    fn from(status: Status) -> Self {
+        let code = match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => codes::NO_PERMISSION,
+            _ => codes::SYSTEM_ERROR,
+        };
+        Self::new(code, status.message().to_owned())
+    }
+}
+
+/// The broker name that an admin request addresses.
+#[derive(Clone)]
+struct TargetBroker {
+    index: u32,
+    name: String,
+}
+
+impl TargetBroker {
+    fn from_request(session: &Session, request: &Frame) -> Result<Self, RemotingError> {
+        let index = session.resolve_broker_index(request.field("bname"))?;
+        Ok(Self { index, name: broker_name(&session.service.node.config.broker_group, index) })
+    }
+
+    /// Returns this broker name's share of a broker group total. The tools add up the shares of all
+    /// broker names.
+    fn share(&self, total: u64) -> u64 {
+        (total + u64::from(self.index)) / u64::from(BROKER_NAME_COUNT)
+    }
+
+    /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs.
+    fn queues(&self, topic: &Topic) -> impl Iterator<Item = (u32, Queue)> {
+        let owned = (0..)
+            .zip(&topic.queues)
+            .filter(|(id, _)| RemotingQueue::from_queue_id(*id).broker_index == self.index);
+        owned.map(|(id, queue)| (id, *queue))
+    }
+}
+
+/// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
+fn message_queue_json(node: &Node, topic: &str, queue_id: u32) -> Value {
+    let queue = RemotingQueue::from_queue_id(queue_id);
+    let name = broker_name(&node.config.broker_group, queue.broker_index);
+    json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
+}
+
+/// Formats a map whose keys are JSON objects. This is not valid JSON, but it is the Fastjson format
+/// that the tools use.
+fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
+    let entries = entries.into_iter().map(|(key, value)| format!("{key}:{value}"));
+    format!("{{{}}}", Vec::from_iter(entries).join(","))
+}
+
+/// Returns the admin service, acting with the requesting client's permissions.
+fn admin_service(session: &Session, caller: &RequestContext) -> AdminService {
+    AdminService::new(session.service.node.clone(), AdminOrigin::Client(caller.access.clone()))
+}
+
+/// Converts the result of a deletion, treating "not found" as success. The tools send the request
+/// to every broker name, and only the first one finds the object.
+fn ignore_not_found<T>(outcome: Result<Response<T>, Status>) -> Result<String, RemotingError> {
+    match outcome {
+        Err(status) if status.code() != Code::NotFound => Err(status.into()),
+        _ => Ok(String::new()),
+    }
+}
+
+/// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
+/// there is no such message.
+fn store_time_before(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
+    let last = offset.checked_sub(1);
+    let entry =
+        last.and_then(|last| state::index_entry(node.raft.store(), topic_id, queue_id, last));
+    entry.map_or(0, |entry| entry.stored_ms)
+}
+
+/// Counts the messages before offset `end` that were stored within the last `period`.
+fn count_recent(
+    node: &Node,
+    topic_id: u32,
+    queue_id: u32,
+    queue: Queue,
+    end: u64,
+    period: Duration,
+) -> u64 {
+    let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
+    // An idle queue costs only a single index lookup.
+    if store_time_before(node, topic_id, queue_id, queue.max) < since_ms {
+        return 0;
+    }
+    let begin = state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms);
+    end.saturating_sub(begin)
+}
+
+/// Runs the admin JSON body parsers on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    groups::fuzz(body);
+    users::fuzz(body);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn map_keys_can_be_json_objects() {
+        let entries = [(json!({ "a": 1 }), json!(2)), (json!({ "a": 2 }), json!(3))];
+        assert_eq!(object_keyed_map(entries), r#"{{"a":1}:2,{"a":2}:3}"#);
+    }
+}

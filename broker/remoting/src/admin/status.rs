@@ -1,0 +1,305 @@
+//! Admin handlers for the statistics and configuration of a broker name.
+
+use std::time::Duration;
+
+use raftmq_proto::limits::BODY_BYTES_MAX;
+use raftmq_proto::names;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_raft_store::state::StateStore;
+use raftmq_transport::Tls;
+use serde_json::Value;
+use serde_json::json;
+
+use super::MINUTE;
+use super::RemotingError;
+use super::Session;
+use super::TargetBroker;
+use super::count_recent;
+use super::groups;
+use crate::codes::bad_request;
+use raftmq_core::admin::run_blocking;
+use raftmq_core::consume::DELAY_LEVELS;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::service::throughput::FlowStats;
+use raftmq_core::service::throughput::GetThroughput;
+use raftmq_state as state;
+use raftmq_state::Queue;
+use raftmq_state::QueueCursor;
+
+/// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
+/// reported as 0.
+const PLACEHOLDER_STATS: [&str; 22] = [
+    "dispatchMaxBuffer",
+    "getMessageEntireTimeMax",
+    "remainTransientStoreBufferNumbs",
+    "getMissTps",
+    "sendThreadPoolQueueCapacity",
+    "pullThreadPoolQueueCapacity",
+    "queryThreadPoolQueueCapacity",
+    "sendThreadPoolQueueSize",
+    "sendThreadPoolQueueHeadWaitTimeMills",
+    "pullThreadPoolQueueSize",
+    "pullThreadPoolQueueHeadWaitTimeMills",
+    "queryThreadPoolQueueSize",
+    "queryThreadPoolQueueHeadWaitTimeMills",
+    "pageCacheLockTimeMills",
+    "consumeQueueDiskRatio",
+    "commitLogMinOffset",
+    "dispatchBehindBytes",
+    "putMessageAverageSize",
+    "putMessageEntireTimeMax",
+    "putMessageSizeTotal",
+    "remainHowManyDataToFlush",
+    "startAcceptSendRequestTimeStamp",
+];
+
+/// The maximum number of messages that are sampled to estimate the mean message size.
+const SIZE_SAMPLES_MAX: u64 = 128;
+/// The maximum number of retries that are read to determine their original topic. All of them are
+/// in memory at once.
+const RETRIES_MAX: usize = 1000;
+const RETRIES_BYTES_MAX: usize = 16 << 20;
+
+/// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`. Each broker name reports its share of
+/// the broker group's throughput, because the tools add up the values.
+pub(super) async fn runtime(
+    session: &Session,
+    caller: &RequestContext,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+    let share = |total| target.share(total);
+    let rates = |flow: FlowStats| {
+        flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAME_COUNT))).join(" ")
+    };
+    let mut table: serde_json::Map<String, Value> =
+        PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
+    let node = session.service.node.raft.status();
+    let (free, total) = (node.disk_free_bytes, node.disk_total_bytes.max(1));
+    let started_ms = session.service.node.clients.started_ms();
+    let oldest_ms = {
+        let node = &session.service.node;
+        let retention_ms = match node.config.retention.as_millis() as u64 {
+            0 => u64::MAX,
+            retention_ms => retention_ms,
+        };
+        let state = node.state.read();
+        let first = state.topics.first_key_value().map(|(_, topic)| topic.record.created_ms);
+        let now_ms = clock::now_ms();
+        first.unwrap_or(now_ms).max(now_ms.saturating_sub(retention_ms))
+    };
+    let values = [
+        ("brokerVersionDesc", concat!("RaftMQ ", env!("CARGO_PKG_VERSION")).to_owned()),
+        ("brokerActive", "true".to_owned()),
+        ("brokerVersion", Frame::request(0).version.to_string()),
+        ("bootTimestamp", started_ms.to_string()),
+        // This is a lower bound: no message is older.
+        ("earliestMessageTimeStamp", oldest_ms.to_string()),
+        ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
+        ("putTps", rates(incoming)),
+        ("getFoundTps", rates(outgoing)),
+        ("getTotalTps", rates(outgoing)),
+        ("getTransferredTps", rates(outgoing)),
+        ("getTransferedTps", rates(outgoing)),
+        ("msgPutTotalYesterdayMorning", share(incoming.day_begins[0]).to_string()),
+        ("msgPutTotalTodayMorning", share(incoming.day_begins[1]).to_string()),
+        ("msgPutTotalTodayNow", share(incoming.total).to_string()),
+        ("msgGetTotalYesterdayMorning", share(outgoing.day_begins[0]).to_string()),
+        ("msgGetTotalTodayMorning", share(outgoing.day_begins[1]).to_string()),
+        ("msgGetTotalTodayNow", share(outgoing.total).to_string()),
+        ("putMessageTimesTotal", share(incoming.total).to_string()),
+        ("putMessageDistributeTime", "null".to_owned()),
+        ("commitLogDirCapacity", format!("Total : {total} bytes, Free : {free} bytes.")),
+        ("commitLogDiskRatio", format!("{:.4}", 1.0 - free as f64 / total as f64)),
+        // The tools use the difference from `commitLogMinOffset`, which is reported as 0.
+        ("commitLogMaxOffset", node.log_bytes.to_string()),
+    ];
+    table.extend(values.into_iter().map(|(name, text)| (name.to_owned(), json!(text))));
+    Ok(json!({ "table": table }).to_string())
+}
+
+/// Formats an uptime in the format of RocketMQ's `runtime` statistic.
+fn uptime(seconds: u64) -> String {
+    let (days, hours) = (seconds / 86_400, seconds / 3_600 % 24);
+    let (minutes, seconds) = (seconds / 60 % 60, seconds % 60);
+    format!("[ {days} days, {hours} hours, {minutes} minutes, {seconds} seconds ]")
+}
+
+/// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
+/// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
+pub(super) fn config(session: &Session, target: &TargetBroker) -> String {
+    let config = &session.service.node.config;
+    let delays = DELAY_LEVELS.map(|delay| format!("{}s", delay.as_secs()));
+    let lines = [
+        ("brokerName", target.name.clone()),
+        ("brokerClusterName", config.cluster.clone()),
+        ("brokerId", "0".to_owned()),
+        ("brokerRole", "SYNC_MASTER".to_owned()),
+        ("brokerPermission", "6".to_owned()),
+        ("listenPort", session.local_address.port().to_string()),
+        ("namesrvAddr", config.name_servers.join(";")),
+        ("autoCreateTopicEnable", config.auto_create_topics.to_string()),
+        ("autoCreateSubscriptionGroup", config.auto_create_groups.to_string()),
+        ("fileReservedTime", (config.retention.as_secs() / 3600).to_string()),
+        ("flushDiskType", format!("{}_FLUSH", config.flush.as_str().to_uppercase())),
+        ("filterServerNums", "0".to_owned()),
+        ("maxMessageSize", BODY_BYTES_MAX.to_string()),
+        ("messageDelayLevel", delays.join(" ")),
+        ("msgTraceTopicName", names::TRACE_TOPIC.to_owned()),
+        ("slaveReadEnable", "false".to_owned()),
+        ("traceOn", "true".to_owned()),
+        ("traceTopicEnable", "true".to_owned()),
+        ("useTLS", (config.tls != Tls::Off).to_string()),
+    ];
+    lines.map(|(key, value)| format!("{key}={value}\n")).concat()
+}
+
+/// Handles `VIEW_BROKER_STATS_DATA` and returns the throughput of the broker, a topic or a group
+/// over the last minute, hour and day. Each broker name reports its share.
+///
+/// A group's minute value counts actual deliveries. Its hour and day values can count only the
+/// messages that were stored in the period and have been consumed.
+pub(super) async fn rates(
+    session: &Session,
+    caller: &RequestContext,
+    target: &TargetBroker,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let (name, key) = (request.field("statsName"), request.field("statsKey"));
+    let share = |sum: f64| target.share(sum.round() as u64) as f64;
+    let (topic, group) = match (name, key.split_once('@')) {
+        ("BROKER_PUT_NUMS" | "BROKER_GET_NUMS", _) => {
+            let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+            let flow = if name == "BROKER_PUT_NUMS" { incoming } else { outgoing };
+            let today = flow.total.saturating_sub(flow.day_begins[1]) as f64;
+            let [_, minute, ten_minutes] = flow.per_second;
+            return Ok(stats_data_json([minute * 60.0, ten_minutes * 3600.0, today].map(share)));
+        }
+        ("TOPIC_PUT_NUMS" | "TOPIC_PUT_SIZE", _) => (key, None),
+        ("GROUP_GET_NUMS" | "GROUP_GET_SIZE" | "SNDBCK_PUT_NUMS", Some((topic, group))) => {
+            (topic, Some(group))
+        }
+        _ => return Err(bad_request(format!("unknown statistic {name} for key {key}"))),
+    };
+    if let ("SNDBCK_PUT_NUMS", Some(group)) = (name, group) {
+        let mut counts = [0.0; 3];
+        // A retry topic has a single queue, which belongs to the first broker name.
+        if target.index == 0 {
+            for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
+                *count = count_send_backs(session, topic, group, *period).await as f64;
+            }
+        }
+        return Ok(stats_data_json(counts));
+    }
+    let (topic_id, queues) = queue_spans(session, target, topic, group)?;
+    let in_bytes = name.ends_with("_SIZE");
+    let sums = run_blocking(&session.service.node, move |node| {
+        Ok(PERIODS.map(|(_, period)| {
+            let sums = queues.iter().map(|(queue_id, queue, end)| {
+                let count = count_recent(node, topic_id, *queue_id, *queue, *end, period);
+                match in_bytes {
+                    true => count as f64 * mean_bytes(node, topic_id, *queue_id, *end, count),
+                    false => count as f64,
+                }
+            });
+            sums.sum::<f64>()
+        }))
+    });
+    let mut sums = sums.await?;
+    if let Some(group) = group {
+        let throughput = groups::consumed(session, caller, group, topic).await?;
+        sums[0] = share(if in_bytes { throughput.bytes } else { throughput.messages });
+    }
+    Ok(stats_data_json(sums))
+}
+
+/// A queue's ID, its offset range, and the offset up to which messages are counted.
+type QueueSpan = (u32, Queue, u64);
+
+/// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
+/// `group`, or at the end of the queue if no group is given.
+fn queue_spans(
+    session: &Session,
+    target: &TargetBroker,
+    topic: &str,
+    group: Option<&str>,
+) -> Result<(u32, Vec<QueueSpan>), RequestError> {
+    let state = session.service.node.state.read();
+    let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
+    let group = group.map(|name| {
+        let group = state.group(name);
+        group.map(|record| record.id).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
+    });
+    let group = group.transpose()?;
+    let topic_id = topic.record.id;
+    let queues = target.queues(topic).map(|(queue_id, queue)| {
+        let end = match group {
+            None => queue.max,
+            Some(group_id) => {
+                let consumption = state.consumer_states.get(&(group_id, topic_id));
+                let progress =
+                    consumption.and_then(|consumer_state| consumer_state.cursor(queue_id));
+                progress.map_or(queue.min, QueueCursor::commit_offset)
+            }
+        };
+        (queue_id, queue, end)
+    });
+    Ok((topic_id, Vec::from_iter(queues)))
+}
+
+/// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.
+fn stats_data_json(sums: [f64; 3]) -> String {
+    let stats = PERIODS.iter().zip(sums).map(|((name, period), sum)| {
+        let per_second = sum / period.as_secs_f64();
+        ((*name).to_owned(), json!({ "avgpt": 0.0, "sum": sum as u64, "tps": per_second }))
+    });
+    Value::Object(stats.collect()).to_string()
+}
+
+/// Estimates the mean message size in bytes by sampling the `count` messages before offset `end`.
+fn mean_bytes(node: &Node, topic_id: u32, queue_id: u32, end: u64, count: u64) -> f64 {
+    let step = count.div_ceil(SIZE_SAMPLES_MAX).max(1) as usize;
+    let offsets = (end.saturating_sub(count)..end).step_by(step);
+    let sizes = offsets.filter_map(|offset| {
+        state::index_entry(node.raft.store(), topic_id, queue_id, offset).map(|entry| entry.length)
+    });
+    let (seen, bytes) = sizes.fold((0, 0.0), |(seen, sum), size| (seen + 1, sum + f64::from(size)));
+    if seen == 0 { 0.0 } else { bytes / f64::from(seen) }
+}
+
+/// Counts the messages of `topic` that entered a group's retry topic within the last `period`. Only
+/// the first retries are scanned, so the result is a lower bound.
+async fn count_send_backs(session: &Session, topic: &str, group: &str, period: Duration) -> usize {
+    let node = &session.service.node;
+    let retries = {
+        let state = node.state.read();
+        state
+            .topic(&names::retry_topic(group))
+            .map(|retry_topic| (retry_topic.record.id, retry_topic.queues[0]))
+    };
+    let Some((topic_id, queue)) = retries else { return 0 };
+    let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
+    let read_entries = move |store: &StateStore| {
+        let begin = state::offset_at(store, topic_id, 0, queue, since_ms);
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        state::index_entries(store, topic_id, 0, begin, queue.max, |_, entry| {
+            bytes += entry.length as usize;
+            entries.push(entry);
+            entries.len() < RETRIES_MAX && bytes < RETRIES_BYTES_MAX
+        });
+        entries
+    };
+    let entries = node.raft.query_state(read_entries).await;
+    let messages = node.read_all(entries.iter()).await;
+    messages.iter().flatten().filter(|message| message.topic == topic).count()
+}
+
+const PERIODS: [(&str, Duration); 3] = [
+    ("statsMinute", MINUTE),
+    ("statsHour", Duration::from_secs(3600)),
+    ("statsDay", Duration::from_secs(24 * 3600)),
+];

@@ -1,0 +1,308 @@
+//! Admin handlers for topics.
+//!
+//! By default, a topic created through the remoting protocol has the same number of queues under
+//! each broker name and accepts normal, FIFO, delayed and transactional messages.
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::v2::MessageType;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Code;
+use tonic::Request;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::APPLY_TIMEOUT;
+use super::MINUTE;
+use super::RemotingError;
+use super::Session;
+use super::TargetBroker;
+use super::admin_service;
+use super::count_recent;
+use super::ignore_not_found;
+use super::message_queue_json;
+use super::object_keyed_map;
+use super::store_time_before;
+use crate::codes::bad_request;
+use raftmq_core::admin::run_blocking;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_state::Queue;
+
+const QUEUES_DEFAULT: i64 = 8;
+const READ_AND_WRITE: i64 = 6;
+/// The permission bit that lets automatically created topics inherit from a topic
+/// (`PermName.PERM_INHERIT`). The Dashboard sets it, and RaftMQ ignores it.
+const PERM_INHERIT: i64 = 1;
+const TYPE_ATTRIBUTE: &str = "+message.type=";
+
+/// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
+/// broker name, and the first request creates or expands the topic for all of them.
+pub(super) async fn create(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let name = request.field("topic").to_owned();
+    let permission = request.int_field("perm").unwrap_or(READ_AND_WRITE);
+    if permission & !PERM_INHERIT != READ_AND_WRITE {
+        return Err(bad_request("unsupported topic permission: perm must be 6 (read and write)"));
+    }
+    if name.starts_with(names::DEAD_LETTER_PREFIX) {
+        // `raftmq migrate` needs the dead-letter topic before any message has failed. It is created
+        // with the usual dead-letter settings.
+        session.service.ensure_exists(caller, Resources::topic(&name)).await?;
+        return Ok(String::new());
+    }
+    let per_broker = u32::try_from(request.int_field("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
+    let per_broker = per_broker.map_err(|_| bad_request("the number of queues is negative"))?;
+    // `raftmq migrate` and `raftmq mirror` send the total queue count across all broker names.
+    let count = |field| request.int_field(field).and_then(|count| u32::try_from(count).ok());
+    let total = count("queueCount");
+    let queue_count = total.unwrap_or(per_broker.saturating_mul(BROKER_NAME_COUNT));
+    // Message groups stay in a topic's initial queues, so a copy must start with the same queue
+    // count as its source did.
+    let initial_count = count("messageGroupQueueCount").unwrap_or(queue_count).min(queue_count);
+    let attributes = request.field("attributes");
+    let (message_types, compacted) = (message_types(attributes)?, is_compacted(attributes));
+    let create = wire::CreateTopicRequest {
+        name: name.clone(),
+        queue_count: initial_count,
+        message_types: message_types.clone(),
+        compacted,
+        ..Default::default()
+    };
+    match admin_service(session, caller).create_topic(Request::new(create)).await {
+        Ok(_) if initial_count == queue_count => Ok(String::new()),
+        Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
+        _ => {
+            let existing = session
+                .service
+                .node
+                .wait_for_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
+            let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
+                // The topic is a FIFO or compacted topic that exists in another broker group.
+                return Ok(String::new());
+            };
+            let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
+            if (specifies_type
+                && message_type_name(&existing.message_types) != message_type_name(&message_types))
+                || (compacted && !existing.compacted)
+            {
+                return Err(bad_request(format!(
+                    "topic {name} already exists; its type cannot be changed"
+                )));
+            }
+            let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
+            if lacks_queues || existing.queue_count.div_ceil(BROKER_NAME_COUNT) != per_broker {
+                let queue_count = Some(queue_count);
+                let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
+                admin_service(session, caller).update_topic(Request::new(update)).await?;
+            }
+            Ok(String::new())
+        }
+    }
+}
+
+/// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
+fn is_compacted(attributes: &str) -> bool {
+    attributes.split(',').any(|attribute| attribute.trim() == "+cleanup.policy=COMPACTION")
+}
+
+/// Returns the message types for an attribute such as `+message.type=FIFO`. Without it, a compacted
+/// topic accepts normal messages and any other topic accepts all four types.
+fn message_types(attributes: &str) -> Result<Vec<i32>, RemotingError> {
+    use MessageType::{Delay, Fifo, Normal, Transaction};
+    let requested =
+        attributes.split(',').find_map(|attribute| attribute.trim().strip_prefix(TYPE_ATTRIBUTE));
+    let types = match requested {
+        None | Some("UNSPECIFIED") if is_compacted(attributes) => vec![Normal],
+        None | Some("UNSPECIFIED" | "MIXED") => vec![Normal, Fifo, Delay, Transaction],
+        Some("NORMAL") => vec![Normal],
+        Some("FIFO") => vec![Fifo],
+        Some("DELAY") => vec![Delay],
+        Some("TRANSACTION") => vec![Transaction],
+        Some(other) => return Err(bad_request(format!("unknown message type {other}"))),
+    };
+    Ok(types.into_iter().map(i32::from).collect())
+}
+
+/// Handles `DELETE_TOPIC_IN_BROKER` (`DeleteTopicRequestHeader`).
+pub(super) async fn delete(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let delete = wire::DeleteTopicRequest { name: request.field("topic").to_owned() };
+    ignore_not_found(admin_service(session, caller).delete_topic(Request::new(delete)).await)
+}
+
+/// Handles `GET_ALL_TOPIC_CONFIG` and returns a `TopicConfigSerializeWrapper`.
+pub(super) async fn configs(
+    session: &Session,
+    target: &TargetBroker,
+) -> Result<String, RemotingError> {
+    let state = &session.service.node.state;
+    let revision = state.read().revision;
+    let topics =
+        state.filter_map_topics(|topic| Some((topic.record.clone(), target.queues(topic).count())));
+    let body = run_blocking(&session.service.node, move |_| {
+        let configs = topics
+            .iter()
+            .map(|(topic, count)| (topic.name.clone(), topic_config_json(topic, *count)));
+        let configs: serde_json::Map<String, Value> = configs.collect();
+        Ok(json!({ "dataVersion": data_version(revision), "topicConfigTable": configs })
+            .to_string())
+    });
+    Ok(body.await?)
+}
+
+/// Handles `GET_SYSTEM_TOPIC_LIST_FROM_BROKER` and returns a `TopicList`. The tools omit these
+/// topics from exports.
+pub(super) fn system_topics(session: &Session) -> String {
+    let names = session.service.node.state.filter_map_topics(|topic| {
+        let name = &topic.record.name;
+        names::is_system_topic(name).then(|| name.clone())
+    });
+    json!({ "topicList": names }).to_string()
+}
+
+/// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
+/// for `raftmq mirror`.
+pub(super) fn config(
+    session: &Session,
+    target: &TargetBroker,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let broker_group_id = session.service.node.raft.broker_group_id();
+    let (state, name) = (session.service.node.state.read(), request.field("topic"));
+    let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
+    let mut config = topic_config_json(&topic.record, target.queues(topic).count());
+    // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
+    // name gets a different ID.
+    config["attributes"]["raftmq.id"] =
+        json!(format!("{broker_group_id:016x}.{}", topic.record.id));
+    // `raftmq mirror` names its consumer group after the site. Unlike the broker group ID, the site
+    // survives `cluster recover`. A broker group without name servers has no cluster ID.
+    let node_config = &session.service.node.config;
+    let cluster_id =
+        if node_config.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
+    if cluster_id != 0 {
+        let site = xxh3_64_with_seed(node_config.broker_group.as_bytes(), cluster_id);
+        config["attributes"]["raftmq.site"] = json!(format!("{site:016x}"));
+    }
+    // Report the lite and priority types, which the remoting protocol cannot express, so that the
+    // mirror does not create such a topic.
+    if let [only @ 5..=6] = topic.record.message_types[..]
+        && let Ok(only) = MessageType::try_from(only)
+    {
+        config["attributes"]["raftmq.type"] = only.as_str_name().into();
+    }
+    if let count @ 1.. = topic.record.message_group_queue_count {
+        config["attributes"]["raftmq.messageGroupQueueCount"] = count.to_string().into();
+    }
+    Ok(config.to_string())
+}
+
+/// Returns the `message.type` attribute of a topic (`TopicMessageType` in RocketMQ). The tools send
+/// this value back when they update the topic.
+fn message_type_name(message_types: &[i32]) -> &'static str {
+    match message_types {
+        // The tools recognize only normal, FIFO, delay and transaction.
+        [only @ 1..=4] => {
+            MessageType::try_from(*only).map_or("UNSPECIFIED", |known| known.as_str_name())
+        }
+        _ => "MIXED",
+    }
+}
+
+fn topic_config_json(topic: &wire::TopicRecord, count: usize) -> Value {
+    let mut attributes = json!({ "message.type": message_type_name(&topic.message_types) });
+    if topic.compacted {
+        attributes["cleanup.policy"] = "COMPACTION".into();
+    }
+    json!({
+        "attributes": attributes,
+        "order": false,
+        "perm": READ_AND_WRITE,
+        "readQueueNums": count,
+        "topicFilterType": "SINGLE_TAG",
+        "topicName": topic.name,
+        "topicSysFlag": 0,
+        "writeQueueNums": count.max(1),
+    })
+}
+
+/// Returns the `DataVersion` of the broker group's topic list or consumer group list.
+pub(super) fn data_version(revision: u64) -> Value {
+    json!({ "counter": revision, "stateVersion": 0, "timestamp": 0 })
+}
+
+/// Handles `GET_TOPIC_STATS_INFO` and returns a `TopicStatsTable` with each queue's offset range
+/// and last store time.
+pub(super) async fn stats(
+    session: &Session,
+    target: &TargetBroker,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let (node, name) = (&session.service.node, request.field("topic").to_owned());
+    let (topic_id, queues) = {
+        let state = node.state.read();
+        let is_group = |group| state.group(group).is_some();
+        match state.topic(&name) {
+            Some(topic) => (topic.record.id, Vec::from_iter(target.queues(topic))),
+            // Name servers list a retry topic for every group even before it exists, and the tools
+            // query all listed topics.
+            None if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
+                let empty = (0, Queue::default());
+                (0, Vec::from_iter((target.index == 0).then_some(empty)))
+            }
+            None => return Err(RequestError::TopicNotFound(name.clone()).into()),
+        }
+    };
+    let read = run_blocking(node, move |node| {
+        let queue_stats = |(queue_id, range): (u32, Queue)| {
+            let recent = count_recent(node, topic_id, queue_id, range, range.max, MINUTE);
+            (queue_id, range, store_time_before(node, topic_id, queue_id, range.max), recent)
+        };
+        Ok(Vec::from_iter(queues.into_iter().map(queue_stats)))
+    });
+    let read = read.await?;
+    let recent: u64 = read.iter().map(|(.., recent)| recent).sum();
+    let offsets = object_keyed_map(read.into_iter().map(|(queue_id, range, last_ms, _)| {
+        let range = json!({
+            "lastUpdateTimestamp": last_ms,
+            "maxOffset": range.max,
+            "minOffset": range.min,
+        });
+        (message_queue_json(node, &name, queue_id), range)
+    }));
+    let per_second = recent as f64 / MINUTE.as_secs_f64();
+    Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))
+}
+
+/// Handles `QUERY_TOPIC_CONSUME_BY_WHO` and returns the topic's consumer groups as a `GroupList`.
+pub(super) fn groups(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let (node, name) = (&session.service.node, request.field("topic"));
+    if node.state.read().topic(name).is_none() {
+        return Err(RequestError::TopicNotFound(name.to_owned()).into());
+    }
+    Ok(json!({ "groupList": node.consumer_groups(name) }).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topic_accepts_all_types_unless_an_attribute_restricts_them() {
+        let types = |attributes| message_types(attributes).map(|types| types.len());
+        assert_eq!((types(""), types("+a=b")), (Ok(4), Ok(4)));
+        assert_eq!(message_types("+a=b,+message.type=FIFO"), Ok(vec![MessageType::Fifo.into()]));
+        assert!(types("+message.type=X").is_err());
+        assert_eq!(types("+a=b,+cleanup.policy=COMPACTION"), Ok(1));
+    }
+}

@@ -1,0 +1,271 @@
+//! Admin handlers for users and ACL policies, in the format of `mqadmin` and the Dashboard.
+//!
+//! The tools refer to a user as `UserInfo:NAME`, and support one policy per resource, which either
+//! allows or denies access.
+
+use std::sync::Arc;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::remoting::Frame;
+use serde::Deserialize;
+use serde::Serialize;
+use serde_json::Value;
+use serde_json::json;
+use tonic::Code;
+use tonic::Request;
+
+use super::APPLY_TIMEOUT;
+use super::RemotingError;
+use super::Session;
+use super::admin_service;
+use super::ignore_not_found;
+use crate::codes::bad_request;
+use raftmq_core::request::RequestContext;
+use raftmq_state::acl::AccessControl;
+
+const SUBJECT_PREFIX: &str = "User:";
+const DISABLED: &str = "disable";
+const SUPER: &str = "Super";
+
+/// The body of a user request (`UserInfo` in RocketMQ). An update leaves absent fields unchanged.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct UserInfo {
+    password: Option<String>,
+    user_type: Option<String>,
+    user_status: Option<String>,
+}
+
+impl UserInfo {
+    fn secret(&mut self) -> Option<wire::Secret> {
+        // The Dashboard sends an empty password to keep the current one.
+        self.password.take().filter(|key| !key.is_empty()).map(|key| wire::Secret { key })
+    }
+
+    fn is_super(&self) -> Option<bool> {
+        self.user_type.as_ref().map(|user_type| user_type.eq_ignore_ascii_case(SUPER))
+    }
+
+    fn is_disabled(&self) -> Option<bool> {
+        self.user_status.as_ref().map(|status| status.eq_ignore_ascii_case(DISABLED))
+    }
+}
+
+/// The body of an ACL request (`AclInfo` in RocketMQ).
+#[derive(Deserialize)]
+struct AclInfo {
+    policies: Vec<PolicyInfo>,
+}
+
+/// A list of policy entries (`AclInfo.PolicyInfo` in RocketMQ).
+#[derive(Deserialize)]
+struct PolicyInfo {
+    entries: Vec<PolicyEntryInfo>,
+}
+
+/// The policy for one resource (`AclInfo.PolicyEntryInfo` in RocketMQ).
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PolicyEntryInfo {
+    resource: String,
+    actions: Vec<String>,
+    source_ips: Option<Vec<String>>,
+    decision: String,
+}
+
+/// Parses a user from the request body. The error omits the parser's message, which could quote the
+/// secret key.
+fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
+    serde_json::from_slice(&request.body).map_err(|_| bad_request("the body is not a valid user"))
+}
+
+/// Handles `AUTH_CREATE_USER`. The tools send it to every broker name, so the request also succeeds
+/// if an identical user exists.
+pub(super) async fn create(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let mut user = parse(request)?;
+    let (name, secret) = (request.field("username").to_owned(), user.secret());
+    let is_super = user.is_super().unwrap_or(false);
+    let disabled = user.is_disabled().unwrap_or(false);
+    let create =
+        wire::CreateUserRequest { name: name.clone(), secret: secret.clone(), is_super, disabled };
+    match admin_service(session, caller).create_user(Request::new(create)).await {
+        Err(status) if status.code() == Code::AlreadyExists => {
+            let mut rules = session.service.node.acl.clone();
+            let is_same = |record: &wire::UserRecord| {
+                (&record.secret, record.is_super, record.disabled) == (&secret, is_super, disabled)
+            };
+            // This node may not have applied the user's creation yet.
+            let applied = rules.wait_for(|rules| rules.user(&name).is_some());
+            match tokio::time::timeout(APPLY_TIMEOUT, applied).await {
+                Ok(Ok(rules)) if rules.user(&name).is_some_and(|record| is_same(record)) => {
+                    Ok(String::new())
+                }
+                _ => Err(status.into()),
+            }
+        }
+        created => Ok(created.map(|_| String::new())?),
+    }
+}
+
+/// Handles `AUTH_UPDATE_USER` (`UpdateUserRequestHeader`).
+pub(super) async fn update(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let mut user = parse(request)?;
+    let update = wire::UpdateUserRequest {
+        name: request.field("username").to_owned(),
+        secret: user.secret(),
+        is_super: user.is_super(),
+        disabled: user.is_disabled(),
+    };
+    admin_service(session, caller).update_user(Request::new(update)).await?;
+    Ok(String::new())
+}
+
+/// Handles `AUTH_DELETE_USER` (`DeleteUserRequestHeader`).
+pub(super) async fn delete(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let delete = wire::DeleteUserRequest { name: request.field("username").to_owned() };
+    ignore_not_found(admin_service(session, caller).delete_user(Request::new(delete)).await)
+}
+
+/// Returns the users and policies that this node has applied.
+fn rules(session: &Session) -> Arc<AccessControl> {
+    session.service.node.state.read().acl.clone()
+}
+
+/// Handles `AUTH_GET_USER` and returns a `UserInfo`, or an empty body if the user does not exist.
+pub(super) fn get(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let rules = rules(session);
+    let user = rules.user(request.field("username"));
+    Ok(user.map_or_else(String::new, |user| user_json(user).to_string()))
+}
+
+/// Handles `AUTH_LIST_USER` (`ListUsersRequestHeader`).
+pub(super) fn list(session: &Session, request: &Frame) -> String {
+    let rules = rules(session);
+    let users = rules.users().filter(|user| user.name.contains(request.field("filter")));
+    Value::from_iter(users.map(|user| user_json(user))).to_string()
+}
+
+/// Returns the JSON form of a user, which never includes the secret key.
+fn user_json(user: &wire::UserRecord) -> Value {
+    json!({
+        "username": user.name,
+        "userType": if user.is_super { SUPER } else { "Normal" },
+        "userStatus": if user.disabled { DISABLED } else { "enable" },
+    })
+}
+
+/// Handles `AUTH_CREATE_ACL` and `AUTH_UPDATE_ACL`. The new policies replace any existing policies
+/// for the same resources.
+pub(super) async fn put_policies(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let acl: AclInfo = crate::parse_json(&request.body)?;
+    let policy = |entry: PolicyEntryInfo| {
+        let deny = match entry.decision.as_str() {
+            text if text.eq_ignore_ascii_case("Deny") => true,
+            text if text.eq_ignore_ascii_case("Allow") => false,
+            text => {
+                return Err(bad_request(format!(
+                    "invalid decision {text:?}: expected Allow or Deny"
+                )));
+            }
+        };
+        let PolicyEntryInfo { resource, actions, source_ips, .. } = entry;
+        Ok(wire::Policy { resource, actions, source_ips: source_ips.unwrap_or_default(), deny })
+    };
+    let entries = acl.policies.into_iter().flat_map(|policies| policies.entries);
+    let added: Vec<wire::Policy> = entries.map(policy).collect::<Result<_, RemotingError>>()?;
+    let removed = added.iter().map(|policy| policy.resource.clone()).collect();
+    let user = subject_user(request)?.to_owned();
+    let update = wire::UpdatePoliciesRequest { user, removed, added };
+    admin_service(session, caller).update_policies(Request::new(update)).await?;
+    Ok(String::new())
+}
+
+/// Handles `AUTH_DELETE_ACL` (`DeleteAclRequestHeader`). It deletes the user's policies for one
+/// resource, or all of them if no resource is given.
+pub(super) async fn delete_policies(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<String, RemotingError> {
+    let user = subject_user(request)?.to_owned();
+    let removed: Vec<String> = match request.field("resource") {
+        "" => {
+            let rules = rules(session);
+            let policies = rules.user(&user).into_iter().flat_map(|user| &user.policies);
+            policies.map(|policy| policy.resource.clone()).collect()
+        }
+        resource => vec![resource.to_owned()],
+    };
+    for resource in removed {
+        let (user, removed) = (user.clone(), vec![resource]);
+        let update = wire::UpdatePoliciesRequest { user, removed, added: Vec::new() };
+        ignore_not_found(
+            admin_service(session, caller).update_policies(Request::new(update)).await,
+        )?;
+    }
+    Ok(String::new())
+}
+
+/// Handles `AUTH_GET_ACL` and returns an `AclInfo`, or an empty body if the user has no policies.
+pub(super) fn policies(session: &Session, request: &Frame) -> Result<String, RemotingError> {
+    let rules = rules(session);
+    let user = rules.user(subject_user(request)?).filter(|user| !user.policies.is_empty());
+    Ok(user.map_or_else(String::new, |user| acl_json(user, "").to_string()))
+}
+
+/// Handles `AUTH_LIST_ACL` (`ListAclsRequestHeader`).
+pub(super) fn all_policies(session: &Session, request: &Frame) -> String {
+    let rules = rules(session);
+    let (subject, resource) = (request.field("subjectFilter"), request.field("resourceFilter"));
+    let matches_filters = |user: &&Arc<wire::UserRecord>| {
+        format!("{SUBJECT_PREFIX}{}", user.name).contains(subject)
+            && user.policies.iter().any(|policy| policy.resource.contains(resource))
+    };
+    let users = rules.users().filter(matches_filters);
+    Value::from_iter(users.map(|user| acl_json(user, resource))).to_string()
+}
+
+/// Returns a user's `AclInfo`, restricted to the resources whose names contain `resource`.
+fn acl_json(user: &wire::UserRecord, resource: &str) -> Value {
+    let policies = user.policies.iter().filter(|policy| policy.resource.contains(resource));
+    let entries = policies.cloned().map(|policy| PolicyEntryInfo {
+        resource: policy.resource,
+        actions: policy.actions,
+        // Always send a list. Otherwise the Dashboard submits `N/A` as an address when the policy
+        // is edited.
+        source_ips: Some(policy.source_ips),
+        decision: if policy.deny { "Deny" } else { "Allow" }.to_owned(),
+    });
+    json!({
+        "subject": format!("{SUBJECT_PREFIX}{}", user.name),
+        "policies": [{ "policyType": "Custom", "entries": Vec::from_iter(entries) }],
+    })
+}
+
+fn subject_user(request: &Frame) -> Result<&str, RemotingError> {
+    let user = request.field("subject").strip_prefix(SUBJECT_PREFIX);
+    user.ok_or_else(|| bad_request("invalid policy subject: expected User:NAME"))
+}
+
+/// Runs this module's JSON body parsers on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = crate::parse_json::<UserInfo>(body);
+    let _ = crate::parse_json::<AclInfo>(body);
+}

@@ -1,0 +1,553 @@
+//! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
+//!
+//! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
+//! `AdminBrokerProcessor`.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq::FilterType;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::record;
+use raftmq_proto::remoting::route::parse_broker_name;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::RemotingQueue;
+use serde::Deserialize;
+use serde::Serialize;
+use serde_json::json;
+
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::codes::bad_request;
+use crate::message;
+use crate::message::ClientLocation;
+use crate::physical_offset::PhysicalOffset;
+use crate::session::Session;
+use raftmq_core::clients::TopicFilter;
+use raftmq_core::consume::CommitOffset;
+use raftmq_core::consume::GetOffset;
+use raftmq_core::consume::LockQueues;
+use raftmq_core::consume::Position;
+use raftmq_core::consume::Pull;
+use raftmq_core::consume::Pulled;
+use raftmq_core::consume::QueryOffset;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::consume::SendBack;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::service::members::GetGroupFilter;
+use raftmq_filter::Filter;
+
+/// The pull also commits an offset (`PullSysFlag.FLAG_COMMIT_OFFSET`).
+const FLAG_COMMIT_OFFSET: i64 = 1;
+/// The pull uses long polling (`PullSysFlag.FLAG_SUSPEND`).
+const FLAG_SUSPEND: i64 = 2;
+/// The pull includes its filter expression (`PullSysFlag.FLAG_SUBSCRIPTION`).
+const FLAG_SUBSCRIPTION: i64 = 4;
+
+/// The maximum long polling time. Clients time out 10 s after the polling time that they request.
+pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(20);
+/// The time that a pull or pop may take in addition to its long polling time.
+pub(super) const LONG_POLL_GRACE: Duration = Duration::from_secs(3);
+/// The maximum number of messages in one response.
+const MESSAGES_MAX: usize = 256;
+/// The body size in bytes above which no more messages are added to a response.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// The approximate number of bytes by which a message is larger in a response than in the log.
+const RECORD_OVERHEAD_BYTES: usize = 128;
+/// The encoding time after which no more messages are added to a response. Some bodies must be
+/// recompressed, which delays other requests.
+const ENCODING_TIME_MAX: Duration = Duration::from_millis(50);
+
+impl Session {
+    /// Returns the index of the broker name in `text`, falling back to the broker name of the
+    /// connection's port.
+    ///
+    /// # Errors
+    /// Returns an error if `text` is not a broker name of this broker group and the connection uses
+    /// the shared gRPC port.
+    pub(super) fn resolve_broker_index(&self, text: &str) -> Result<u32, RemotingError> {
+        let requested = parse_broker_name(&self.service.node.config.broker_group, text);
+        requested.or(self.broker_index).ok_or_else(|| {
+            bad_request(
+                "the request has no broker name; clients older than 5.0 need the dedicated \
+                 remoting ports, so set remoting_listen on the brokers",
+            )
+        })
+    }
+
+    /// Returns the queue that a request addresses.
+    pub(super) fn queue(&self, request: &Frame) -> Result<RemotingQueue, RemotingError> {
+        let id = parse_queue_id(request.field("queueId"))?;
+        Ok(RemotingQueue { broker_index: self.resolve_broker_index(request.field("bname"))?, id })
+    }
+}
+
+/// Parses a queue ID within a broker name.
+pub(super) fn parse_queue_id(text: &str) -> Result<u32, RemotingError> {
+    // The topic-wide queue ID, which counts the queues of all broker names, must fit in 32 bits.
+    let end = u32::MAX / BROKER_NAME_COUNT;
+    let id = text.parse::<u32>().ok().filter(|id| *id < end);
+    id.ok_or_else(|| {
+        bad_request(format!("the queue ID must be a number from 0 to {}, not {text:?}", end - 1))
+    })
+}
+
+/// Handles `PULL_MESSAGE` and `LITE_PULL_MESSAGE` (`PullMessageRequestHeader`).
+pub(super) async fn pull(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let flags = request.int_field("sysFlag").unwrap_or(0);
+    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
+    let wait = number("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0).unwrap_or(0);
+    let wait = Duration::from_millis(wait).min(LONG_POLL_MAX);
+    let caller = RequestContext {
+        deadline: tokio::time::Instant::now() + wait + LONG_POLL_GRACE,
+        ..caller.clone()
+    };
+    let queue = session.queue(request)?;
+    let (topic, group) =
+        (request.field("topic").to_owned(), request.field("consumerGroup").to_owned());
+    let mut offset = request.int_field("queueOffset").unwrap_or(0);
+    if offset < 0 {
+        // Orderly Java consumers before 5.0 pull with a negative offset if they failed to fetch the
+        // committed offset.
+        offset = match group_offset(session, &caller, request).await {
+            Ok(committed) => committed as i64,
+            Err(error) if error.code == codes::QUERY_NOT_FOUND => offset,
+            Err(error) => return Err(error),
+        };
+    }
+    let subscription = group_filter(session, &caller, request, flags).await?;
+    let expression_bytes =
+        subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
+    let _reservation =
+        session.service.node.memory.reserve_decoded(&caller.address, expression_bytes)?;
+    let pull = Pull {
+        filter: match &subscription {
+            Some(subscription) => {
+                parse_filter(subscription.is_sql, &subscription.expression).await?
+            }
+            None if flags & FLAG_SUBSCRIPTION != 0 => {
+                parse_filter(request.field("expressionType") == SQL, request.field("subscription"))
+                    .await?
+            }
+            // Messages in a retry topic have already passed the consumer's filter.
+            None => Filter::All,
+        },
+        topic,
+        group,
+        queue_id: queue.queue_id().into(),
+        offset,
+        count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
+        wait,
+        commit: number("commitOffset")
+            .filter(|offset| flags & FLAG_COMMIT_OFFSET != 0 && *offset > 0),
+        commit_at: session.service.node.raft.applied().position.map(|position| position.index),
+    };
+    let filter_changed = async {
+        match &subscription {
+            Some(subscription) => {
+                let clients = &session.service.node.clients;
+                clients.wait_for_filter_change(&pull.group, &pull.topic, subscription).await;
+            }
+            None => std::future::pending().await,
+        }
+    };
+    let pulled = tokio::select! {
+        biased;
+        // The subscription changed. Continuing with the old filter would skip messages that match
+        // the new one.
+        () = filter_changed => {
+            let offset = pull.offset.max(0) as u64;
+            let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
+            return Ok(with_offsets(frame, offset, offset, offset));
+        }
+        pulled = session.service.pull(&caller, &pull) => pulled,
+    };
+    match pulled {
+        Ok(pulled) => Ok(pull_response(session, request, &pull, pulled)),
+        Err(RequestError::OffsetOutside { offset, min, max }) => {
+            // If the queue starts at 0 and ends before the consumer's offset, it was recreated, so
+            // restart at the beginning.
+            let next = if offset < min as i64 || min == 0 { min } else { max };
+            Ok(with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the group's filter for the topic, as reported in heartbeats. Returns `None` if the pull
+/// includes a filter or reads a retry topic.
+async fn group_filter(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+    flags: i64,
+) -> Result<Option<TopicFilter>, RemotingError> {
+    let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
+    if flags & FLAG_SUBSCRIPTION != 0 || topic.starts_with(names::RETRY_PREFIX) {
+        return Ok(None);
+    }
+    let version = request.int_field("subVersion").unwrap_or(0);
+    let is_current = |filter: &TopicFilter| filter.version >= version;
+    if let Some(cached) = session.service.node.clients.filter(group, topic).filter(is_current) {
+        return Ok(Some(cached));
+    }
+    let query = GetGroupFilter { topic: topic.to_owned(), group: group.to_owned() };
+    let filter = session.service.call(caller, &query).await?.ok_or_else(|| {
+        let text = format!("no member of consumer group {group} has subscribed to topic {topic}");
+        RemotingError::new(codes::SUBSCRIPTION_NOT_EXIST, text)
+    })?;
+    if !is_current(&filter) {
+        let text = format!("the latest subscription to topic {topic} has not been received yet");
+        return Err(RemotingError::new(codes::SUBSCRIPTION_NOT_LATEST, text));
+    }
+    Ok(Some(filter))
+}
+
+/// The expression type of SQL filters (`ExpressionType.SQL92` in RocketMQ).
+pub(super) const SQL: &str = "SQL92";
+
+pub(super) async fn parse_filter(is_sql: bool, expression: &str) -> Result<Filter, RemotingError> {
+    if expression.len() > EXPRESSION_BYTES_MAX {
+        let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
+        return Err(RequestError::Filter(text).into());
+    }
+    let filter_type = if is_sql { FilterType::Sql } else { FilterType::Tag };
+    let _permit = Filter::acquire_parse_permit(expression).await;
+    Ok(Filter::parse(filter_type, expression).map_err(RequestError::from)?)
+}
+
+fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled) -> Frame {
+    let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset } = pulled;
+    let bytes =
+        messages.iter().map(|queued| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES).sum();
+    let (mut body, started) = (Vec::with_capacity(bytes), Instant::now());
+    for queued in &messages {
+        if body.len() > RESPONSE_BYTES_MAX
+            || !body.is_empty() && started.elapsed() > ENCODING_TIME_MAX
+        {
+            next_offset = queued.offset;
+            break;
+        }
+        encode(session, &pull.topic, topic_id, queued, &mut body);
+    }
+    let code = match messages.is_empty() {
+        false => codes::SUCCESS,
+        // Messages were scanned, but none matched the filter.
+        true if next_offset as i64 > pull.offset => codes::PULL_RETRY_IMMEDIATELY,
+        true => codes::PULL_NOT_FOUND,
+    };
+    let frame = with_offsets(request.response(code), next_offset, min_offset, max_offset);
+    frame.with_body(body)
+}
+
+/// Appends a message to a response body.
+pub(super) fn encode(
+    session: &Session,
+    topic: &str,
+    topic_id: u32,
+    queued: &QueuedMessage,
+    body: &mut Vec<u8>,
+) {
+    to_record(session, topic, topic_id, queued).encode(body);
+}
+
+/// Converts a queued message to a remoting record with its physical offset.
+pub(super) fn to_record(
+    session: &Session,
+    topic: &str,
+    topic_id: u32,
+    queued: &QueuedMessage,
+) -> record::Record {
+    let position = PhysicalOffset {
+        is_retry: topic.starts_with(names::RETRY_PREFIX),
+        ..PhysicalOffset::new(topic_id, queued.queue_id, queued.offset)
+    };
+    let location = ClientLocation {
+        topic,
+        queue_id: RemotingQueue::from_queue_id(queued.queue_id).id,
+        physical_offset: position.encode(),
+        store_host: session.local_address,
+        cluster: &session.service.node.config.cluster,
+    };
+    message::to_client(queued, &location)
+}
+
+/// Adds the required fields of `PullMessageResponseHeader`.
+fn with_offsets(frame: Frame, next: u64, min: u64, max: u64) -> Frame {
+    let frame = frame.with("nextBeginOffset", next).with("minOffset", min).with("maxOffset", max);
+    // Each broker name has a single address, with broker ID 0.
+    frame.with("suggestWhichBrokerId", 0)
+}
+
+/// Handles `CONSUMER_SEND_MSG_BACK` (`ConsumerSendMsgBackRequestHeader`), which schedules a failed
+/// message for a retry.
+pub(super) async fn send_back(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let group = request.field("group").to_owned();
+    let position = request.int_field("offset").and_then(PhysicalOffset::decode);
+    let position =
+        position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
+    let send_back = SendBack {
+        // For a message from the retry topic, clients send the original topic name instead.
+        topic: match position.is_retry {
+            true => names::retry_topic(&group),
+            false => request.field("originTopic").to_owned(),
+        },
+        group,
+        queue_id: position.queue_id,
+        offset: position.offset,
+        delay_level: request.int_field("delayLevel").unwrap_or(0) as i32,
+        retries_max: request.int_field("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
+    };
+    // A topic that was deleted and recreated has different messages at the same offsets.
+    if !position.candidate_topics(&session.service.node).contains(&send_back.topic) {
+        return Err(RequestError::Unreadable(position.offset).into());
+    }
+    session.service.call(caller, &send_back).await?;
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Handles `QUERY_CONSUMER_OFFSET` (`QueryConsumerOffsetRequestHeader`) and returns the group's
+/// committed offset in a queue.
+pub(super) async fn query_consumer_offset(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    match group_offset(session, caller, request).await {
+        Ok(offset) => Ok(request.response(codes::SUCCESS).with("offset", offset)),
+        Err(error) => offset_error_response(request, error),
+    }
+}
+
+/// Converts a transient failure of an offset query into a response that makes the client retry
+/// later.
+///
+/// Many clients interpret any error as "the group has no offset", and would then skip messages or
+/// consume the queue from the start. They do retry after a successful response without a usable
+/// offset.
+fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame, RemotingError> {
+    if error.code != codes::SERVICE_NOT_AVAILABLE {
+        return Err(error);
+    }
+    match request.language.as_str() {
+        // This targets Java clients before 5.0. The offset is omitted because lite pull consumers
+        // would cache any number.
+        "JAVA" => Ok(request.response_with_remark(codes::SUCCESS, error.remark)),
+        // This targets all C++ clients, and Go clients before 2.1.1.
+        "CPP" | "GO" => {
+            Ok(request.response_with_remark(codes::SUCCESS, error.remark).with("offset", -2))
+        }
+        _ => Err(error),
+    }
+}
+
+async fn group_offset(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<u64, RemotingError> {
+    let get = GetOffset {
+        topic: request.field("topic").to_owned(),
+        group: request.field("consumerGroup").to_owned(),
+        queue_id: session.queue(request)?.queue_id().into(),
+        whole_if_younger: request.field("setZeroIfNotFound") != "false",
+    };
+    Ok(session.service.call(caller, &get).await?)
+}
+
+/// Handles `UPDATE_CONSUMER_OFFSET` (`UpdateConsumerOffsetRequestHeader`).
+pub(super) async fn commit(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let commit = CommitOffset {
+        topic: request.field("topic").to_owned(),
+        group: request.field("consumerGroup").to_owned(),
+        queue_id: session.queue(request)?.queue_id().into(),
+        offset: request.int_field("commitOffset").unwrap_or(-1),
+        has_joined: session.has_joined(request.field("consumerGroup")),
+    };
+    session.service.call(caller, &commit).await?;
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
+/// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
+pub(super) async fn query_offset(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let time_ms = request.int_field("timestamp").and_then(|time_ms| u64::try_from(time_ms).ok());
+    let query = QueryOffset {
+        topic: request.field("topic").to_owned(),
+        queue_id: session.queue(request)?.queue_id().into(),
+        position: match request.code {
+            codes::GET_MIN_OFFSET => Position::Begin,
+            codes::GET_MAX_OFFSET => Position::End,
+            _ => Position::Time(time_ms.unwrap_or(0)),
+        },
+    };
+    let offset = session.service.call(caller, &query).await?;
+    Ok(request.response(codes::SUCCESS).with("offset", offset))
+}
+
+/// Handles `VIEW_MESSAGE_BY_ID` (`ViewMessageRequestHeader`).
+pub(super) async fn view_message(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let position = request.int_field("offset").and_then(PhysicalOffset::decode);
+    let body = read_by_physical_offset(session, caller, position, request.field("topic")).await?;
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Reads and encodes the message at a physical offset from this node's log. If `topic` is empty,
+/// all candidate topics are tried.
+pub(super) async fn read_by_physical_offset(
+    session: &Session,
+    caller: &RequestContext,
+    position: Option<PhysicalOffset>,
+    topic: &str,
+) -> Result<Vec<u8>, RemotingError> {
+    let position =
+        position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
+    let topics = match topic {
+        "" => position.candidate_topics(&session.service.node),
+        topic => vec![topic.to_owned()],
+    };
+    let node = &session.service.node;
+    for topic in
+        topics.into_iter().filter(|name| node.is_authorized(&caller.access, Resources::topic(name)))
+    {
+        let mut body = Vec::new();
+        encode_at(session, &topic, (position.queue_id, position.offset), &mut body).await;
+        if !body.is_empty() {
+            return Ok(body);
+        }
+    }
+    Err(bad_request("no message exists at this physical offset"))
+}
+
+/// Appends the message at a queue ID and offset to `body`. Does nothing if this node cannot read
+/// the message.
+pub(super) async fn encode_at(
+    session: &Session,
+    topic: &str,
+    (queue_id, offset): (u32, u64),
+    body: &mut Vec<u8>,
+) {
+    let node = &session.service.node;
+    let Ok(topic_id) = node.topic_id(topic) else { return };
+    let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { return };
+    if let Ok(record) = node.read_one(&entry).await {
+        let queued = QueuedMessage::new(record, queue_id, offset, &entry);
+        encode(session, topic, topic_id, &queued, body);
+    }
+}
+
+/// A queue in a JSON body (`MessageQueue` in RocketMQ).
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct MessageQueue {
+    topic: String,
+    broker_name: String,
+    queue_id: u32,
+}
+
+/// The body of a lock or unlock request (`LockBatchRequestBody` and `UnlockBatchRequestBody` in
+/// RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LockBatchBody {
+    consumer_group: String,
+    client_id: String,
+    mq_set: Vec<MessageQueue>,
+}
+
+/// Handles `LOCK_BATCH_MQ` and `UNLOCK_BATCH_MQ`, and returns a `LockBatchResponseBody`.
+pub(super) async fn lock(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let lock: LockBatchBody = crate::parse_json(&request.body)?;
+    let resolve_queue = |queue: &MessageQueue| {
+        let broker_index = session.resolve_broker_index(&queue.broker_name)?;
+        Ok((queue.topic.clone(), RemotingQueue { broker_index, id: queue.queue_id }.queue_id()))
+    };
+    let lock_queues = LockQueues {
+        group: lock.consumer_group,
+        client_id: lock.client_id,
+        queues: lock.mq_set.iter().map(resolve_queue).collect::<Result<_, RemotingError>>()?,
+        release: request.code == codes::UNLOCK_BATCH_MQ,
+    };
+    let locked = session.service.call(caller, &lock_queues).await?;
+    let acquired = lock.mq_set.iter().zip(locked).filter(|(_, locked)| *locked);
+    let acquired = Vec::from_iter(acquired.map(|(queue, _)| queue));
+    let body = json!({ "lockOKMQSet": acquired }).to_string();
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Runs this module's JSON body parser on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = crate::parse_json::<LockBatchBody>(body);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The limit matters because every node stores the filters of pop consumers.
+    #[tokio::test]
+    async fn filter_length_limit_matches_the_grpc_api() {
+        let is_accepted =
+            async |bytes: usize| parse_filter(false, &"a".repeat(bytes)).await.is_ok();
+        assert!(
+            is_accepted(EXPRESSION_BYTES_MAX).await && !is_accepted(EXPRESSION_BYTES_MAX + 1).await
+        );
+    }
+
+    #[test]
+    fn invalid_queue_id_error_quotes_the_value() {
+        assert_eq!(parse_queue_id("7"), Ok(7));
+        for invalid in ["", "x", "-1", "2147483647", "9223372036854775807"] {
+            let error = parse_queue_id(invalid).unwrap_err();
+            assert!(error.remark.ends_with(&format!("not {invalid:?}")), "{error:?}");
+        }
+    }
+
+    #[test]
+    fn offset_query_without_a_leader_makes_consumers_retry() {
+        let respond = |language: &str, error: RequestError| {
+            let mut request = Frame::request(codes::QUERY_CONSUMER_OFFSET);
+            request.language = language.to_owned();
+            let response = offset_error_response(&request, error.into());
+            response
+                .map(|frame| (frame.code, frame.int_field("offset")))
+                .map_err(|error| error.code)
+        };
+        let no_leader = || RequestError::Unavailable(String::new());
+        assert_eq!(respond("JAVA", no_leader()), Ok((codes::SUCCESS, None)));
+        assert_eq!(respond("CPP", no_leader()), Ok((codes::SUCCESS, Some(-2))));
+        assert_eq!(respond("OTHER", no_leader()), Err(codes::SERVICE_NOT_AVAILABLE));
+        let none =
+            RequestError::NoOffset { group: String::new(), topic: String::new(), queue_id: 0 };
+        assert_eq!(respond("JAVA", none), Err(codes::QUERY_NOT_FOUND));
+    }
+}

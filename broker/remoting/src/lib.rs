@@ -1,0 +1,110 @@
+//! The broker's front end for the remoting protocol, which RocketMQ 4 clients and the RocketMQ
+//! admin tools use.
+//!
+//! This module decodes each request, translates it for the protocol-independent `Service`, and
+//! encodes the response. The wire formats are in `raftmq_proto::remoting`.
+//!
+//! # Broker names
+//!
+//! A remoting client sees a broker group as a fixed number of brokers. Each broker name owns a
+//! fixed subset of every topic's queues, and its address can move between nodes (see
+//! `raftmq_proto::remoting::route`). Any node can serve any broker name. Clients older than 5.0 do
+//! not include the broker name in their requests, so every node has a dedicated port for each name.
+//!
+//! # Structure
+//!
+//! `session` owns a connection, authenticates its requests and dispatches them to the handlers in
+//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler returns a response frame
+//! or a `RemotingError`, which holds a RocketMQ response code.
+//!
+//! # Concurrency
+//!
+//! Each connection has one task that reads requests and writes responses. Requests run in separate
+//! tasks, so responses can be sent in any order. Only the requests that `ordering` sequences are
+//! handled in arrival order. Semaphores limit the in-flight requests of a connection, and requests
+//! and unsent responses count against the node's memory budget.
+
+mod admin;
+mod codes;
+mod consume;
+mod members;
+mod message;
+mod ordering;
+mod permissions;
+mod physical_offset;
+mod pop;
+mod produce;
+mod route;
+mod session;
+
+use raftmq_transport::Connection;
+use raftmq_transport::Listener;
+use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use self::codes::RemotingError;
+use raftmq_core::service::Service;
+
+/// The maximum number of connections queued for a session. Each one waits only briefly.
+const PENDING_CONNECTIONS_MAX: usize = 64;
+
+/// Creates the channel through which the gRPC port passes on connections that use the remoting
+/// protocol.
+pub fn channel() -> (mpsc::Sender<Connection>, mpsc::Receiver<Connection>) {
+    mpsc::channel(PENDING_CONNECTIONS_MAX)
+}
+
+/// Serves the dedicated port of the broker name with the given index until `stop` is cancelled.
+pub async fn serve(
+    service: Service,
+    listener: Listener,
+    broker_index: u32,
+    stop: CancellationToken,
+) {
+    let connections = listener.into_remoting_incoming().filter_map(Result::ok);
+    serve_all(service, connections, Some(broker_index), stop).await;
+}
+
+/// Serves remoting clients that connected to the gRPC port. The port implies no broker name, so
+/// their requests must include one.
+pub async fn serve_shared_port(
+    service: Service,
+    connections: mpsc::Receiver<Connection>,
+    stop: CancellationToken,
+) {
+    serve_all(service, ReceiverStream::new(connections), None, stop).await;
+}
+
+/// Parses a JSON request body.
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, RemotingError> {
+    serde_json::from_slice(body)
+        .map_err(|error| codes::bad_request(format!("invalid request body: {error}")))
+}
+
+async fn serve_all(
+    service: Service,
+    mut connections: impl tokio_stream::Stream<Item = Connection> + Unpin,
+    broker_index: Option<u32>,
+    stop: CancellationToken,
+) {
+    let sessions = TaskTracker::new();
+    while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
+        sessions.spawn(session::serve(service.clone(), connection, broker_index, stop.clone()));
+    }
+    drop(connections);
+    sessions.close();
+    sessions.wait().await;
+}
+
+/// Runs the JSON body parsers on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub fn fuzz(body: &[u8]) {
+    admin::fuzz(body);
+    consume::fuzz(body);
+    members::fuzz(body);
+    pop::fuzz(body);
+}

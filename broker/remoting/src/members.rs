@@ -1,0 +1,540 @@
+//! Registration and group membership of remoting clients, and the notifications that the broker
+//! sends to them.
+//!
+//! RocketMQ implements these in `ClientManageProcessor`, `ConsumerManageProcessor` and
+//! `Broker2Client`.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
+use raftmq_proto::limits::LABEL_BYTES_MAX;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::record;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::admin;
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::codes::bad_request;
+use crate::consume::SQL;
+use crate::consume::parse_filter;
+use crate::message;
+use crate::message::ClientLocation;
+use crate::physical_offset::PhysicalOffset;
+use crate::session::Session;
+use raftmq_core::clients::ClientKind;
+use raftmq_core::clients::ConsumeFrom;
+use raftmq_core::clients::Member;
+use raftmq_core::clients::Profile;
+use raftmq_core::clients::TopicFilter;
+use raftmq_core::clients::notification::ClientQuery;
+use raftmq_core::clients::notification::Notification;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::log::Record;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::request::has_control_chars;
+use raftmq_core::service::members::ListMembers;
+
+/// The maximum number of consumer groups, producer groups, or subscriptions per group in a
+/// heartbeat.
+const HEARTBEAT_ENTRIES_MAX: usize = 4096;
+/// The maximum wait for a heartbeat that the client sent to another node before this request.
+/// Clients time out after 1 s.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_millis(800);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The body of a `HEART_BEAT` request (`HeartbeatData` in RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct HeartbeatData {
+    #[serde(rename = "clientID")]
+    client_id: String,
+    #[serde(default)]
+    producer_data_set: Vec<ProducerData>,
+    #[serde(default)]
+    consumer_data_set: Vec<ConsumerData>,
+}
+
+/// A producer group in a heartbeat (`ProducerData` in RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ProducerData {
+    group_name: String,
+}
+
+/// A consumer group in a heartbeat (`ConsumerData` in RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ConsumerData {
+    group_name: String,
+    /// The name or ordinal of a `ConsumeType` constant.
+    #[serde(default)]
+    consume_type: Option<Scalar>,
+    /// The name or ordinal of a `MessageModel` constant.
+    #[serde(default)]
+    message_model: Option<Scalar>,
+    /// The name or ordinal of a `ConsumeFromWhere` constant.
+    #[serde(default)]
+    consume_from_where: Option<Scalar>,
+    #[serde(default)]
+    subscription_data_set: Vec<SubscriptionData>,
+}
+
+/// A consumer's subscription to one topic (`SubscriptionData` in RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SubscriptionData {
+    topic: String,
+    #[serde(default)]
+    sub_string: String,
+    /// The version number of the subscription. C++ clients send it as a string.
+    #[serde(default)]
+    sub_version: Option<Scalar>,
+    #[serde(default)]
+    expression_type: Option<String>,
+}
+
+/// A value that some clients send as a number and others as a string. An arbitrary JSON value is
+/// not accepted, because it can take a hundred times its encoded size in memory.
+enum Scalar {
+    Number(i64),
+    Text(String),
+}
+
+impl<'de> Deserialize<'de> for Scalar {
+    // A derived untagged enum would first buffer the whole input value.
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Visitor;
+        impl serde::de::Visitor<'_> for Visitor {
+            type Value = Scalar;
+
+            fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("a string or an integer")
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Scalar, E> {
+                Ok(Scalar::Text(text.to_owned()))
+            }
+
+            fn visit_i64<E>(self, number: i64) -> Result<Scalar, E> {
+                Ok(Scalar::Number(number))
+            }
+
+            fn visit_u64<E>(self, number: u64) -> Result<Scalar, E> {
+                Ok(Scalar::Number(number.try_into().unwrap_or(0)))
+            }
+        }
+        deserializer.deserialize_any(Visitor)
+    }
+}
+
+impl SubscriptionData {
+    fn is_sql(&self) -> bool {
+        self.expression_type.as_deref() == Some(SQL)
+    }
+}
+
+/// Returns whether `chosen` is the Java enum constant with the given name. C++ clients send the
+/// ordinal instead.
+fn is_enum_constant(chosen: &Option<Scalar>, name: &str, ordinal: i64) -> bool {
+    match chosen {
+        Some(Scalar::Number(chosen)) => *chosen == ordinal,
+        Some(Scalar::Text(chosen)) => chosen == name,
+        None => false,
+    }
+}
+
+impl ConsumerData {
+    fn into_member(self) -> (String, Member) {
+        let filters = self.subscription_data_set.into_iter().map(|subscription| {
+            let version = subscription.sub_version.as_ref().and_then(|version| match version {
+                Scalar::Number(number) => Some(*number),
+                Scalar::Text(text) => text.parse().ok(),
+            });
+            let filter = TopicFilter {
+                is_sql: subscription.is_sql(),
+                expression: subscription.sub_string,
+                version: version.unwrap_or(0),
+            };
+            (subscription.topic, filter)
+        });
+        let member = Member {
+            pushes: is_enum_constant(&self.consume_type, "CONSUME_PASSIVELY", 1),
+            broadcasts: is_enum_constant(&self.message_model, "BROADCASTING", 0),
+            start: match &self.consume_from_where {
+                from if is_enum_constant(from, "CONSUME_FROM_FIRST_OFFSET", 4) => {
+                    ConsumeFrom::First
+                }
+                from if is_enum_constant(from, "CONSUME_FROM_TIMESTAMP", 5) => {
+                    ConsumeFrom::Timestamp
+                }
+                _ => ConsumeFrom::Last,
+            },
+            filters: filters.collect(),
+            // Pop mode is set later, by an assignment or pop request.
+            receives: false,
+            since_ms: 0,
+        };
+        (self.group_name, member)
+    }
+}
+
+/// Handles `HEART_BEAT`, which clients send every 30 s. Missing consumer groups are created if
+/// automatic group creation is enabled.
+pub(super) async fn heartbeat(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let heartbeat: HeartbeatData = crate::parse_json(&request.body)?;
+    validate(&heartbeat)?;
+    let groups: BTreeMap<String, Member> =
+        heartbeat.consumer_data_set.into_iter().map(ConsumerData::into_member).collect();
+    for group in groups.keys() {
+        let subject = Resources::group(group);
+        match session.service.ensure_exists(caller, subject).await {
+            // A missing group is reported when the client pulls.
+            Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let producer_groups =
+        heartbeat.producer_data_set.into_iter().map(|producer| producer.group_name).collect();
+    groups.keys().for_each(|group| session.record_joined(group));
+    let profile = profile(session, request, groups, producer_groups);
+    register(session, caller, &heartbeat.client_id, language(request), profile)?;
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Registers the sender of a request-reply message so that the reply can reach it. The message may
+/// precede the first heartbeat, which the Go client sends only after 30 s.
+pub(super) fn register_requester(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+    client_id: &str,
+    producer_group: &str,
+) -> Result<(), RemotingError> {
+    let has_valid_names =
+        !client_id.is_empty() && is_safe_name(client_id) && is_safe_name(producer_group);
+    if session.is_identified() || !has_valid_names {
+        return Ok(());
+    }
+    let producer_groups = [producer_group.to_owned()].into();
+    let profile = profile(session, request, BTreeMap::new(), producer_groups);
+    register(session, caller, client_id, language(request), profile)
+}
+
+/// Builds the profile of the client that sent `request`.
+fn profile(
+    session: &Session,
+    request: &Frame,
+    groups: BTreeMap<String, Member>,
+    producer_groups: BTreeSet<String>,
+) -> Profile {
+    Profile {
+        kind: ClientKind::Classic,
+        language: language(request).to_owned(),
+        address: session.peer_address.to_string(),
+        version: request.version,
+        release: String::new(),
+        groups,
+        producer_groups,
+        user: None,
+    }
+}
+
+fn register(
+    session: &Session,
+    caller: &RequestContext,
+    client_id: &str,
+    language: &str,
+    profile: Profile,
+) -> Result<(), RemotingError> {
+    let caller = session.context_with_identity(caller, client_id, language);
+    Ok(session.service.heartbeat(&caller, profile, || session.identify(&caller))?)
+}
+
+/// Returns whether a name is short and safe to display. Control characters could inject escape
+/// sequences into an admin's terminal.
+fn is_safe_name(text: &str) -> bool {
+    text.len() <= LABEL_BYTES_MAX && !has_control_chars(text)
+}
+
+/// Validates the names and sizes in a heartbeat, whose content stays in memory for the lifetime of
+/// the client.
+fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
+    let consumers = &heartbeat.consumer_data_set;
+    let topics = consumers.iter().map(|consumer| consumer.subscription_data_set.len());
+    let largest_count = topics.chain([consumers.len(), heartbeat.producer_data_set.len()]).max();
+    if heartbeat.client_id.is_empty() || !is_safe_name(&heartbeat.client_id) {
+        return Err(bad_request(format!(
+            "invalid client ID: expected 1 to {LABEL_BYTES_MAX} bytes without control characters"
+        )));
+    }
+    if largest_count > Some(HEARTBEAT_ENTRIES_MAX) {
+        return Err(bad_request(format!(
+            "the heartbeat has more than {HEARTBEAT_ENTRIES_MAX} groups or topics"
+        )));
+    }
+    let subscriptions = consumers.iter().flat_map(|consumer| &consumer.subscription_data_set);
+    for subscription in subscriptions {
+        if subscription.sub_string.len() > EXPRESSION_BYTES_MAX {
+            let text = format!("the filter expression exceeds {EXPRESSION_BYTES_MAX} bytes");
+            return Err(bad_request(text));
+        }
+        raftmq_core::service::validate_names(Resources::topic(&subscription.topic))?;
+    }
+    let groups = heartbeat.producer_data_set.iter().map(|producer| producer.group_name.as_str());
+    if !groups.into_iter().all(is_safe_name) {
+        return Err(bad_request(format!(
+            "invalid producer group name: expected at most {LABEL_BYTES_MAX} bytes without \
+             control characters"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
+/// cardinality of the metric label.
+fn language(request: &Frame) -> &'static str {
+    const KNOWN: [&str; 8] = ["JAVA", "CPP", "DOTNET", "PYTHON", "GO", "PHP", "RUST", "NODE_JS"];
+    KNOWN.into_iter().find(|known| *known == request.language).unwrap_or("unknown")
+}
+
+/// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
+/// consumer of a client.
+pub(super) async fn unregister(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let (clients, client_id) = (&session.service.node.clients, request.field("clientID"));
+    let user = caller.access.user.as_deref();
+    let is_owner = clients.is_owned_by(client_id, user, &caller.address)
+        && !session.has_other_client_id(client_id);
+    let registered = clients.profile(client_id).filter(|_| is_owner);
+    if let Some(mut profile) = registered {
+        profile.groups.remove(request.field("consumerGroup"));
+        profile.producer_groups.remove(request.field("producerGroup"));
+        let caller = session.context_with_identity(caller, client_id, language(request));
+        session.service.register_client(&caller, profile)?;
+        session.identify(&caller);
+    }
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Registers the client as a pop consumer of `group`, which excludes it from client-side
+/// rebalancing.
+pub(super) async fn register_pop_consumer(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+    client_id: &str,
+    group: &str,
+) -> Result<(), RemotingError> {
+    let clients = &session.service.node.clients;
+    // The client requests an assignment for each of its topics, but one registration covers all of
+    // them.
+    if clients.client_uses_pop(client_id, group) {
+        return Ok(());
+    }
+    // The client sends heartbeats to the nodes sequentially and this request to any node, so the
+    // heartbeat may not have arrived yet.
+    let registered = async {
+        loop {
+            match clients.profile(client_id) {
+                Some(profile) if profile.groups.contains_key(group) => return profile,
+                _ => tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await,
+            }
+        }
+    };
+    let registered = tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await;
+    let mut profile = registered.map_err(|_| {
+        bad_request(format!(
+            "client {client_id} has not sent a heartbeat for consumer group {group}"
+        ))
+    })?;
+    let member = profile.groups.entry(group.to_owned()).or_default();
+    if !member.receives {
+        member.receives = true;
+        let caller = session.context_with_identity(caller, client_id, language(request));
+        session.service.register_client_and_wait(&caller, profile).await?;
+    }
+    Ok(())
+}
+
+/// Handles `CHECK_CLIENT_CONFIG` (`CheckClientRequestBody`), with which a consumer validates its
+/// filter before it starts.
+pub(super) async fn check_config(request: &Frame) -> Result<Frame, RemotingError> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct CheckClientBody {
+        subscription_data: Option<SubscriptionData>,
+    }
+    let check: CheckClientBody = crate::parse_json(&request.body)?;
+    if let Some(subscription) = check.subscription_data {
+        parse_filter(subscription.is_sql(), &subscription.sub_string).await?;
+    }
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Handles `GET_CONSUMER_LIST_BY_GROUP` and returns the IDs of the clients that rebalance the
+/// group's queues (`GetConsumerListByGroupResponseBody`).
+pub(super) async fn list(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let members = ListMembers { group: request.field("consumerGroup").to_owned() };
+    let ids = session.service.call(caller, &members).await?;
+    if ids.is_empty() {
+        // After a restart of all nodes, members are unknown for up to 30 s, until their next
+        // heartbeat. An empty list would make the client release its queues, so return an error
+        // instead.
+        let ListMembers { group } = members;
+        return Err(bad_request(format!("consumer group {group} has no connected members")));
+    }
+    let body = json!({ "consumerIdList": ids }).to_string();
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Encodes a notification as a request to the client. Returns `None` if the protocol has no
+/// equivalent or the client is not authorized to see it.
+pub(super) fn notification(session: &Session, notification: Notification) -> Option<Frame> {
+    match notification {
+        Notification::CheckTransaction { transaction_id, message } => session
+            .may_send(&message.topic)
+            .then(|| check_transaction(session, &transaction_id, *message)),
+        Notification::MembersChanged(group) => {
+            let request = Frame::request(codes::NOTIFY_CONSUMER_IDS_CHANGED);
+            Some(request.with("consumerGroup", group).one_way())
+        }
+        Notification::Reply { reply, sent_ms } => Some(push_reply(session, *reply, sent_ms)),
+        Notification::OffsetsReset { group, topic, offsets } => {
+            Some(admin::reset_notification(session, &group, &topic, &offsets))
+        }
+        Notification::Question { number, question: ClientQuery { code, fields, body } } => {
+            let mut request = Frame::request(code).with_body(body);
+            request.opaque = number;
+            fields.iter().for_each(|(name, value)| request.fields.set(name, value));
+            Some(request)
+        }
+        Notification::LiteTopicTaken(_) => None,
+    }
+}
+
+/// Builds a `CHECK_TRANSACTION_STATE` request (`CheckTransactionStateRequestHeader`) with the half
+/// message as its body.
+fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
+    let topic = message.topic.clone();
+    // The producer echoes the physical offset, which only needs to identify the topic.
+    let topic_id = session.service.node.topic_id(&topic).unwrap_or(0);
+    let stored_ms = message.born_ms.unwrap_or(0);
+    let queued =
+        QueuedMessage { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
+    let physical_offset = PhysicalOffset::new(topic_id, 0, 0).encode();
+    let (mut half, mut body) =
+        (crate::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
+    if queued.message.message_id != transaction_id {
+        // The Go client responds with this property rather than the ID in the header. If the
+        // application reused a message object, the property still holds the previous transaction's
+        // ID.
+        crate::message::add_property(&mut half.properties, "__transactionId__", transaction_id);
+    }
+    half.encode(&mut body);
+    let request = Frame::request(codes::CHECK_TRANSACTION_STATE)
+        .with("topic", &topic)
+        .with("tranStateTableOffset", 0)
+        .with("commitLogOffset", physical_offset)
+        .with("msgId", transaction_id)
+        .with("transactionId", transaction_id)
+        .with("offsetMsgId", record::offset_message_id(session.local_address, physical_offset));
+    request.one_way().with_body(body)
+}
+
+/// Builds a `PUSH_REPLY_MESSAGE_TO_CLIENT` request (`ReplyMessageRequestHeader`).
+fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
+    let (topic, born_ms) = (reply.topic.clone(), reply.born_ms.unwrap_or(sent_ms));
+    let born_host = reply.born_host.clone();
+    let queued = QueuedMessage {
+        message: reply,
+        queue_id: 0,
+        offset: 0,
+        stored_ms: sent_ms,
+        is_dead_letter: false,
+    };
+    let location = ClientLocation {
+        topic: &topic,
+        queue_id: 0,
+        physical_offset: 0,
+        store_host: session.local_address,
+        cluster: &session.service.node.config.cluster,
+    };
+    let record = message::to_client(&queued, &location);
+    let request = Frame::request(codes::PUSH_REPLY_MESSAGE_TO_CLIENT)
+        // Java clients require these three fields but do not use them.
+        .with("producerGroup", "")
+        .with("defaultTopic", "")
+        .with("defaultTopicQueueNums", 0)
+        .with("topic", &topic)
+        .with("queueId", 0)
+        .with("sysFlag", record.system_flag)
+        .with("flag", record.flag)
+        .with("properties", &record.properties)
+        .with("bornTimestamp", born_ms)
+        .with("bornHost", born_host)
+        .with("storeTimestamp", sent_ms)
+        .with("storeHost", session.local_address);
+    request.one_way().with_body(record.body)
+}
+
+/// Runs this module's JSON body parser on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    if let Ok(heartbeat) = crate::parse_json::<HeartbeatData>(body) {
+        for consumer in heartbeat.consumer_data_set {
+            consumer.into_member();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpp_heartbeat_with_ordinals_and_a_string_version_is_parsed() {
+        let consumer = json!({
+            "groupName": "g",
+            "consumeType": 1,
+            "messageModel": 0,
+            "consumeFromWhere": 4,
+            "subscriptionDataSet": [{ "topic": "t", "subString": "*", "subVersion": "7" }],
+        });
+        let consumer: ConsumerData = serde_json::from_value(consumer).unwrap();
+        let (_, member) = consumer.into_member();
+        assert!(member.pushes && member.broadcasts);
+        assert_eq!((member.start, member.filters["t"].version), (ConsumeFrom::First, 7));
+    }
+
+    #[test]
+    fn empty_client_ids_and_control_characters_are_rejected() {
+        for (client_id, group, is_safe) in [
+            ("10.0.0.1@1", "é", true),
+            ("a\nb", "g", false),
+            ("c", "\u{1b}[2J", false),
+            ("", "g", false),
+        ] {
+            let heartbeat =
+                json!({ "clientID": client_id, "producerDataSet": [{ "groupName": group }] });
+            let heartbeat = serde_json::from_value(heartbeat).unwrap();
+            assert_eq!(validate(&heartbeat).is_ok(), is_safe, "{client_id:?} {group:?}");
+        }
+    }
+}

@@ -1,0 +1,377 @@
+//! Converts between remoting messages and log records.
+//!
+//! RocketMQ stores message metadata in reserved properties (`MessageConst`). Metadata that also
+//! exists in the gRPC API becomes a typed field of the log record. All other properties are stored
+//! unchanged.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use raftmq_proto::limits::MESSAGE_GROUP_BYTES_MAX;
+use raftmq_proto::limits::PROPERTY_BYTES_MAX;
+use raftmq_proto::limits::TIME_MS_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::Encoding;
+use raftmq_proto::remoting::properties;
+use raftmq_proto::remoting::record;
+
+use raftmq_core::consume::DELAY_LEVELS;
+use raftmq_core::consume::QueuedMessage;
+use raftmq_core::log::Record;
+use raftmq_core::log::clock;
+use raftmq_core::produce::message;
+use raftmq_core::produce::message::SHARDING_KEY;
+use raftmq_core::produce::message::message_type;
+use raftmq_core::request::compression;
+
+/// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).
+const COMPRESSED: i32 = 1;
+/// The bit position of the compression type in the system flag.
+const COMPRESSION_SHIFT: u32 = 8;
+/// The system flag for a half message (`MessageSysFlag.TRANSACTION_PREPARED_TYPE`).
+const PREPARED: i32 = 4;
+
+/// The properties that the broker adds on delivery, in ascending order of importance.
+const BROKER_PROPERTIES: [&str; 5] =
+    ["CLUSTER", "ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_MESSAGE_ID", "DLQ_ORIGIN_TOPIC", "RETRY_TOPIC"];
+
+/// A message as received from a producer.
+pub(super) struct IncomingMessage<'a> {
+    pub(super) topic: &'a str,
+    pub(super) body: Bytes,
+    pub(super) properties: &'a str,
+    pub(super) flag: i32,
+    pub(super) system_flag: i32,
+    pub(super) born_ms: Option<u64>,
+    pub(super) retries: u32,
+    /// Whether the message goes to a dead-letter topic, in which case any delay is ignored.
+    pub(super) is_dead_letter: bool,
+    /// The producer's address as `host:port`.
+    pub(super) born_host: &'a str,
+    /// This node's address as `host:port`.
+    pub(super) store_host: &'a str,
+    /// The message ID to use if the client did not set `UNIQ_KEY`.
+    pub(super) fallback_id: &'a dyn Display,
+}
+
+/// Converts a producer's message to a log record.
+pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
+    let mut properties = properties::parse(sent.properties);
+    let mut take = |name: &str| properties.remove(name).filter(|value| !value.is_empty());
+    // `RETRY_TOPIC` is honored only when a client sends a message to a retry topic itself.
+    // Elsewhere it could name a topic that the client may not write to, and a dead letter would be
+    // redriven there.
+    let original_topic =
+        take("RETRY_TOPIC").filter(|_| sent.topic.starts_with(names::RETRY_PREFIX));
+    let topic = original_topic.unwrap_or_else(|| sent.topic.to_owned());
+    let keys = take("KEYS").unwrap_or_default();
+    let keys = keys.split(' ').filter(|key| !key.is_empty()).map(str::to_owned).collect();
+    let is_half = take("TRAN_MSG").is_some() || sent.system_flag & PREPARED != 0;
+    let check_after_s = take("CHECK_IMMUNITY_TIME_IN_SECONDS").and_then(|text| text.parse().ok());
+    let due = take_delivery_time(&mut take).filter(|_| !is_half && !sent.is_dead_letter);
+    let (deliver_at_ms, deliver_after_ms) = match due {
+        None => (None, 0),
+        Some(DeliveryTime::At(at_ms)) => (Some(at_ms), 0),
+        // Keep the relative delay too, because this node's clock may be wrong.
+        Some(DeliveryTime::After(after_ms)) => {
+            (Some(clock::now_ms().saturating_add(after_ms)), after_ms)
+        }
+    };
+    take("WAIT");
+    let copy_born_ms = take(names::COPY_BORN_MS).and_then(|text| text.parse::<u64>().ok());
+    // RocketMQ accepts any born time, so an invalid one is dropped rather than rejected.
+    let is_valid = |time_ms: &u64| (1..=TIME_MS_MAX).contains(time_ms);
+    let mut message = wire::Message {
+        topic,
+        message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.fallback_id.to_string()),
+        message_type: 0,
+        body: sent.body,
+        body_encoding: encoding(sent.system_flag).into(),
+        tag: take("TAGS"),
+        keys,
+        message_group: None,
+        lite_topic: None,
+        priority: None,
+        deliver_at_ms,
+        deliver_after_ms,
+        check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
+        born_ms: copy_born_ms.into_iter().chain(sent.born_ms).find(is_valid),
+        born_host: sent.born_host.to_owned(),
+        store_host: sent.store_host.to_owned(),
+        trace_context: None,
+        retries: sent.retries,
+        flag: sent.flag,
+        properties: Default::default(),
+    };
+    // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
+    // gRPC API, delayed and transactional messages cannot have one.
+    let is_message_group = |text: &String| text.len() <= MESSAGE_GROUP_BYTES_MAX && !is_half;
+    if deliver_at_ms.is_none() && properties.get(SHARDING_KEY).is_some_and(is_message_group) {
+        message.message_group = properties.remove(SHARDING_KEY);
+    }
+    message.properties = properties.into_iter().collect();
+    message.set_message_type(message_type(&message, is_half));
+    Record::new(message)
+}
+
+/// The requested delivery time of a delayed message.
+enum DeliveryTime {
+    /// An absolute time, as Unix time in milliseconds.
+    At(u64),
+    /// A delay in milliseconds from now.
+    After(u64),
+}
+
+fn take_delivery_time(take: &mut impl FnMut(&str) -> Option<String>) -> Option<DeliveryTime> {
+    let mut number = |name: &str| take(name).and_then(|text| text.parse::<u64>().ok());
+    let at_ms = number("TIMER_DELIVER_MS");
+    let after_ms = number("TIMER_DELAY_MS");
+    let after_s = number("TIMER_DELAY_SEC");
+    let level = number("DELAY").filter(|level| *level > 0);
+    let after_level_ms = level.map(|level| {
+        let longest = DELAY_LEVELS.len() - 1;
+        DELAY_LEVELS[(level as usize - 1).min(longest)].as_millis() as u64
+    });
+    let after_ms =
+        after_ms.or(after_s.map(|seconds| seconds.saturating_mul(1000))).or(after_level_ms);
+    at_ms
+        .map(DeliveryTime::At)
+        .or(after_ms.filter(|after_ms| *after_ms > 0).map(DeliveryTime::After))
+}
+
+fn encoding(system_flag: i32) -> Encoding {
+    match (system_flag & COMPRESSED, (system_flag >> COMPRESSION_SHIFT) & 7) {
+        (0, _) => Encoding::Identity,
+        (_, 1) => Encoding::Lz4,
+        (_, 2) => Encoding::Zstd,
+        // Older clients do not set a compression type and always use zlib.
+        _ => Encoding::Zlib,
+    }
+}
+
+fn system_flag(encoding: Encoding) -> i32 {
+    let method = match encoding {
+        Encoding::Identity | Encoding::Gzip => return 0,
+        Encoding::Lz4 => 1,
+        Encoding::Zstd => 2,
+        Encoding::Zlib => 3,
+    };
+    COMPRESSED | method << COMPRESSION_SHIFT
+}
+
+/// The location of a message as a remoting client sees it.
+pub(super) struct ClientLocation<'a> {
+    pub(super) topic: &'a str,
+    pub(super) queue_id: u32,
+    pub(super) physical_offset: i64,
+    /// The address of the responding node.
+    pub(super) store_host: SocketAddr,
+    pub(super) cluster: &'a str,
+}
+
+/// Converts a queued message to the record that remoting consumers receive.
+pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -> record::Record {
+    let message = &*queued.message;
+    let unchanged = || (message.body_encoding(), message.body.clone());
+    let (encoding, body) = match message.body_encoding() {
+        // Remoting clients do not support gzip. A body that fails to decompress is delivered
+        // unchanged.
+        Encoding::Gzip => compression::transcode_gzip(message).unwrap_or_else(|_| unchanged()),
+        _ => unchanged(),
+    };
+    let is_half = message.message_type() == wire::MessageType::Transaction;
+    record::Record {
+        queue_id: location.queue_id as i32,
+        flag: message.flag,
+        queue_offset: queued.offset as i64,
+        physical_offset: location.physical_offset,
+        system_flag: system_flag(encoding),
+        born_ms: message.born_ms.unwrap_or(queued.stored_ms).min(TIME_MS_MAX) as i64,
+        born_host: record::parse_host(&message.born_host),
+        stored_ms: queued.stored_ms as i64,
+        store_host: location.store_host,
+        reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
+        prepared_offset: if is_half { queued.offset as i64 } else { 0 },
+        body,
+        topic: location.topic.to_owned(),
+        properties: encode_properties(queued, location),
+    }
+}
+
+/// Returns the retry count to report. Outside retry and dead-letter topics it is 0, because the
+/// count of a redriven message restarts.
+fn retries(message: &wire::Message, topic: &str) -> u32 {
+    if names::group_of_topic(topic).is_some() { message.retries } else { 0 }
+}
+
+fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> String {
+    let message = &*queued.message;
+    let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
+    let keys = Vec::from_iter(keys).join(" ");
+    let mut all: BTreeMap<&str, &str> = message::properties(message, &keys).collect();
+    // Consumers derive the reply topic from this property.
+    all.insert("CLUSTER", location.cluster);
+    if queued.is_dead_letter {
+        all.insert("DLQ_ORIGIN_TOPIC", &message.topic);
+        all.insert("DLQ_ORIGIN_MESSAGE_ID", &message.message_id);
+    } else if message.topic != location.topic {
+        all.insert("RETRY_TOPIC", &message.topic);
+        all.insert("ORIGIN_MESSAGE_ID", &message.message_id);
+    }
+    // The properties always fit without the broker's additions, because their size was checked on
+    // send.
+    encode_within_limit(all, PROPERTY_BYTES_MAX)
+}
+
+/// Appends a required property, dropping broker-added properties if necessary. Returns `false` if
+/// it still does not fit.
+pub(super) fn add_property(text: &mut String, name: &str, value: &str) -> bool {
+    let added = properties::encode([(name, value)]);
+    let bytes_max = PROPERTY_BYTES_MAX.saturating_sub(added.len());
+    if text.len() > bytes_max {
+        let all = properties::parse(text);
+        let all = all.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        *text = encode_within_limit(all.collect(), bytes_max);
+    }
+    let fits = text.len() <= bytes_max;
+    if fits {
+        text.push_str(&added);
+    }
+    fits
+}
+
+/// Encodes the properties, dropping broker-added ones until the result fits in `bytes_max` or none
+/// are left.
+fn encode_within_limit(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> String {
+    let mut added = BROKER_PROPERTIES.into_iter();
+    loop {
+        let text = properties::encode(all.iter().map(|(name, value)| (*name, *value)));
+        match added.next().filter(|_| text.len() > bytes_max) {
+            Some(name) => all.remove(name),
+            None => return text,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sent<'a>(properties: &'a str, system_flag: i32) -> IncomingMessage<'a> {
+        let host = "10.0.0.1:5";
+        IncomingMessage {
+            topic: "t",
+            body: Bytes::from_static(b"body"),
+            properties,
+            flag: 9,
+            system_flag,
+            born_ms: Some(5),
+            retries: 0,
+            is_dead_letter: false,
+            born_host: host,
+            store_host: host,
+            fallback_id: &"made",
+        }
+    }
+
+    #[test]
+    fn shared_properties_become_fields_and_others_are_preserved() {
+        let text = "KEYS\u{1}a b\u{2}TAGS\u{1}x\u{2}UNIQ_KEY\u{1}id\u{2}WAIT\u{1}true\u{2}own\u{1}1\u{2}PGROUP\u{1}p\u{2}";
+        let stored = from_client(sent(text, 0));
+        assert_eq!((stored.tag.as_deref(), stored.message_id.as_str()), (Some("x"), "id"));
+        assert_eq!(stored.keys, ["a", "b"]);
+        assert_eq!(stored.properties.len(), 2);
+
+        let queued = QueuedMessage {
+            message: stored,
+            queue_id: 4,
+            offset: 7,
+            stored_ms: 8,
+            is_dead_letter: false,
+        };
+        let store_host = record::parse_host("10.0.0.2:6");
+        let location = ClientLocation {
+            topic: "%RETRY%g",
+            queue_id: 1,
+            physical_offset: 3,
+            store_host,
+            cluster: "c",
+        };
+        let delivered = to_client(&queued, &location);
+        let properties = properties::parse(&delivered.properties);
+        let expected = [
+            ("CLUSTER", "c"),
+            ("KEYS", "a b"),
+            ("ORIGIN_MESSAGE_ID", "id"),
+            ("PGROUP", "p"),
+            ("RETRY_TOPIC", "t"),
+            ("TAGS", "x"),
+            ("UNIQ_KEY", "id"),
+            ("own", "1"),
+        ];
+        let expected = expected.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(Vec::from_iter(properties), expected);
+        assert_eq!(
+            (delivered.queue_id, delivered.queue_offset, delivered.flag, delivered.born_ms),
+            (1, 7, 9, 5)
+        );
+    }
+
+    #[test]
+    fn reconsume_times_saturates_instead_of_overflowing() {
+        let message =
+            from_client(IncomingMessage { topic: "%RETRY%g", retries: u32::MAX, ..sent("", 0) });
+        let queued =
+            QueuedMessage { message, queue_id: 0, offset: 0, stored_ms: 8, is_dead_letter: false };
+        let store_host = record::parse_host("10.0.0.2:6");
+        let location = ClientLocation {
+            topic: "%RETRY%g",
+            queue_id: 0,
+            physical_offset: 3,
+            store_host,
+            cluster: "c",
+        };
+        assert_eq!(to_client(&queued, &location).reconsume_times, i32::MAX);
+    }
+
+    #[test]
+    fn retry_topic_property_is_honored_only_in_retry_topics() {
+        let properties = "RETRY_TOPIC\u{1}first\u{2}";
+        let topic_of =
+            |topic| from_client(IncomingMessage { topic, ..sent(properties, 0) }).topic.clone();
+        assert_eq!([topic_of("t"), topic_of("%RETRY%g")], ["t", "first"]);
+    }
+
+    #[test]
+    fn broker_properties_are_dropped_to_fit_a_required_property() {
+        let user_property =
+            |bytes: usize| format!("k\u{1}{}\u{2}", "v".repeat(bytes - "k  ".len()));
+        let available = PROPERTY_BYTES_MAX - "POP_CK x ".len();
+        let mut text = format!("CLUSTER\u{1}c\u{2}{}", user_property(available));
+        assert!(add_property(&mut text, "POP_CK", "x"));
+        assert_eq!(text, format!("{}POP_CK\u{1}x\u{2}", user_property(available)));
+        assert!(!add_property(&mut user_property(available + 1), "POP_CK", "x"));
+    }
+
+    #[test]
+    fn delays_have_three_forms() {
+        let due_ms = |properties| from_client(sent(properties, 0)).deliver_at_ms;
+        assert_eq!(due_ms("TIMER_DELIVER_MS\u{1}5\u{2}"), Some(5));
+        assert_eq!(due_ms("DELAY\u{1}0\u{2}"), None);
+        let (before_ms, after) = (clock::now_ms(), due_ms("DELAY\u{1}3\u{2}").unwrap());
+        assert!((before_ms + 10_000..=clock::now_ms() + 10_000).contains(&after));
+        assert!(due_ms("DELAY\u{1}99\u{2}").unwrap() >= before_ms + 7_200_000);
+    }
+
+    #[test]
+    fn system_flag_determines_the_body_encoding() {
+        let methods = [(0, Encoding::Identity), (1, Encoding::Zlib), (0x101, Encoding::Lz4)];
+        for (flag, encoding) in methods {
+            assert_eq!(from_client(sent("", flag)).body_encoding(), encoding);
+        }
+        assert_eq!(encoding(system_flag(Encoding::Zstd)), Encoding::Zstd);
+    }
+}

@@ -1,0 +1,148 @@
+//! Sequences the requests of a connection that must be handled in arrival order.
+//!
+//! Requests normally run concurrently, which would break these client patterns:
+//!
+//! - A consumer commits an offset and queries it without waiting for the commit. If the query ran
+//!   first, the consumer would resume at its old offset after a reset.
+//! - A consumer unlocks a queue and locks it again. If the unlock ran last, the consumer would
+//!   continue without the lock.
+//!
+//! Each of these requests is assigned to a slot, and waits for the previous request in that slot.
+
+use std::hash::DefaultHasher;
+use std::hash::Hash;
+use std::hash::Hasher;
+
+use raftmq_proto::remoting::Frame;
+use tokio::sync::oneshot;
+
+use crate::codes;
+
+/// The number of slots. Queues that hash to the same slot wait for each other, which is cheap even
+/// for a client with thousands of queues.
+const SLOT_COUNT: usize = 64;
+/// The slot for heartbeats and unregister requests.
+const CLIENT_SLOT: usize = 0;
+/// The slot for queue lock and unlock requests.
+const LOCK_SLOT: usize = 1;
+
+/// A signal that resolves when a request completes and drops its sender.
+type Completion = oneshot::Receiver<()>;
+
+/// The ordering state of a connection: the completion signal of the most recent request in each
+/// slot.
+pub(super) struct RequestSequencer([Option<Completion>; SLOT_COUNT]);
+
+/// A request's position behind the requests that it depends on. Dropping it unblocks the next
+/// request.
+#[derive(Default)]
+pub(super) struct Ticket {
+    predecessors: Vec<Completion>,
+    done: Option<oneshot::Sender<()>>,
+}
+
+impl Default for RequestSequencer {
+    fn default() -> Self {
+        Self([const { None }; SLOT_COUNT])
+    }
+}
+
+impl RequestSequencer {
+    pub(super) fn enqueue(&mut self, request: &Frame) -> Ticket {
+        let (slot, predecessors) = match request.code {
+            codes::QUERY_CONSUMER_OFFSET | codes::UPDATE_CONSUMER_OFFSET => {
+                let slot = queue_slot(request);
+                (slot, self.0[slot].take().into_iter().collect())
+            }
+            codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => {
+                (LOCK_SLOT, self.0[LOCK_SLOT].take().into_iter().collect())
+            }
+            codes::HEART_BEAT => (CLIENT_SLOT, self.0[CLIENT_SLOT].take().into_iter().collect()),
+            // Wait for all slots: other members take over the client's queues and query its
+            // offsets.
+            codes::UNREGISTER_CLIENT => {
+                (CLIENT_SLOT, self.0.iter_mut().filter_map(Option::take).collect())
+            }
+            _ => return Ticket::default(),
+        };
+        let (done, completion) = oneshot::channel();
+        self.0[slot] = Some(completion);
+        Ticket { predecessors, done: Some(done) }
+    }
+}
+
+fn queue_slot(request: &Frame) -> usize {
+    let mut hasher = DefaultHasher::new();
+    for name in ["consumerGroup", "topic", "queueId"] {
+        request.field(name).hash(&mut hasher);
+    }
+    // The remainder is less than `SLOT_COUNT`, so the cast is lossless.
+    (hasher.finish() % SLOT_COUNT as u64) as usize
+}
+
+impl Ticket {
+    /// Waits until all requests that this request depends on have completed.
+    pub(super) async fn wait(&mut self) {
+        while let Some(completion) = self.predecessors.last_mut() {
+            // No value is ever sent. The receive error signals completion.
+            let _ = completion.await;
+            self.predecessors.pop();
+        }
+    }
+
+    /// Marks the request as complete, which unblocks the next request.
+    pub(super) fn complete(self) {
+        drop(self.done);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn request(code: i32, queue: u32) -> Frame {
+        Frame::request(code).with("consumerGroup", "g").with("topic", "t").with("queueId", queue)
+    }
+
+    #[test]
+    fn offset_requests_for_one_queue_stay_in_order() {
+        let mut sequencer = RequestSequencer::default();
+        let mut commit = sequencer.enqueue(&request(codes::UPDATE_CONSUMER_OFFSET, 1));
+        let mut query = sequencer.enqueue(&request(codes::QUERY_CONSUMER_OFFSET, 1));
+        let mut pull = sequencer.enqueue(&request(codes::PULL_MESSAGE, 1));
+        assert!(commit.wait().now_or_never().is_some() && pull.wait().now_or_never().is_some());
+        assert!(query.wait().now_or_never().is_none());
+        commit.complete();
+        assert!(query.wait().now_or_never().is_some());
+    }
+
+    #[test]
+    fn lock_waits_for_the_preceding_unlock() {
+        let mut sequencer = RequestSequencer::default();
+        let mut unlock = sequencer.enqueue(&request(codes::UNLOCK_BATCH_MQ, 1));
+        let mut lock = sequencer.enqueue(&request(codes::LOCK_BATCH_MQ, 1));
+        assert!(unlock.wait().now_or_never().is_some() && lock.wait().now_or_never().is_none());
+        unlock.complete();
+        assert!(lock.wait().now_or_never().is_some());
+    }
+
+    #[test]
+    fn unregister_waits_for_pending_offset_commits() {
+        let mut sequencer = RequestSequencer::default();
+        let commits = [1, 2, 3]
+            .map(|queue| sequencer.enqueue(&request(codes::UPDATE_CONSUMER_OFFSET, queue)));
+        let mut unregister = sequencer.enqueue(&request(codes::UNREGISTER_CLIENT, 0));
+        let mut heartbeat = sequencer.enqueue(&request(codes::HEART_BEAT, 0));
+        for commit in commits {
+            assert!(unregister.wait().now_or_never().is_none());
+            commit.complete();
+        }
+        assert!(
+            unregister.wait().now_or_never().is_some() && heartbeat.wait().now_or_never().is_none()
+        );
+        unregister.complete();
+        assert!(heartbeat.wait().now_or_never().is_some());
+    }
+}

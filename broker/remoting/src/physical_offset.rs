@@ -1,0 +1,83 @@
+//! Synthetic physical offsets.
+//!
+//! Remoting clients refer to a message by a single number, which in RocketMQ is its commit log
+//! offset. RaftMQ packs the message's queue position into that number instead, most significant
+//! bits first:
+//!
+//! | bits | content |
+//! |---|---|
+//! | 11 | low bits of the topic ID |
+//! | 1 | whether the message was read from a retry topic |
+//! | 10 | queue ID |
+//! | 41 | queue offset |
+//!
+//! Most requests also name the topic. For the others, every topic whose ID has the same low bits is
+//! a candidate.
+
+use raftmq_core::node::Node;
+
+const OFFSET_BITS: u32 = 41;
+const QUEUE_BITS: u32 = 10;
+const TOPIC_BITS: u32 = 11;
+
+/// The queue position that a physical offset encodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PhysicalOffset {
+    pub(super) topic_bits: u32,
+    pub(super) is_retry: bool,
+    pub(super) queue_id: u32,
+    pub(super) offset: u64,
+}
+
+impl PhysicalOffset {
+    pub(super) fn new(topic_id: u32, queue_id: u32, offset: u64) -> Self {
+        // Masking also handles a message that is not in a queue yet and therefore has no real
+        // offset.
+        let offset = offset & ((1 << OFFSET_BITS) - 1);
+        let topic_bits = topic_id & ((1 << TOPIC_BITS) - 1);
+        Self { topic_bits, is_retry: false, queue_id, offset }
+    }
+
+    pub(super) fn encode(self) -> i64 {
+        let topic = u64::from(self.topic_bits << 1 | u32::from(self.is_retry));
+        (topic << (OFFSET_BITS + QUEUE_BITS)
+            | u64::from(self.queue_id) << OFFSET_BITS
+            | self.offset) as i64
+    }
+
+    /// Decodes the result of [`Self::number`]. Returns `None` for a negative number.
+    pub(super) fn decode(physical_offset: i64) -> Option<Self> {
+        let number = u64::try_from(physical_offset).ok()?;
+        let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;
+        let queue_id = (number >> OFFSET_BITS) as u32 & ((1 << QUEUE_BITS) - 1);
+        Some(Self { is_retry: topic & 1 == 1, ..Self::new(topic >> 1, queue_id, number) })
+    }
+
+    /// Returns the names of all topics whose IDs match `topic_bits`.
+    pub(super) fn candidate_topics(self, node: &Node) -> Vec<String> {
+        let state = node.state.read();
+        let last = state.topics.last_key_value().map_or(0, |(id, _)| *id);
+        let ids = (self.topic_bits..=last).step_by(1 << TOPIC_BITS);
+        ids.filter_map(|id| Some(state.topics.get(&id)?.record.name.clone())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn physical_offset_round_trips() {
+        let last = (1 << OFFSET_BITS) - 1;
+        let positions = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
+        for (topic_id, queue_id, offset, is_retry) in positions {
+            let position =
+                PhysicalOffset { is_retry, ..PhysicalOffset::new(topic_id, queue_id, offset) };
+            let number = position.encode();
+            assert!(number >= 0);
+            assert_eq!(PhysicalOffset::decode(number), Some(position));
+            assert_eq!((position.queue_id, position.offset), (queue_id, offset));
+        }
+        assert_eq!(PhysicalOffset::decode(-1), None);
+    }
+}

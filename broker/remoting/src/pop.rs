@@ -1,0 +1,265 @@
+//! Handlers for pop consumers, to which the broker delivers individual messages as it does to gRPC
+//! consumers.
+//!
+//! Java clients from 5.0 use pop mode when `setClientRebalance(false)` is set. They request an
+//! assignment, and the broker assigns all queues to every consumer, so any number of consumers can
+//! share a queue.
+//!
+//! The handlers mirror RocketMQ's `QueryAssignmentProcessor`, `PopMessageProcessor`,
+//! `AckMessageProcessor` and `ChangeInvisibleTimeProcessor`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+use raftmq_proto::route::broker_group_of;
+use raftmq_proto::v2;
+use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::codes::bad_request;
+use crate::consume::LONG_POLL_GRACE;
+use crate::consume::LONG_POLL_MAX;
+use crate::consume::SQL;
+use crate::consume::parse_filter;
+use crate::consume::to_record;
+use crate::members;
+use crate::message;
+use crate::session::Session;
+use raftmq_core::consume::Ack;
+use raftmq_core::consume::ChangeInvisible;
+use raftmq_core::consume::Delivered;
+use raftmq_core::consume::Receive;
+use raftmq_core::log::clock;
+use raftmq_core::node::Node;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::Resources;
+use raftmq_core::request::handle;
+
+/// The maximum number of messages in one response.
+const MESSAGES_MAX: usize = 32;
+/// The default invisible time. Clients also default to 60 s, and allow values from 5 s to 5
+/// minutes.
+const INVISIBLE_DEFAULT_MS: u64 = 60_000;
+const INVISIBLE_MAX_MS: u64 = 12 * 3_600_000;
+/// The maximum reported retry count. At higher counts, Java consumers acknowledge an old message
+/// that fails, so it would never be dead-lettered.
+const REPORTED_RETRIES_MAX: u32 = 15;
+/// The timeout for a route query to a name server.
+const ROUTE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The index of the receipt handle in the space-separated `POP_CK` property. Clients parse the
+/// first eight items (`ExtraInfoUtil` in RocketMQ) and echo the whole value.
+const RECEIPT_HANDLE_INDEX: usize = 8;
+
+/// The body of a `QUERY_ASSIGNMENT` request (`QueryAssignmentRequestBody` in RocketMQ).
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct QueryAssignmentBody {
+    topic: String,
+    consumer_group: String,
+    client_id: String,
+}
+
+/// Handles `QUERY_ASSIGNMENT` and returns a `QueryAssignmentResponseBody` that assigns all queues
+/// of every broker name in pop mode.
+pub(super) async fn query_assignment(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let QueryAssignmentBody { topic, consumer_group, client_id } =
+        crate::parse_json(&request.body)?;
+    session
+        .service
+        .node
+        .authorize(&caller.access, Resources::topic_and_group(&topic, &consumer_group))?;
+    members::register_pop_consumer(session, caller, request, &client_id, &consumer_group).await?;
+    let names = broker_names(session, &topic, &consumer_group).await;
+    let assignments = names.into_iter().map(|name| {
+        let all = json!({ "topic": topic, "brokerName": name, "queueId": -1 });
+        json!({ "messageQueue": all, "mode": "POP", "attachments": null })
+    });
+    let body = json!({ "messageQueueAssignments": Vec::from_iter(assignments) }).to_string();
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Returns all broker names that serve the topic. Other broker groups are discovered through the
+/// name servers.
+async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> BTreeSet<String> {
+    let node = &session.service.node;
+    let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
+    for name_server in &node.config.name_servers {
+        let query = Box::pin(query_broker_groups(node, name_server, topic, consumer_group));
+        match tokio::time::timeout(ROUTE_TIMEOUT, query).await {
+            Ok(Ok(others)) => {
+                broker_groups.extend(others);
+                break;
+            }
+            Ok(Err(error)) => tracing::debug!(%error, name_server, "failed to query the route"),
+            Err(_) => tracing::debug!(name_server, "route query timed out"),
+        }
+    }
+    let names_of = |broker_group| {
+        (0..BROKER_NAME_COUNT).map(move |broker_index| broker_name(broker_group, broker_index))
+    };
+    broker_groups.iter().map(String::as_str).flat_map(names_of).collect()
+}
+
+/// Queries a name server for the broker groups that serve the topic.
+async fn query_broker_groups(
+    node: &Node,
+    name_server: &str,
+    topic: &str,
+    consumer_group: &str,
+) -> Result<Vec<String>, Status> {
+    let client = node.peers.name_server_channel(name_server).map(MessagingServiceClient::new);
+    let mut client =
+        client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
+    let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
+    let (topic, group) = (resource(topic), resource(consumer_group));
+    let mut request = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });
+    request.metadata_mut().insert("x-mq-client-id", MetadataValue::from_static("broker"));
+    let v2::QueryAssignmentResponse { status, assignments } =
+        client.query_assignment(request).await?.into_inner();
+    if assignments.is_empty() {
+        return Err(Status::not_found(status.unwrap_or_default().message));
+    }
+    let brokers = assignments.into_iter().filter_map(|assignment| assignment.message_queue?.broker);
+    Ok(brokers.map(|broker| broker_group_of(&broker.name).to_owned()).collect())
+}
+
+/// Handles `POP_MESSAGE` (`PopMessageRequestHeader`) with long polling.
+pub(super) async fn receive(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
+    let wait = Duration::from_millis(number("pollTime").unwrap_or(0)).min(LONG_POLL_MAX);
+    let invisible_ms =
+        number("invisibleTime").unwrap_or(INVISIBLE_DEFAULT_MS).min(INVISIBLE_MAX_MS);
+    let receive = Receive {
+        topic: request.field("topic").to_owned(),
+        group: request.field("consumerGroup").to_owned(),
+        filter: parse_filter(request.field("expType") == SQL, request.field("exp")).await?,
+        count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
+        wait,
+        invisible: Duration::from_millis(invisible_ms),
+        renew: false,
+        attempt_hash: 0,
+        one_per_message_group: true,
+    };
+    let clients = &session.service.node.clients;
+    let (client_id, group) = (&caller.client_id, &receive.group);
+    if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
+        // The client requested its assignment from another node, which may have failed before the
+        // leader did. Register it as a pop consumer again.
+        members::register_pop_consumer(session, caller, request, client_id, group).await?;
+    }
+    let caller =
+        RequestContext { deadline: Instant::now() + wait + LONG_POLL_GRACE, ..caller.clone() };
+    let messages = session.service.call(&caller, &receive).await?;
+    let (now_ms, mut body) = (clock::now_ms(), Vec::new());
+    let broker = broker_name(
+        &session.service.node.config.broker_group,
+        session.resolve_broker_index(request.field("bname")).unwrap_or(0),
+    );
+    for Delivered { placed, receipt_handle, attempt } in &messages {
+        let topic_id = handle::decode(receipt_handle).map_or(0, |receipt| receipt.topic_id);
+        let mut record = to_record(session, &receive.topic, topic_id, placed);
+        let (queue_id, offset) = (record.queue_id, record.queue_offset);
+        record.reconsume_times = attempt.saturating_sub(1).min(REPORTED_RETRIES_MAX) as i32;
+        let info = format!(
+            "{offset} {now_ms} {invisible_ms} 0 0 {broker} {queue_id} {offset} {receipt_handle}"
+        );
+        if !message::add_property(&mut record.properties, "POP_CK", &info) {
+            // The skipped message is never acknowledged, so it eventually becomes a dead letter,
+            // which can be pulled.
+            tracing::warn!(
+                topic = receive.topic,
+                offset,
+                "message properties are too large to add POP_CK; skipping the message"
+            );
+            continue;
+        }
+        record.encode(&mut body);
+    }
+    let code = if body.is_empty() { codes::POLLING_TIMEOUT } else { codes::SUCCESS };
+    let frame = with_pop_fields(request.response(code), now_ms, invisible_ms)
+        .with("restNum", 0)
+        // Without this field, the client would overwrite `POP_CK` with a value that it builds
+        // itself.
+        .with("startOffsetInfo", "0 0 0");
+    Ok(frame.with_body(body))
+}
+
+/// Adds the fields that `PopMessageResponseHeader` and `ChangeInvisibleTimeResponseHeader` share.
+fn with_pop_fields(frame: Frame, now_ms: u64, invisible_ms: u64) -> Frame {
+    frame.with("popTime", now_ms).with("invisibleTime", invisible_ms).with("reviveQid", 0)
+}
+
+/// Handles `ACK_MESSAGE` (`AckMessageRequestHeader`).
+pub(super) async fn ack(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let (topic, receipt_handle) = topic_and_receipt_handle(session, request)?;
+    let group = request.field("consumerGroup").to_owned();
+    let ack = Ack { topic, group, receipt_handles: vec![receipt_handle] };
+    for outcome in session.service.call(caller, &ack).await? {
+        outcome?;
+    }
+    Ok(request.response(codes::SUCCESS))
+}
+
+/// Handles `CHANGE_MESSAGE_INVISIBLETIME` (`ChangeInvisibleTimeRequestHeader`), with which a
+/// consumer schedules the redelivery of a failed message.
+pub(super) async fn change_invisible(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let (topic, receipt_handle) = topic_and_receipt_handle(session, request)?;
+    let invisible_ms = request.int_field("invisibleTime").and_then(|ms| u64::try_from(ms).ok());
+    let invisible_ms = invisible_ms.unwrap_or(0).min(INVISIBLE_MAX_MS);
+    let change = ChangeInvisible {
+        topic,
+        group: request.field("consumerGroup").to_owned(),
+        receipt_handle,
+        invisible: Duration::from_millis(invisible_ms),
+        suspend: false,
+    };
+    session.service.call(caller, &change).await?;
+    Ok(with_pop_fields(request.response(codes::SUCCESS), clock::now_ms(), invisible_ms))
+}
+
+/// Returns the topic and receipt handle of the delivery that a request refers to. The topic comes
+/// from the receipt, because clients send the message's original topic, which may differ.
+fn topic_and_receipt_handle(
+    session: &Session,
+    request: &Frame,
+) -> Result<(String, String), RemotingError> {
+    let text = request.field("extraInfo").split(' ').nth(RECEIPT_HANDLE_INDEX).unwrap_or("");
+    let receipt = handle::decode(text);
+    let receipt =
+        receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
+    let state = session.service.node.state.read();
+    let topic = state.topics.get(&receipt.topic_id).map(|topic| topic.record.name.clone());
+    Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
+}
+
+/// Runs this module's JSON body parser on `body`, for `raftmq_broker::fuzzing::json_body`.
+#[cfg(feature = "fuzzing")]
+pub(super) fn fuzz(body: &[u8]) {
+    let _ = crate::parse_json::<QueryAssignmentBody>(body);
+}

@@ -1,0 +1,509 @@
+//! Handlers for producer requests: sends, transactions, recalls and replies.
+//!
+//! They mirror RocketMQ's `SendMessageProcessor`, `EndTransactionProcessor`,
+//! `RecallMessageProcessor` and `ReplyMessageProcessor`.
+
+use std::fmt::Write;
+use std::iter;
+use std::iter::Peekable;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE;
+use raftmq_proto::limits::KEYS_MAX;
+use raftmq_proto::limits::MESSAGES_MAX;
+use raftmq_proto::names;
+use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::record;
+use raftmq_proto::remoting::record::BatchMessage;
+use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::signature::ACCESS_KEY;
+
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::codes::bad_request;
+use crate::consume;
+use crate::members;
+use crate::message;
+use crate::permissions::request_name;
+use crate::physical_offset::PhysicalOffset;
+use crate::session::Session;
+use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
+use raftmq_core::admission::memory::response_budget_exceeded;
+use raftmq_core::clients::notification::Notification;
+use raftmq_core::clients::notification::Recipient;
+use raftmq_core::log::Record;
+use raftmq_core::log::clock;
+use raftmq_core::produce::EndTransaction;
+use raftmq_core::produce::Recall;
+use raftmq_core::produce::SendMessages;
+use raftmq_core::produce::Stored;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::InvalidMessage;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::request::compression;
+use raftmq_state::NO_OFFSET;
+
+/// The `commitOrRollback` value for a commit (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).
+const COMMIT: i64 = 8;
+/// The `commitOrRollback` value for a rollback (`MessageSysFlag.TRANSACTION_ROLLBACK_TYPE`).
+const ROLLBACK: i64 = 12;
+
+/// The property that holds the ID of the client waiting for a reply
+/// (`MessageConst.PROPERTY_MESSAGE_REPLY_TO_CLIENT`). Both the request message and the reply have
+/// it.
+const REPLY_TO_CLIENT: &str = "REPLY_TO_CLIENT";
+
+/// The maximum number of messages in a batch. The response header lists all message IDs, and its
+/// length must fit in 24 bits.
+const BATCH_MESSAGES_MAX: usize = 1 << 18;
+/// The maximum number of messages in a batch that is accepted even if the client has exhausted its
+/// budget with unread responses.
+const SMALL_BATCH_MAX: usize = 128;
+
+/// A view of a send request's header: `SendMessageRequestHeader`, or `SendMessageRequestHeaderV2`
+/// with its one-letter field names.
+struct SendHeader<'a> {
+    request: &'a Frame,
+    is_v2: bool,
+}
+
+impl<'a> SendHeader<'a> {
+    fn new(request: &'a Frame) -> Self {
+        let v1_codes = [codes::SEND_MESSAGE, codes::SEND_REPLY_MESSAGE];
+        Self { request, is_v2: !v1_codes.contains(&request.code) }
+    }
+
+    fn field(&self, name: &str, v2_name: &str) -> &'a str {
+        self.request.field(if self.is_v2 { v2_name } else { name })
+    }
+
+    fn int_field(&self, name: &str, v2_name: &str) -> i64 {
+        self.field(name, v2_name).parse().unwrap_or(0)
+    }
+
+    /// Returns the queue ID, or 0 if the field is absent.
+    fn queue_id(&self) -> Result<u32, RemotingError> {
+        match self.field("queueId", "e") {
+            "" => Ok(0),
+            text => consume::parse_queue_id(text),
+        }
+    }
+
+    fn is_batch(&self) -> bool {
+        self.request.code == codes::SEND_BATCH_MESSAGE || self.field("batch", "m") == "true"
+    }
+
+    /// Returns the message of a single-message send.
+    fn message(&self) -> BatchMessage {
+        BatchMessage {
+            flag: self.int_field("flag", "h") as i32,
+            body: self.request.body.clone(),
+            properties: self.field("properties", "i").to_owned(),
+        }
+    }
+}
+
+/// Estimates the memory in bytes that the decoded messages of a send need in addition to the
+/// request itself.
+pub(super) fn overhead_bytes(request: &Frame) -> usize {
+    let count = match SendHeader::new(request).is_batch() {
+        true => record::count_batch(&request.body),
+        false => 1,
+    };
+    // A batch is decoded all at once, but converted and stored in chunks.
+    count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * size_of::<BatchMessage>()
+}
+
+/// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
+pub(super) async fn send(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let header = SendHeader::new(request);
+    let sent = match header.is_batch() {
+        true => decode_batch(request)?,
+        false => vec![header.message()],
+    };
+    // The response holds one ID per message, so a large batch needs response budget.
+    if sent.len() > SMALL_BATCH_MAX && !caller.response_permit.has_capacity() {
+        return Err(response_budget_exceeded().into());
+    }
+    let topic = destination_topic(session, &header);
+    let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
+    let mut messages = sent
+        .into_iter()
+        .enumerate()
+        .map(|(index, message)| from_client(session, &header, message, index, is_dead_letter))
+        .peekable();
+    if let Some(client_id) = messages.peek().and_then(|first| first.properties.get(REPLY_TO_CLIENT))
+    {
+        members::register_requester(
+            session,
+            caller,
+            request,
+            client_id,
+            header.field("producerGroup", "a"),
+        )?;
+    }
+    let queue = queue(session, &header)?;
+    let queue_id = Some(queue.queue_id());
+    let mut sends = iter::from_fn(|| {
+        let messages = next_chunk(&mut messages);
+        (!messages.is_empty()).then(|| SendMessages::new(topic.clone(), messages, queue_id))
+    });
+    let first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
+    validate(session, caller, &first).await?;
+    let mut stored = session.service.call(caller, &first).await?;
+    for send in sends {
+        validate(session, caller, &send).await?;
+        stored.extend(session.service.call(caller, &send).await?);
+    }
+    Ok(send_response(session, request, first.messages.first(), queue, &stored))
+}
+
+/// Returns whether the request sends exactly one message.
+pub(super) fn is_single(request: &Frame) -> bool {
+    matches!(request.code, codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2)
+        && !SendHeader::new(request).is_batch()
+}
+
+/// Returns whether two single-message sends have the same request code, user and topic, and
+/// therefore need the same authorization.
+pub(super) fn has_same_user_and_topic(first: &Frame, second: &Frame) -> bool {
+    first.code == second.code
+        && first.field(ACCESS_KEY) == second.field(ACCESS_KEY)
+        && SendHeader::new(first).field("topic", "b") == SendHeader::new(second).field("topic", "b")
+}
+
+/// Returns whether the send can be merged with other sends to the same topic.
+///
+/// Retry topics are excluded because a retry may become a dead letter. Rate-limited topics are
+/// excluded because the limiter accepts or rejects a request as a whole.
+pub(super) fn can_merge(session: &Session, request: &Frame) -> bool {
+    let (node, name) = (&session.service.node, SendHeader::new(request).field("topic", "b"));
+    !name.starts_with('%')
+        && node.state.read().topic(name).is_some_and(|topic| topic.record.send_rate_max == 0)
+}
+
+/// Stores the messages of several single-message sends with one request to the leader, and returns
+/// a result for each.
+///
+/// Returns `None` if the sends must be handled separately, for example because one of them is
+/// rejected.
+pub(super) async fn send_merged(
+    session: &Session,
+    caller: &RequestContext,
+    requests: &[Frame],
+) -> Option<Vec<Result<Frame, RemotingError>>> {
+    let (mut messages, mut queues) = (Vec::<Record>::new(), Vec::new());
+    for header in requests.iter().map(SendHeader::new) {
+        let message = from_client(session, &header, header.message(), 0, false);
+        // The metrics attribute a request to the type of its first message, so all types must
+        // match.
+        let is_other_type =
+            messages.first().is_some_and(|first| first.message_type != message.message_type);
+        if is_other_type || message.properties.contains_key(REPLY_TO_CLIENT) {
+            return None;
+        }
+        messages.push(message);
+        queues.push(queue(session, &header).ok()?);
+    }
+    let topic = SendHeader::new(requests.first()?).field("topic", "b").to_owned();
+    let queue_ids = Vec::from_iter(queues.iter().map(|queue| queue.queue_id()));
+    let send = SendMessages { topic, messages, queue_id: queue_ids.first().copied(), queue_ids };
+    validate(session, caller, &send).await.ok()?;
+    match session.service.call(caller, &send).await {
+        Ok(stored) => {
+            let each = requests.iter().zip(&send.messages).zip(queues).zip(stored.chunks(1));
+            let responses = each.map(|(((request, message), queue), stored)| {
+                Ok(send_response(session, request, Some(message), queue, stored))
+            });
+            Some(responses.collect())
+        }
+        // No time is left to retry the sends separately.
+        Err(error @ RequestError::Unavailable(_)) => Some(vec![Err(error.into()); requests.len()]),
+        Err(_) => None,
+    }
+}
+
+fn decode_batch(request: &Frame) -> Result<Vec<BatchMessage>, RemotingError> {
+    let count = record::count_batch(&request.body);
+    if count > BATCH_MESSAGES_MAX {
+        let text =
+            format!("the batch has {count} messages; at most {BATCH_MESSAGES_MAX} are allowed");
+        return Err(RemotingError::new(codes::MESSAGE_ILLEGAL, text));
+    }
+    let messages = record::decode_batch(request.body.clone());
+    messages.ok_or_else(|| bad_request("the body is not a valid batch of messages"))
+}
+
+/// Validates compressed bodies and authorizes each message's original topic.
+///
+/// A message sent to a retry topic names its original topic, to which it can be redriven once it is
+/// a dead letter. The consumer must have read permission for that topic.
+async fn validate(
+    session: &Session,
+    caller: &RequestContext,
+    send: &SendMessages,
+) -> Result<(), RequestError> {
+    let mut others = send.messages.iter().filter(|message| message.topic != send.topic);
+    others.try_for_each(|message| {
+        let request = request_name(codes::PULL_MESSAGE);
+        let access = AuthContext { request, ..caller.access.clone() };
+        session.service.node.authorize(&access, Resources::topic(&message.topic))
+    })?;
+    compression::check(&send.messages, caller.deadline).await
+}
+
+/// Takes the next chunk of a batch, limited to the messages and keys that fit in one log entry.
+///
+/// A larger entry would block other requests, and converting all messages at once would take many
+/// times their encoded size. If a batch fails midway, the stored chunks are deduplicated on retry.
+fn next_chunk(messages: &mut Peekable<impl Iterator<Item = Record>>) -> Vec<Record> {
+    let mut chunk: Vec<Record> = Vec::new();
+    let mut keys = 0;
+    while let Some(message) = messages.next_if(|next| {
+        chunk.is_empty() || chunk.len() < MESSAGES_MAX && keys + next.keys.len() <= KEYS_MAX
+    }) {
+        keys += message.keys.len();
+        chunk.push(message);
+    }
+    chunk
+}
+
+fn from_client(
+    session: &Session,
+    header: &SendHeader<'_>,
+    sent: BatchMessage,
+    index: usize,
+    is_dead_letter: bool,
+) -> Record {
+    let (opaque, born_ms) = (header.request.opaque, header.int_field("bornTimestamp", "g"));
+    let [client, node] = &session.address_strings;
+    message::from_client(message::IncomingMessage {
+        topic: header.field("topic", "b"),
+        body: sent.body,
+        properties: &sent.properties,
+        flag: sent.flag,
+        system_flag: header.int_field("sysFlag", "f") as i32,
+        born_ms: u64::try_from(born_ms).ok(),
+        retries: u32::try_from(header.int_field("reconsumeTimes", "j")).unwrap_or(0),
+        is_dead_letter,
+        born_host: client,
+        store_host: node,
+        fallback_id: &format_args!("{client}-{born_ms}-{opaque}-{index}"),
+    })
+}
+
+/// Returns the queue that the client chose.
+fn queue(session: &Session, header: &SendHeader<'_>) -> Result<RemotingQueue, RemotingError> {
+    let id = header.queue_id()?;
+    let broker = if header.is_v2 { header.field("", "n") } else { header.request.field("bname") };
+    // Any queue is acceptable, so an unknown broker name is not an error. Java clients retry an
+    // asynchronous send unchanged on another broker, so it can name a broker of a different broker
+    // group.
+    Ok(RemotingQueue { broker_index: session.resolve_broker_index(broker).unwrap_or(0), id })
+}
+
+/// Returns the destination topic. A retry that has exhausted its attempts goes to the dead-letter
+/// topic instead (`SendMessageProcessor.handleRetryAndDLQ` in RocketMQ).
+fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
+    let topic = header.field("topic", "b");
+    let Some(group) = topic.strip_prefix(names::RETRY_PREFIX) else { return topic.to_owned() };
+    let group_retries_max = || {
+        let state = session.service.node.state.read();
+        state.group(group).map_or(u32::MAX, |group| group.max_attempts.saturating_sub(1)).into()
+    };
+    let retries_max =
+        header.field("maxReconsumeTimes", "l").parse().unwrap_or_else(|_| group_retries_max());
+    let retries = header.int_field("reconsumeTimes", "j");
+    // Orderly consumers, which lock their queues, do not count the last failed attempt.
+    match retries > retries_max || retries == retries_max && has_locks(session, group) {
+        true => names::dead_letter_topic(group),
+        false => topic.to_owned(),
+    }
+}
+
+/// Returns whether any member of the group holds an unexpired queue lock.
+fn has_locks(session: &Session, group: &str) -> bool {
+    let node = &session.service.node;
+    let consumed = node.consumed_topics(group).unwrap_or_default();
+    let locks = node.state.flat_map_in_steps(&consumed, |state, ids| {
+        let locks = &state.consumer_states.get(ids)?.locks;
+        locks.values().any(|lock| lock.until_ms > state.time_ms).then_some(())
+    });
+    !locks.is_empty()
+}
+
+/// Builds the response to a send (`SendMessageResponseHeader`). `message` is the first message of
+/// the request.
+fn send_response(
+    session: &Session,
+    request: &Frame,
+    message: Option<&Record>,
+    queue: RemotingQueue,
+    stored: &[Stored],
+) -> Frame {
+    let mut ids = String::new();
+    for stored in stored {
+        let position = PhysicalOffset::new(stored.topic_id, stored.queue_id, stored.offset);
+        let separator = if ids.is_empty() { "" } else { "," };
+        let id = record::offset_message_id(session.local_address, position.encode());
+        // Writing to a `String` cannot fail.
+        let _ = write!(ids, "{separator}{id}");
+    }
+    let first = stored.first();
+    // The message may have been stored in a different queue than the client chose.
+    let queue_id = first.map_or(queue.id, |first| RemotingQueue::from_queue_id(first.queue_id).id);
+    let offset = first.map_or(0, |first| if first.offset == NO_OFFSET { 0 } else { first.offset });
+    let mut frame = request
+        .response(codes::SUCCESS)
+        .with("msgId", ids)
+        .with("queueId", queue_id)
+        .with("queueOffset", offset)
+        // Go producers write message traces only if this field is set.
+        .with("TRACE_ON", true);
+    if let Some(half) = message.filter(|message| message.message_type() == MessageType::Transaction)
+    {
+        let new_id = first.map(|first| &first.new_id).filter(|id| !id.is_empty());
+        frame = frame.with("transactionId", new_id.unwrap_or(&half.message_id));
+    }
+    if let (Some(first), Some(message)) =
+        (first.filter(|stored| !stored.recall_handle.is_empty()), message)
+    {
+        frame = frame
+            .with("recallHandle", recall_handle(session, queue, message, &first.recall_handle));
+    }
+    frame
+}
+
+/// Wraps a recall handle in the format of RocketMQ's `RecallMessageHandle`, which clients parse to
+/// find the broker.
+fn recall_handle(
+    session: &Session,
+    queue: RemotingQueue,
+    message: &Record,
+    handle: &str,
+) -> String {
+    let name = broker_name(&session.service.node.config.broker_group, queue.broker_index);
+    let due_ms = message.deliver_at_ms.unwrap_or(0);
+    URL_SAFE.encode(format!("v1 {} {name} {due_ms} {handle}", message.topic))
+}
+
+/// Handles `RECALL_MESSAGE` (`RecallMessageRequestHeader`), which cancels a delayed message.
+pub(super) async fn recall(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let topic = request.field("topic").to_owned();
+    let handle = URL_SAFE.decode(request.field("recallHandle")).ok();
+    let handle = handle.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+    let recall_handle = handle.rsplit(' ').next().unwrap_or("").to_owned();
+    let message_id = session.service.call(caller, &Recall { topic, recall_handle }).await?;
+    Ok(request.response(codes::SUCCESS).with("msgId", message_id))
+}
+
+/// Handles `END_TRANSACTION` (`EndTransactionRequestHeader`), which clients send as a one-way
+/// request.
+pub(super) async fn end_transaction(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let commit = match request.int_field("commitOrRollback") {
+        Some(COMMIT) => true,
+        Some(ROLLBACK) => false,
+        // The producer does not know the outcome yet, so the transaction stays pending.
+        _ => return Ok(request.response(codes::SUCCESS)),
+    };
+    // Derive the topic from the physical offset: clients before 5.0 send no topic, and Java clients
+    // omit its namespace.
+    let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
+    let mut topics =
+        position.map_or_else(Vec::new, |position| position.candidate_topics(&session.service.node));
+    let topic = request.field("topic").to_owned();
+    if !topic.is_empty() && !topics.contains(&topic) {
+        topics.push(topic);
+    }
+    // Prefer the transaction ID, because the message ID may belong to an earlier message (see
+    // `Stored::new_id`). Some clients send only the message ID.
+    let ids = ["transactionId", "msgId"].map(|name| request.field(name));
+    let transaction_id = ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
+    let mut outcome = Err(bad_request("the half message was not found in any topic"));
+    for topic in topics {
+        let end = EndTransaction { topic, transaction_id: transaction_id.to_owned(), commit };
+        match session.service.call(caller, &end).await {
+            Ok(()) => return Ok(request.response(codes::SUCCESS)),
+            Err(error) => outcome = Err(error.into()),
+        }
+    }
+    outcome
+}
+
+/// Handles `SEND_REPLY_MESSAGE` and `SEND_REPLY_MESSAGE_V2` by pushing the reply to the client that
+/// waits for it.
+pub(super) async fn reply(
+    session: &Session,
+    caller: &RequestContext,
+    request: &Frame,
+) -> Result<Frame, RemotingError> {
+    let header = SendHeader::new(request);
+    let reply = from_client(session, &header, header.message(), 0, false);
+    // Replies bypass `Service::call`, so they must be authorized here.
+    session.service.node.authorize(&caller.access, Resources::topic(&reply.topic))?;
+    compression::check(std::slice::from_ref(&reply), caller.deadline).await?;
+    let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
+    let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
+    let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
+    let recipient = Recipient::Client(client.clone());
+    let delivered = session.service.node.notify(&recipient, &notification);
+    match tokio::time::timeout_at(caller.deadline, delivered).await {
+        Ok(true) => Ok(request
+            .response(codes::SUCCESS)
+            .with("msgId", "")
+            .with("queueId", 0)
+            .with("queueOffset", 0)),
+        Ok(false) => Err(RequestError::UnknownClient(client).into()),
+        Err(_) => {
+            Err(RequestError::Unavailable(format!("timed out locating client {client}")).into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_overhead_includes_every_message_of_a_batch() {
+        let sent = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
+        let batch = record::encode_batch(&vec![sent; 100_000]);
+        let request = Frame::request(codes::SEND_BATCH_MESSAGE).with_body(batch);
+        assert!(overhead_bytes(&request) >= 100_000 * size_of::<BatchMessage>());
+    }
+
+    #[test]
+    fn non_numeric_queue_id_is_rejected() {
+        let queue_id = |request: Frame| SendHeader::new(&request).queue_id().ok();
+        let request = Frame::request(codes::SEND_MESSAGE);
+        assert_eq!(queue_id(request.clone()), Some(0));
+        assert_eq!(queue_id(request.clone().with("queueId", 7)), Some(7));
+        assert_eq!(queue_id(request.with("queueId", "x")), None);
+    }
+
+    #[test]
+    fn batch_limit_keeps_all_ids_within_the_response_header() {
+        let id = record::offset_message_id("[2001:db8::1]:8080".parse().unwrap(), 0);
+        assert!(BATCH_MESSAGES_MAX * (id.len() + 1) < (1 << 24) - (64 << 10));
+        let sent = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
+        let body = record::encode_batch(&vec![sent; BATCH_MESSAGES_MAX + 1]);
+        let result = decode_batch(&Frame::request(codes::SEND_BATCH_MESSAGE).with_body(body));
+        assert_eq!(result.unwrap_err().code, codes::MESSAGE_ILLEGAL);
+    }
+}

@@ -1,0 +1,39 @@
+//! Route requests from clients that use a broker's address as their name server address.
+
+use raftmq_proto::names;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::route;
+
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::session::Session;
+use raftmq_core::request::RequestError;
+
+/// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`. A topic that would be created
+/// on first use is reported as if it already existed.
+pub(super) fn topic_route(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
+    let (node, topic) = (&session.service.node, request.field("topic"));
+    let existing = node.state.read().topic(topic).map(|topic| topic.record.queue_count);
+    let is_auto_created = |topic: &str| {
+        names::is_routable_before_creation(topic)
+            || node.config.auto_create_topics && names::validate_new_topic(topic).is_ok()
+    };
+    let queue_count = match existing {
+        Some(queue_count) => queue_count,
+        None if is_auto_created(topic) => {
+            raftmq_proto::route::auto_created_topic(topic).queue_count
+        }
+        None => return Err(RequestError::TopicNotFound(topic.to_owned()).into()),
+    };
+    let broker_group = node.route_without_topics();
+    let body =
+        route::topic_route_data(&[(&broker_group, queue_count)], request.accepts_standard_json());
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}
+
+/// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
+pub(super) fn cluster_info(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
+    let broker_group = session.service.node.route_without_topics();
+    let body = route::cluster_info(&[&broker_group], request.accepts_standard_json());
+    Ok(request.response(codes::SUCCESS).with_body(body))
+}

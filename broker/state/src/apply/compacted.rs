@@ -1,0 +1,124 @@
+//! Compacted topics, which keep only the latest message for each key.
+//!
+//! Each live message has a timer, like a delayed message, so retention relocates its record before
+//! deleting the segment. The timer of a tombstone fires after a grace period and removes the key.
+//! All other timers never fire.
+//!
+//! A consumer may still acknowledge a message that was replaced while in flight. Otherwise the
+//! delivery ends with its invisible time, because removing it on replacement would take time
+//! proportional to the number of consumer groups.
+//!
+//! `produce::send` rejects messages without a key before they reach the state machine.
+
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::IndexEntry;
+use super::State;
+use super::keys;
+use super::table;
+use crate::TOMBSTONE_TTL_MS;
+
+impl ApplyContext<'_> {
+    /// Appends a message and removes the previous message with the same key. Returns the new queue
+    /// ID and offset.
+    pub(super) fn store_compacted(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        queue_id: u32,
+        entry: IndexEntry,
+        (key_hash, is_tombstone): (u64, bool),
+    ) -> Option<(u32, u64)> {
+        let key = keys::compacted_key(topic_id, [entry.message_group_hash, key_hash]);
+        if let Some(timer) = self.get(&key).map(|value| keys::timer_at(&value, 0))
+            && let Some(older) = self.timer_record(&timer)
+        {
+            self.remove_timer(&timer, &IndexEntry::decode(&older.entry));
+            self.remove_compacted_message(state, &older);
+        }
+        let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
+        let record = wire::TimerRecord {
+            topic_id,
+            queue_id,
+            entry: entry.encode().into(),
+            newest: Some(wire::CompactedKey { queue_offset: offset, key_hash }),
+            ..Default::default()
+        };
+        let due_ms = if is_tombstone { self.time_ms + TOMBSTONE_TTL_MS } else { u64::MAX };
+        let timer = self.set_timer(state, due_ms, &entry, &record);
+        let mut value = Vec::with_capacity(keys::TIMER_BYTES);
+        keys::put_timer(&mut value, &timer);
+        self.set(key, value);
+        self.update_compacted_stats(state, &record, true);
+        Some((queue_id, offset))
+    }
+
+    /// Removes a key and its latest message, for example when its tombstone expires. Does nothing
+    /// if the timer does not belong to a compacted topic.
+    pub(super) fn remove_compacted_key(&mut self, state: &mut State, record: &wire::TimerRecord) {
+        let Some(newest) = record.newest else { return };
+        let message_group_hash = IndexEntry::decode(&record.entry).message_group_hash;
+        self.unset(keys::compacted_key(record.topic_id, [message_group_hash, newest.key_hash]));
+        self.remove_compacted_message(state, record);
+    }
+
+    /// Removes a compacted message from its queue.
+    fn remove_compacted_message(&mut self, state: &mut State, record: &wire::TimerRecord) {
+        let Some(newest) = record.newest else { return };
+        let ids = [record.topic_id, record.queue_id];
+        self.unset(keys::offset_key(table::INDEX, &ids, newest.queue_offset));
+        self.update_compacted_stats(state, record, false);
+    }
+
+    /// Updates the queue's statistics for an added or removed message.
+    fn update_compacted_stats(
+        &mut self,
+        state: &mut State,
+        record: &wire::TimerRecord,
+        is_added: bool,
+    ) {
+        let topic = state.topic_including_deleted_mut(record.topic_id);
+        let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id)) else { return };
+        let Some(stats) = &mut queue.compacted else { return };
+        let bytes = u64::from(IndexEntry::decode(&record.entry).length);
+        if is_added {
+            stats.count += 1;
+            stats.bytes += bytes;
+        } else {
+            stats.count -= 1;
+            stats.bytes -= bytes;
+            queue.has_holes = true;
+        }
+        let queue = *queue;
+        self.put_queue(record.topic_id, record.queue_id, queue);
+    }
+
+    /// Drops the deferred message of a message group (here, a key) if compaction has replaced it.
+    /// Call this before deferring a newer message with the same key.
+    pub(super) fn drop_replaced_deferred(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        queue_id: u32,
+        message_group_hash: u64,
+    ) {
+        let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
+        if queue.is_none_or(|queue| queue.compacted.is_none()) {
+            return;
+        }
+        let cursor = state
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer_state| consumer_state.cursor(queue_id));
+        let cursor = cursor.filter(|cursor| cursor.has_deferred(message_group_hash));
+        let deferred = cursor
+            .and_then(|cursor| cursor.message_groups.get(&message_group_hash)?.last().copied());
+        let is_replaced = |offset: &u64| {
+            self.get(&keys::offset_key(table::INDEX, &[ids.1, queue_id], *offset)).is_none()
+        };
+        if let Some(offset) = deferred.filter(is_replaced) {
+            self.remove_delivery(state, ids, queue_id, offset);
+        }
+    }
+}

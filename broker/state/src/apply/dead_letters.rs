@@ -1,0 +1,127 @@
+//! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
+//! discard it.
+
+use raftmq_proto::names;
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::IndexEntry;
+use super::State;
+use super::keys;
+use super::table;
+use crate::Topic;
+
+impl ApplyContext<'_> {
+    pub(super) fn dead_letter(
+        &mut self,
+        state: &mut State,
+        command: &wire::DeadLetter,
+    ) -> ApplyResult {
+        let receipt = command.receipt.unwrap_or_default();
+        let ids = (receipt.group_id, receipt.topic_id);
+        let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?.clone();
+        let should_dead_letter = match command.exhausted {
+            // The message may have been redelivered since the leader proposed this command.
+            true => state
+                .delivery(&receipt)
+                .is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms)),
+            false => self.check_receipt(state, &receipt)?,
+        };
+        if !should_dead_letter {
+            return Ok(CommandReply::Done);
+        }
+        let entry =
+            crate::index_entry(self.store, receipt.topic_id, receipt.queue_id, receipt.offset);
+        self.remove_delivery(state, ids, receipt.queue_id, receipt.offset);
+        let Some(entry) = entry else { return Ok(CommandReply::Done) };
+        let name = names::dead_letter_topic(&group.name);
+        let topic_id = match state.topic_ids.get(&name) {
+            Some(id) => *id,
+            None => {
+                let record = wire::TopicRecord {
+                    name,
+                    queue_count: 1,
+                    message_types: vec![1],
+                    dead_letters_of: group.name,
+                    ..Default::default()
+                };
+                self.add_topic(state, record).id
+            }
+        };
+        let entry = IndexEntry { dead_letter: true, ..self.requeued(entry) };
+        self.append_index_entry(state, topic_id, 0, entry);
+        Ok(CommandReply::Done)
+    }
+
+    pub(super) fn redrive(&mut self, state: &mut State, command: &wire::Redrive) -> ApplyResult {
+        let mut count = 0;
+        for redriven in &command.messages {
+            let target = state.topics.get(&redriven.to_topic_id);
+            let is_lite = crate::is_lite(redriven.to_queue_id);
+            let is_unavailable = |target: &Topic| {
+                // If the topic moved to another broker group after the leader checked it, no
+                // consumer would read the message here.
+                target.moved_to != 0 || is_lite && target.queue(redriven.to_queue_id).is_none()
+            };
+            if target.is_none_or(is_unavailable) {
+                continue;
+            }
+            state.topics.get(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
+            if let Some(entry) =
+                self.remove_message(state, command.topic_id, redriven.queue_id, redriven.offset)
+            {
+                let entry = IndexEntry { dead_letter: false, ..self.requeued(entry) };
+                self.append_index_entry(state, redriven.to_topic_id, redriven.to_queue_id, entry);
+                count += 1;
+            }
+        }
+        Ok(CommandReply::Processed { count })
+    }
+
+    pub(super) fn discard(&mut self, state: &mut State, command: &wire::Discard) -> ApplyResult {
+        let mut count = 0;
+        for position in &command.messages {
+            state.topics.get(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
+            let removed =
+                self.remove_message(state, command.topic_id, position.queue_id, position.offset);
+            count += u64::from(removed.is_some());
+        }
+        Ok(CommandReply::Processed { count })
+    }
+
+    /// Removes a single message from its queue, together with its deliveries in all consumer
+    /// groups.
+    pub(super) fn remove_message(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        queue_id: u32,
+        offset: u64,
+    ) -> Option<IndexEntry> {
+        let queue = state.topic_including_deleted_mut(topic_id)?.queue_mut(queue_id)?;
+        if offset < queue.min {
+            // The message was trimmed, possibly by this same entry.
+            return None;
+        }
+        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        let entry = IndexEntry::decode(&self.get(&key)?);
+        self.unset(key);
+        if entry.requeued_index.is_some() {
+            self.unset(keys::requeued_key(entry.log_index, topic_id, queue_id, offset));
+        }
+        // Persist the bounds: loading derives the end of a queue from its last index entry, which
+        // may be the one just removed.
+        queue.has_holes = true;
+        let queue = *queue;
+        self.put_queue(topic_id, queue_id, queue);
+        self.put_lite(state, topic_id, queue_id);
+        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+            self.remove_delivery(state, ids, queue_id, offset);
+            self.remove_blocked(state, ids, (queue_id, offset), entry.message_group_hash);
+        }
+        Some(entry)
+    }
+}

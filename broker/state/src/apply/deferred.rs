@@ -1,0 +1,120 @@
+//! Deferred messages: a consumer group's cursor has passed them, but they are not delivered yet.
+//!
+//! Only the first deferred message of each message group is tracked in memory as a delivery. Later
+//! ones are *blocked*: they exist only in the state store and are promoted one at a time. The
+//! memory that a stalled message group needs therefore does not grow with its backlog.
+//!
+//! Invariant: within a message group, deferred messages follow all delivered messages.
+//!
+//! Lite topics defer few messages and track all of them as deliveries.
+
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::IndexEntry;
+use super::State;
+use super::keys;
+use super::table;
+use crate::Delivery;
+
+impl ApplyContext<'_> {
+    /// Defers a message that the cursor is passing.
+    pub(super) fn defer(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        (queue_id, offset): (u32, u64),
+        message_group_hash: u64,
+    ) {
+        self.drop_replaced_deferred(state, ids, queue_id, message_group_hash);
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        if cursor.has_deferred(message_group_hash) && !crate::is_lite(queue_id) {
+            cursor.blocked_count += 1;
+            self.set(keys::blocked_key(ids, queue_id, message_group_hash, offset), Vec::new());
+        } else {
+            self.put_delivery(
+                state,
+                ids,
+                queue_id,
+                offset,
+                Delivery::Deferred { message_group_hash },
+            );
+        }
+    }
+
+    /// Promotes the next blocked message of a message group after the message at `offset` has
+    /// stopped being deferred. Returns whether there was a message to promote.
+    pub(super) fn promote_blocked(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        (queue_id, offset): (u32, u64),
+        message_group_hash: u64,
+    ) -> bool {
+        let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
+        let min = queue.map_or(0, |queue| queue.min);
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        if message_group_hash == 0 || cursor.blocked_count == 0 {
+            return false;
+        }
+        let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
+        let (mut trimmed, mut next) = (Vec::new(), None);
+        self.scan(&key(offset + 1), &key(u64::MAX), |key| {
+            match keys::blocked_key_offset(key) {
+                blocked if blocked < min => trimmed.push(blocked),
+                blocked => next = Some(blocked),
+            }
+            next.is_none()
+        });
+        self.delete_offsets(trimmed.iter().copied(), offset + 1..min, key);
+        cursor.blocked_count -= trimmed.len() as u64 + u64::from(next.is_some());
+        if let Some(next) = next {
+            self.unset(key(next));
+            self.put_delivery(
+                state,
+                ids,
+                queue_id,
+                next,
+                Delivery::Deferred { message_group_hash },
+            );
+        }
+        self.put_cursor(state, ids, queue_id);
+        next.is_some()
+    }
+
+    /// Returns whether the message of a receipt is blocked. This happens when an offset reset has
+    /// revoked its delivery.
+    pub(super) fn is_blocked(&self, state: &State, receipt: &wire::Receipt) -> bool {
+        let wire::Receipt { group_id, topic_id, queue_id, offset, .. } = *receipt;
+        let ids = (group_id, topic_id);
+        let cursor = state
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer_state| consumer_state.cursor(queue_id));
+        if cursor.is_none_or(|cursor| cursor.blocked_count == 0) {
+            return false;
+        }
+        let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
+        let message_group_hash = entry.map(|entry| IndexEntry::decode(&entry).message_group_hash);
+        let key = |message_group_hash| keys::blocked_key(ids, queue_id, message_group_hash, offset);
+        message_group_hash
+            .is_some_and(|message_group_hash| self.get(&key(message_group_hash)).is_some())
+    }
+
+    /// Removes the row of a blocked message that is being removed from its queue.
+    pub(super) fn remove_blocked(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        (queue_id, offset): (u32, u64),
+        message_group_hash: u64,
+    ) {
+        let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { return };
+        let key = keys::blocked_key(ids, queue_id, message_group_hash, offset);
+        if cursor.blocked_count > 0 && self.get(&key).is_some() {
+            cursor.blocked_count -= 1;
+            self.unset(key);
+            self.put_cursor(state, ids, queue_id);
+        }
+    }
+}

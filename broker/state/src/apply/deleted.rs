@@ -1,0 +1,121 @@
+//! Incremental garbage collection of the consumer state of deleted topics and consumer groups.
+//!
+//! This state can be very large, so each log entry removes a part of it, and the leader keeps
+//! proposing entries until none is left.
+//!
+//! Invariant: no command can observe the garbage, so neither replies nor the state hash depend on
+//! when it is removed.
+
+use super::ApplyContext;
+use super::State;
+use super::keys;
+use super::table;
+use crate::ConsumerState;
+
+/// The number of keys after which an entry stops removing consumer states. Each state counts as at
+/// least [`MIN_KEYS_PER_STATE`] keys.
+const KEYS_REMOVED_MAX: usize = 1000;
+const MIN_KEYS_PER_STATE: usize = 5;
+/// A consumer state with more keys than this is removed with one range deletion per table. Smaller
+/// states use point deletions, because there may be thousands of them and every range tombstone
+/// slows later reads.
+const STATE_POINT_DELETES_MAX: usize = 2000;
+/// The tables whose keys start with a group ID and a topic ID.
+const CONSUMER_STATE_TABLES: [u8; 6] = [
+    table::CURSOR,
+    table::INFLIGHT,
+    table::BLOCKED,
+    table::SUBSCRIPTIONS,
+    table::LITE_SUBSCRIPTION,
+    table::LOCK,
+];
+
+impl ApplyContext<'_> {
+    /// Removes a bounded number of consumer states of deleted topics and groups.
+    pub(super) fn collect_garbage(&mut self, state: &mut State) {
+        let mut count = 0;
+        while count < KEYS_REMOVED_MAX {
+            let Some((ids, consumer_state)) = state.consumer_states.take_deleted() else { return };
+            count += self.delete_consumer_state_keys(ids, &consumer_state).max(MIN_KEYS_PER_STATE);
+            state.pending_drops.push(Box::new(consumer_state));
+        }
+    }
+
+    /// Deletes a consumer state from the store without changing the state hash. Returns the number
+    /// of keys that it enumerated.
+    fn delete_consumer_state_keys(
+        &mut self,
+        ids: (u32, u32),
+        consumer_state: &ConsumerState,
+    ) -> usize {
+        let prefix = |table| keys::key(table, &[ids.0, ids.1]);
+        let queue_key = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
+        let queues = || consumer_state.cursors_from(0);
+        let cursors = queues().map(|(queue_id, _)| queue_key(table::CURSOR, queue_id));
+        let inflight = queues().flat_map(|(queue_id, cursor)| {
+            let key =
+                move |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
+            cursor.inflight.keys().copied().map(key)
+        });
+        let lite = consumer_state.lite.members().flat_map(|(client_id, queue_ids)| {
+            queue_ids.iter().map(move |id| keys::lite_subscription_key(ids, *id, client_id))
+        });
+        let locks = consumer_state.locks.keys().map(|queue_id| queue_key(table::LOCK, *queue_id));
+        // List the cursors first, so that a state with very many cursors reaches the limit early.
+        let all = cursors.chain(inflight).chain(lite).chain(locks);
+        let mut found = vec![prefix(table::SUBSCRIPTIONS)];
+        found.extend(all.take(STATE_POINT_DELETES_MAX));
+        if found.len() <= STATE_POINT_DELETES_MAX
+            && queues().any(|(_, cursor)| cursor.blocked_count > 0)
+        {
+            let blocked_prefix = prefix(table::BLOCKED);
+            self.scan(&blocked_prefix, &keys::prefix_end(&blocked_prefix), |key| {
+                found.push(key.to_vec());
+                found.len() <= STATE_POINT_DELETES_MAX
+            });
+        }
+        if found.len() <= STATE_POINT_DELETES_MAX {
+            found.iter().for_each(|key| self.batch.delete_unhashed(key));
+        } else {
+            for from in CONSUMER_STATE_TABLES.map(prefix) {
+                self.batch.delete_range_unhashed(&from, &keys::prefix_end(&from));
+            }
+        }
+        found.len()
+    }
+}
+
+impl State {
+    /// Returns whether later entries still have garbage to remove.
+    pub fn has_garbage(&self) -> bool {
+        self.consumer_states.has_garbage() || !self.purged_lite_parents.is_empty()
+    }
+
+    /// Removes up to `count` lite topics of a purged topic from the retention index.
+    pub(super) fn sweep_lite(&mut self, count: usize) {
+        let Some((topic, from)) = self.purged_lite_parents.pop() else { return };
+        let mut rest = topic.lite.iter_from(from);
+        for (queue_id, lite) in rest.by_ref().take(count) {
+            self.queues_by_age.remove(&(lite.queue.head.enqueued_index, topic.record.id, queue_id));
+        }
+        let next = rest.map(|(queue_id, _)| queue_id).next();
+        match next {
+            Some(next) => self.purged_lite_parents.push((topic, next)),
+            None => self.pending_drops.push(Box::new(topic)),
+        }
+    }
+
+    /// Marks the consumer states of deleted topics and groups as garbage after loading, because the
+    /// store may still contain them.
+    pub(crate) fn mark_orphaned_states(&mut self) {
+        for (group_id, topic_id) in Vec::from_iter(self.consumer_states.iter().map(|(ids, _)| ids))
+        {
+            if !self.topics.contains_key(&topic_id) {
+                self.consumer_states.delete_topic(topic_id);
+            }
+            if !self.groups.contains_key(&group_id) {
+                self.consumer_states.delete_group(group_id);
+            }
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Commands that create lite topics on first use, update their subscriptions and expire idle ones.
+
+use std::collections::BTreeSet;
+
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::lite_start::From;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::State;
+use super::keys;
+use super::table;
+use crate::EMPTY_LITE_TOPIC_TTL_MS;
+use crate::Queue;
+use crate::Topic;
+
+impl ApplyContext<'_> {
+    pub(super) fn create_lite(
+        &mut self,
+        state: &mut State,
+        command: &wire::CreateLiteTopics,
+    ) -> ApplyResult {
+        let topic = lite_parent(state, command.topic_id)?;
+        let new = new_names(topic, &command.names);
+        topic.check_lite_quota(new.len())?;
+        self.add_lite(state, command.topic_id, &new);
+        Ok(CommandReply::Done)
+    }
+
+    /// Updates a client's lite subscriptions atomically: if a quota would be exceeded, nothing
+    /// changes.
+    pub(super) fn subscribe_lite(
+        &mut self,
+        state: &mut State,
+        command: &wire::SubscribeLite,
+    ) -> ApplyResult {
+        let ids = (command.group_id, command.topic_id);
+        let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?;
+        let topic = lite_parent(state, ids.1)?;
+        let exclusive = group.lite_exclusive;
+        let quota = crate::lite_subscriptions_max(group);
+        let subscribed = state
+            .consumer_states
+            .get(&ids)
+            .and_then(|consumer_state| consumer_state.lite.subscriptions(&command.client_id));
+        let empty = BTreeSet::new();
+        let current = subscribed.unwrap_or(&empty);
+        let added: BTreeSet<&String> = command.added.iter().collect();
+        let new = new_names(topic, &command.added);
+        let existing: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
+        let removed = command.removed.iter().filter_map(|name| topic.lite.id(name));
+        let mut removed: BTreeSet<u32> = match command.complete {
+            true => current.iter().copied().collect(),
+            false => removed.filter(|id| current.contains(id)).collect(),
+        };
+        removed.retain(|id| !existing.contains(id));
+        let unchanged: BTreeSet<u32> =
+            existing.iter().copied().filter(|id| current.contains(id)).collect();
+        let count = current.len() + existing.len() - unchanged.len() - removed.len() + new.len();
+        if count > quota as usize && count > current.len() {
+            return Err(ApplyError::TooManyLiteSubscriptions { count, quota });
+        }
+        topic.check_lite_quota(new.len())?;
+        self.add_lite(state, ids.1, &new);
+        for queue_id in removed {
+            self.unsubscribe_lite(state, ids, &command.client_id, queue_id);
+        }
+        let mut displaced = Vec::new();
+        for name in added {
+            let id = state.topics.get(&ids.1).and_then(|topic| topic.lite.id(name));
+            let Some(queue_id) = id.filter(|id| !unchanged.contains(id)) else { continue };
+            if exclusive {
+                let others = state.consumer_state(ids).lite.subscribers(queue_id).cloned();
+                let others: Vec<_> = others.collect();
+                if command.complete && !others.is_empty() {
+                    // The client is resending its full list and has not learned yet that another
+                    // client took over this lite topic.
+                    continue;
+                }
+                for other in others {
+                    self.unsubscribe_lite(state, ids, &other, queue_id);
+                    displaced.push((other, name.clone()));
+                }
+            }
+            self.init_lite_cursor(state, ids, queue_id, command.start.as_ref());
+            state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
+            let key = keys::lite_subscription_key(ids, queue_id, &command.client_id);
+            self.batch.put(&key, &[]);
+            self.lite_topics_to_wake.push((ids.1, queue_id));
+        }
+        Ok(CommandReply::SubscribedLite { displaced })
+    }
+
+    fn unsubscribe_lite(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        client_id: &str,
+        queue_id: u32,
+    ) {
+        state.consumer_states.unsubscribe_lite(ids, client_id, queue_id);
+        self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
+        // Another subscriber may now be able to consume the lite topic.
+        self.lite_topics_to_wake.push((ids.1, queue_id));
+    }
+
+    /// Removes up to `count` subscriptions of a disconnected client and returns how many it
+    /// removed.
+    pub(super) fn release_lite_subscriptions(
+        &mut self,
+        state: &mut State,
+        client_id: &str,
+        count: usize,
+    ) -> usize {
+        let pairs = state.consumer_states.ids_for_client(client_id);
+        let consumer_states = pairs.filter_map(|ids| Some((ids, state.consumer_states.get(&ids)?)));
+        let mut subscribed = Vec::new();
+        for (ids, consumer_state) in consumer_states {
+            let queue_ids = consumer_state.lite.subscriptions(client_id).into_iter().flatten();
+            let remaining = count - subscribed.len();
+            subscribed.extend(queue_ids.take(remaining).map(|queue_id| (ids, *queue_id)));
+        }
+        for (ids, queue_id) in &subscribed {
+            self.unsubscribe_lite(state, *ids, client_id, *queue_id);
+        }
+        subscribed.len()
+    }
+
+    /// Removes the listed lite topics that are still idle and have no subscribers.
+    pub(super) fn expire_lite(
+        &mut self,
+        state: &mut State,
+        command: &wire::ExpireLiteTopics,
+    ) -> ApplyResult {
+        let mut count = 0;
+        for queue_id in &command.queue_ids {
+            let Some(topic) = state.topics.get(&command.topic_id) else { break };
+            if !state.is_idle_lite(topic, *queue_id, self.time_ms) {
+                continue;
+            }
+            count += 1;
+            self.remove_lite(state, command.topic_id, *queue_id);
+        }
+        Ok(CommandReply::Processed { count })
+    }
+
+    fn remove_lite(&mut self, state: &mut State, topic_id: u32, queue_id: u32) {
+        state.set_queue_head(topic_id, queue_id, None);
+        let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
+        let offsets = queue.map_or(0..0, |queue| queue.min..queue.max);
+        if let Some(topic) = state.topics.get_mut(&topic_id) {
+            topic.lite.remove(queue_id);
+        }
+        for table in [table::LITE, table::QUEUE] {
+            self.batch.delete(&keys::key(table, &[topic_id, queue_id]));
+        }
+        let prefix = keys::key(table::INDEX, &[topic_id, queue_id]);
+        let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        self.delete_prefix(&prefix, offsets.map(key));
+        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+            let consumer_state = state.consumer_state(ids);
+            let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };
+            let delivery_offsets: Vec<u64> = cursor.inflight.keys().copied().collect();
+            for offset in delivery_offsets {
+                self.remove_delivery(state, ids, queue_id, offset);
+            }
+            let consumer_state = state.consumer_state(ids);
+            consumer_state.lite.cursors.remove(&queue_id);
+            // Keep the state if the parent's regular queues still have cursors or locks.
+            if consumer_state.is_empty() {
+                state.consumer_states.remove(ids);
+            }
+            self.batch.delete(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]));
+        }
+    }
+
+    fn add_lite(&mut self, state: &mut State, topic_id: u32, names: &BTreeSet<&String>) {
+        for name in names {
+            let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+            let queue_id = topic.lite.next_id(state.last_lite_id);
+            state.last_lite_id = queue_id;
+            topic.lite.insert(queue_id, name, self.time_ms);
+            self.put_lite(state, topic_id, queue_id);
+        }
+        if !names.is_empty() {
+            self.batch.put(&[table::COUNTERS, 2], &state.last_lite_id.to_be_bytes());
+        }
+    }
+
+    /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
+    /// messages.
+    pub(super) fn put_lite(&mut self, state: &State, topic_id: u32, queue_id: u32) {
+        let lite =
+            state.topic_including_deleted(topic_id).and_then(|topic| topic.lite.get(queue_id));
+        let Some(lite) = lite else { return };
+        let record =
+            wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };
+        let key = keys::key(table::LITE, &[topic_id, queue_id]);
+        self.batch.put(&key, &record.encode_to_vec());
+    }
+
+    /// Positions the group's cursor in a lite topic for a new subscription. An explicit `start`
+    /// takes precedence, then an existing cursor, then the group's configured start position.
+    fn init_lite_cursor(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        queue_id: u32,
+        start: Option<&wire::LiteStart>,
+    ) {
+        let Some(queue) = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id)).copied()
+        else {
+            return;
+        };
+        let has_cursor = state.consumer_state(ids).cursor(queue_id).is_some();
+        let offset = match start.and_then(|start| start.from) {
+            None if has_cursor => return,
+            None => {
+                let start = state.groups.get(&ids.0).and_then(|group| group.start);
+                self.start_offset(ids.1, queue_id, queue, &start.unwrap_or_default())
+            }
+            Some(From::First(_)) => queue.min,
+            Some(From::End(_)) => queue.max,
+            Some(From::Offset(offset)) => offset.clamp(queue.min, queue.max),
+            Some(From::LastCount(count)) => queue.max.saturating_sub(count).max(queue.min),
+            Some(From::TimestampMs(timestamp_ms)) => {
+                let kind = wire::start::Kind::Timestamp.into();
+                self.start_offset(ids.1, queue_id, queue, &wire::Start { kind, timestamp_ms })
+            }
+        };
+        self.move_cursor(state, ids, queue_id, offset);
+    }
+}
+
+impl State {
+    /// Returns whether a lite topic can expire. It must have no subscribers, and either be empty
+    /// and unused for an hour or have received no message within the parent's expiration time.
+    pub fn is_idle_lite(&self, topic: &Topic, queue_id: u32, time_ms: u64) -> bool {
+        let Some(lite) = topic.lite.get(queue_id) else { return false };
+        let Queue { min, max, .. } = lite.queue;
+        let idle_ms = time_ms.saturating_sub(lite.touched_ms);
+        let expiration_ms = topic.record.lite_expiration_ms;
+        let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
+            || (expiration_ms > 0 && idle_ms >= expiration_ms);
+        let mut groups = self.consumer_states.for_topic(topic.record.id);
+        idle && !groups
+            .any(|(_, consumer_state)| consumer_state.lite.subscribers(queue_id).next().is_some())
+    }
+}
+
+fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, ApplyError> {
+    let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+    match topic.is_lite() {
+        true => Ok(topic),
+        false => Err(ApplyError::NotLite(topic.record.name.clone())),
+    }
+}
+
+/// Returns the distinct names that do not belong to an existing lite topic.
+fn new_names<'a>(topic: &Topic, names: &'a [String]) -> BTreeSet<&'a String> {
+    names.iter().filter(|name| topic.lite.id(name).is_none()).collect()
+}
+
+impl Topic {
+    /// Returns an error if adding `new` lite topics would exceed the topic's quota.
+    pub fn check_lite_quota(&self, new: usize) -> Result<(), ApplyError> {
+        let quota = crate::lite_topics_max(&self.record);
+        match new > 0 && self.lite.len() + new > quota as usize {
+            true => Err(ApplyError::TooManyLiteTopics { topic: self.record.name.clone(), quota }),
+            false => Ok(()),
+        }
+    }
+}

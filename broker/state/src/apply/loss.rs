@@ -1,0 +1,295 @@
+//! Accepts data loss by removing every reference to log entries of which no copy exists.
+//!
+//! Afterwards no queue or timer points into the lost range, so consumers, retention, tiered storage
+//! and backups need no special case. The offsets of the remaining messages do not change.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::offline::Recover;
+use raftmq_raft_store::state::StateStore;
+
+use super::Applier;
+use super::ApplyContext;
+use super::CommandReply;
+use super::IndexEntry;
+use super::State;
+use super::keys;
+use super::table;
+use crate::command;
+use crate::command::Command;
+use crate::command::Visibility;
+
+/// The messages that one command has removed.
+#[derive(Default)]
+struct LostMessages {
+    /// For each (topic ID, queue ID), the removed offsets and the number of removed messages that
+    /// were not enqueued yet.
+    queues: BTreeMap<(u32, u32), (BTreeSet<u64>, u64)>,
+    count: usize,
+}
+
+impl LostMessages {
+    fn add(&mut self, topic_id: u32, queue_id: u32, offset: Option<u64>) {
+        let (offsets, pending) = self.queues.entry((topic_id, queue_id)).or_default();
+        offsets.extend(offset);
+        *pending += u64::from(offset.is_none());
+        self.count += 1;
+    }
+
+    /// Returns one record for each run of consecutive offsets. Skips purged topics, whose messages
+    /// do not count as lost.
+    fn records(&self, state: &State, accepted_ms: u64) -> Vec<wire::LossRecord> {
+        let mut records = Vec::new();
+        for (&(topic_id, queue_id), (offsets, pending)) in &self.queues {
+            let Some(topic) = state.topic_including_deleted(topic_id) else { continue };
+            let record = |first_offset, count| wire::LossRecord {
+                topic: topic.record.name.clone(),
+                lite_topic: topic
+                    .lite
+                    .get(queue_id)
+                    .map(|lite| lite.name.to_string())
+                    .unwrap_or_default(),
+                queue_id,
+                first_offset,
+                count,
+                accepted_ms,
+            };
+            let offsets = Vec::from_iter(offsets.iter().copied());
+            let runs = offsets.chunk_by(|offset, next| offset + 1 == *next);
+            records.extend(runs.map(|run| record(Some(run[0]), run.len() as u64)));
+            records.extend((*pending > 0).then(|| record(None, *pending)));
+        }
+        records
+    }
+}
+
+impl ApplyContext<'_> {
+    /// Removes the messages in the lost ranges. Returns `CommandReply::Done` once the ranges are
+    /// recorded as lost, or `CommandReply::Processed` if the leader must repeat the command.
+    pub(super) fn accept_loss(
+        &mut self,
+        state: &mut State,
+        command: &wire::AcceptLoss,
+    ) -> CommandReply {
+        // The scans below do not see references that an earlier command of this entry has written.
+        if self.ordinal > 0 {
+            return CommandReply::Processed { count: 0 };
+        }
+        let limit = if command.limit == 0 { usize::MAX } else { command.limit as usize };
+        let ranges = command
+            .ranges
+            .iter()
+            .map(|range| range.first_index..range.next_index.min(self.position.index));
+        let (ranges, mut removed) =
+            (Vec::from_iter(ranges.filter(|range| !range.is_empty())), LostMessages::default());
+        for entries in &ranges {
+            self.remove_lost_timers(state, entries, limit, &mut removed);
+            for (topic_id, queue_id, offset) in
+                self.find_lost_messages(state, entries, limit - removed.count)
+            {
+                if self.remove_message(state, topic_id, queue_id, offset).is_some() {
+                    removed.add(topic_id, queue_id, Some(offset));
+                }
+            }
+        }
+        let prefix = keys::log_index_key(table::LOSS, self.position.index);
+        for (number, record) in (0_u32..).zip(removed.records(state, self.time_ms)) {
+            state.lost_messages += record.count;
+            self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
+        }
+        self.batch.put(&[table::COUNTERS, 5], &state.lost_messages.to_be_bytes());
+        if removed.count == limit {
+            return CommandReply::Processed { count: limit as u64 };
+        }
+        ranges.into_iter().for_each(|entries| self.batch.mark_entries_lost(entries));
+        CommandReply::Done
+    }
+
+    /// Removes the delayed messages, half messages and compacted messages whose records are in
+    /// `entries`.
+    fn remove_lost_timers(
+        &mut self,
+        state: &mut State,
+        entries: &Range<u64>,
+        limit: usize,
+        removed: &mut LostMessages,
+    ) {
+        let mut timers = Vec::new();
+        crate::timers_in_log(self.store, entries.clone(), |timer| {
+            let is_below_limit = removed.count + timers.len() < limit;
+            timers.extend(
+                self.timer_record(&timer).filter(|_| is_below_limit).map(|record| (timer, record)),
+            );
+            is_below_limit
+        });
+        for (timer, record) in timers {
+            self.remove_timer_and_message(state, &timer, &record);
+            removed.add(
+                record.topic_id,
+                record.queue_id,
+                record.newest.map(|compacted| compacted.queue_offset),
+            );
+        }
+    }
+
+    /// Returns the (topic ID, queue ID, offset) of up to `limit` messages whose records are in
+    /// `entries`.
+    fn find_lost_messages(
+        &self,
+        state: &State,
+        entries: &Range<u64>,
+        limit: usize,
+    ) -> Vec<(u32, u32, u64)> {
+        let mut found = Vec::new();
+        // First find the requeued messages, which were enqueued after their record was written.
+        let requeued_key = |index| keys::log_index_key(table::REQUEUED, index);
+        self.scan(&requeued_key(entries.start), &requeued_key(entries.end), |key| {
+            let (topic_id, queue_id, offset) =
+                (keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17));
+            // The row outlives its message until the next trim, so check the index entry.
+            let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
+            let is_lost =
+                entry.is_some_and(|value| entries.contains(&IndexEntry::decode(&value).log_index));
+            found.extend(is_lost.then_some((topic_id, queue_id, offset)));
+            found.len() < limit
+        });
+        for (&topic_id, topic) in state.topics.iter().chain(&state.deleted_topics) {
+            // The recorded head may differ between replicas, but it is never later than the first
+            // message.
+            let may_be_affected = |queue: &crate::Queue| {
+                queue.min < queue.max && queue.head.enqueued_index < entries.end
+            };
+            for (queue_id, queue) in topic
+                .queues_from(0)
+                .filter(|(_, queue)| queue.compacted.is_none() && may_be_affected(queue))
+            {
+                if found.len() >= limit {
+                    break;
+                }
+                let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
+                let from = crate::search_queue(*queue, first, |entry| {
+                    entry.enqueued_index() >= entries.start
+                });
+                self.index_entries((topic_id, queue_id), from, queue.max, |offset, entry| {
+                    let is_within = entry.enqueued_index() < entries.end;
+                    found.extend(
+                        (is_within && entry.requeued_index.is_none())
+                            .then_some((topic_id, queue_id, offset)),
+                    );
+                    is_within && found.len() < limit
+                });
+            }
+        }
+        found.truncate(limit);
+        found
+    }
+
+    /// Adapts a command that follows entries skipped by offline recovery. The skipped entries may
+    /// have assigned offsets and IDs, so the numbers in `command` may now mean something else.
+    /// Returns `None` if the command must be ignored.
+    pub(super) fn adapt_after_gap(
+        &mut self,
+        state: &mut State,
+        command: Command,
+    ) -> Option<Command> {
+        match command {
+            Command::Send(send) => Some(Command::Send(self.resolve_by_name(state, send))),
+            // Ignoring these commands can cause redeliveries but never skips a message.
+            Command::Pop(_)
+            | Command::Ack(_)
+            | Command::ChangeInvisible(_)
+            | Command::DeadLetter(_)
+            | Command::Renew(_)
+            | Command::SetOffsets(_)
+            | Command::CommitOffsets(_)
+            | Command::Redrive(_)
+            | Command::Discard(_)
+            // The recovered broker group reevaluates retention itself.
+            | Command::Trim(_)
+            | Command::TrimQueues(_)
+            | Command::ExpireLiteTopics(_) => None,
+            command => Some(command),
+        }
+    }
+
+    /// Redirects `send` to the topic and lite topics that its records name, creating any whose
+    /// creation was skipped.
+    fn resolve_by_name(&mut self, state: &mut State, mut send: command::Send) -> command::Send {
+        let record = |message: &command::NewMessage| {
+            wire::Message::decode(message.record.clone()).unwrap_or_default()
+        };
+        let Some(first) = send.messages.first() else { return send };
+        let wire::Message { topic: name, message_type, .. } = record(first);
+        // Records in retry and dead-letter topics name their original topic instead.
+        let is_target =
+            |topic: &crate::Topic| topic.record.name == name || topic.record.name.starts_with('%');
+        if !name.is_empty() && !state.topic_including_deleted(send.topic_id).is_some_and(is_target)
+        {
+            let create = wire::CreateTopic {
+                name: name.clone(),
+                queue_count: 1,
+                message_types: vec![message_type],
+                compacted: matches!(first.visibility, Visibility::Compacted { .. }),
+                ..Default::default()
+            };
+            if state.topic(&name).is_none() {
+                let version = wire::MetadataVersion {
+                    id: command::key_hash(&name) | 1,
+                    ..Default::default()
+                };
+                let created = self.apply_versioned(
+                    state,
+                    Command::Versioned(Box::new(Command::CreateTopic(create)), version),
+                );
+                tracing::warn!(
+                    topic = name,
+                    is_created = created.is_ok(),
+                    "recreating a topic that a missing log entry had created"
+                );
+            }
+            send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.record.id);
+        }
+        for message in send.messages.iter_mut().filter(|message| crate::is_lite(message.queue_id)) {
+            let Some(name) = record(message).lite_topic else { continue };
+            let create =
+                wire::CreateLiteTopics { topic_id: send.topic_id, names: vec![name.clone()] };
+            let topic = self
+                .create_lite(state, &create)
+                .ok()
+                .and_then(|_| state.topics.get(&send.topic_id));
+            message.queue_id =
+                topic.and_then(|topic| topic.lite.id(&name)).unwrap_or(message.queue_id);
+        }
+        send
+    }
+}
+
+impl Applier {
+    /// Returns the state machine for an offline recovery.
+    pub fn for_recovery() -> Box<dyn Recover> {
+        Box::new(Self::new(std::sync::Arc::default(), Box::new(|_, _| ())))
+    }
+}
+
+impl Recover for Applier {
+    fn skip_entries(&mut self) {
+        self.has_skipped = true;
+    }
+
+    fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {
+        let ranges = entries
+            .iter()
+            .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
+        let accept = Command::AcceptLoss(wire::AcceptLoss { ranges: ranges.collect(), limit: 0 });
+        command::encode_entry(self.state.read().time_ms, &[command::encode(&accept)])
+    }
+
+    fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {
+        crate::losses(store, index, usize::MAX)
+    }
+}

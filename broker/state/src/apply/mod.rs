@@ -1,0 +1,579 @@
+//! Applies committed commands to the state.
+//!
+//! [`Applier`] decodes each log entry and runs its commands in one `ApplyContext`, which collects their
+//! writes in a single state store batch. Applying is deterministic: results never depend on local
+//! clocks, randomness or task scheduling. An invalid command returns a [`ApplyError`] and changes
+//! nothing.
+//!
+//! The applier holds the state's write lock for a whole entry, so commands bound their work and the
+//! leader repeats them as needed. Waiting consumers and other watchers are notified after the lock
+//! is released.
+//!
+//! This file handles sends. Each submodule handles one other family of commands.
+
+mod compacted;
+mod dead_letters;
+mod deferred;
+mod deleted;
+mod deliveries;
+mod groups;
+mod lite;
+mod locks;
+mod loss;
+mod metadata;
+mod offsets;
+mod pop;
+mod reply;
+mod retention;
+mod timers;
+mod topics;
+mod transactions;
+mod users;
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use raftmq_env::task;
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::Reply;
+use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_raft_store::state::Batch;
+use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state_machine::Apply;
+use tokio::sync::watch;
+
+pub use self::deliveries::RELEASE_BATCH_MAX;
+pub use self::reply::ApplyError;
+pub use self::reply::CommandReply;
+pub use self::reply::FiredTimers;
+pub use self::reply::NO_OFFSET;
+pub use self::reply::Popped;
+pub use self::reply::Sent;
+pub use self::reply::TransactionCheck;
+pub use self::retention::PinHint;
+pub use self::retention::TrimBudget;
+pub use self::retention::TrimCandidate;
+pub use self::retention::has_expired_messages;
+pub use self::retention::prefetch_candidates;
+pub use self::retention::trim_candidates;
+pub use self::retention::trim_candidates_by_index;
+use crate::DEDUP_WINDOW_MS;
+use crate::QueueHead;
+use crate::SharedState;
+use crate::State;
+use crate::Topic;
+use crate::acl::AccessControl;
+use crate::command;
+use crate::command::Command;
+use crate::command::NewMessage;
+use crate::command::Visibility;
+use crate::key_index;
+use crate::keys;
+use crate::keys::IndexEntry;
+use crate::keys::table;
+
+/// A callback that wakes waiting consumers after entries were applied. It must not block.
+///
+/// Both arguments are sorted lists of (topic ID, queue ID). The first lists regular queues that
+/// have deliverable messages. The second lists lite topics in which a change may unblock a
+/// consumer.
+pub type WakeFn = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
+
+/// The broker's implementation of [`Apply`]. It updates the shared state and notifies waiters.
+pub struct Applier {
+    state: Arc<SharedState>,
+    wake: WakeFn,
+    metadata: watch::Sender<()>,
+    next_due: watch::Sender<u64>,
+    acl: watch::Sender<Arc<AccessControl>>,
+    /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
+    queues_to_wake: Vec<(u32, u32)>,
+    lite_topics_to_wake: Vec<(u32, u32)>,
+    is_metadata_changed: bool,
+    /// Whether offline recovery has skipped entries that were missing from all sources. Never set
+    /// on a running node.
+    has_skipped: bool,
+}
+
+impl Applier {
+    /// Creates an applier that updates `state` and calls `wake` after applying entries.
+    pub fn new(state: Arc<SharedState>, wake: WakeFn) -> Self {
+        Self {
+            state,
+            wake,
+            metadata: watch::Sender::default(),
+            next_due: watch::Sender::new(u64::MAX),
+            acl: watch::Sender::default(),
+            queues_to_wake: Vec::new(),
+            lite_topics_to_wake: Vec::new(),
+            is_metadata_changed: false,
+            has_skipped: false,
+        }
+    }
+
+    /// Subscribes to the due time of the next timer, as Unix time in milliseconds. The value is
+    /// `u64::MAX` if there are no timers.
+    pub fn next_due(&self) -> watch::Receiver<u64> {
+        self.next_due.subscribe()
+    }
+
+    /// Subscribes to snapshots of the users and their policies, which can be read without the state
+    /// lock.
+    pub fn acl(&self) -> watch::Receiver<Arc<AccessControl>> {
+        self.acl.subscribe()
+    }
+
+    /// Subscribes to notifications of changes to topics and consumer groups.
+    pub fn metadata(&self) -> watch::Receiver<()> {
+        self.metadata.subscribe()
+    }
+}
+
+impl Apply for Applier {
+    fn apply(
+        &mut self,
+        position: LogPosition,
+        body: &Bytes,
+        store: &StateStore,
+        mut batch: Batch,
+        write: &mut dyn FnMut(Batch),
+    ) -> Reply {
+        let (time_ms, commands) = match command::decode_entry(body) {
+            Ok(decoded) => decoded,
+            Err(error) => panic!("failed to decode log entry {}: {error}", position.index),
+        };
+        for command in &commands {
+            if let Command::Trim(command) = command {
+                retention::prefetch_trim(&self.state, store, command, time_ms);
+            } else if let Command::TrimQueues(command) = command {
+                let candidates = trim_candidates(&self.state.read(), &command.queues);
+                prefetch_candidates(store, command.before_log_index, &candidates);
+            }
+        }
+        let mut state = self.state.write();
+        [state.messages_in, state.messages_out] = state.totals(time_ms);
+        state.time_ms = state.time_ms.max(time_ms);
+        let revision = state.revision;
+        let mut context = ApplyContext {
+            position,
+            time_ms: state.time_ms,
+            ordinal: 0,
+            store,
+            batch: &mut batch,
+            overlay: BTreeMap::new(),
+            cleared_prefixes: Vec::new(),
+            queues_to_wake: &mut self.queues_to_wake,
+            lite_topics_to_wake: &mut self.lite_topics_to_wake,
+        };
+        let mut replies = Vec::with_capacity(commands.len());
+        for (ordinal, command) in commands.into_iter().enumerate() {
+            context.ordinal = ordinal as u64;
+            let command = if self.has_skipped {
+                context.adapt_after_gap(&mut state, command)
+            } else {
+                Some(command)
+            };
+            let Some(command) = command else { continue };
+            replies.push(match context.apply_versioned(&mut state, command) {
+                Ok(reply) => reply,
+                Err(error) => CommandReply::Rejected(error),
+            });
+        }
+        context.collect_garbage(&mut state);
+        batch.put(&[table::COUNTERS, 1], &state.encode_time_and_totals());
+        self.is_metadata_changed |= state.revision != revision;
+        // Write before unlocking, so that readers never see a change that the store lacks.
+        write(batch);
+        // This only frees memory that no command reads, so it does not affect determinism.
+        state.consumer_states.sweep(RELEASE_BATCH_MAX);
+        state.sweep_lite(RELEASE_BATCH_MAX);
+        let pending_drops = std::mem::take(&mut state.pending_drops);
+        drop(state);
+        if !pending_drops.is_empty() {
+            task::drop_in_background(pending_drops);
+        }
+        Reply(Some(Box::new(replies)))
+    }
+
+    fn load(&mut self, store: &StateStore) {
+        let loaded = State::load(store);
+        // Dropping the previous state can take seconds, so do it outside the lock.
+        let previous = std::mem::replace(&mut *self.state.write(), loaded);
+        drop(previous);
+        self.is_metadata_changed = true;
+        self.on_batch_applied();
+    }
+
+    fn time_ms(&self, body: &Bytes) -> u64 {
+        command::entry_time_ms(body).unwrap_or(0)
+    }
+
+    fn on_batch_applied(&mut self) {
+        let (next_due_ms, acl) = {
+            let state = self.state.read();
+            (state.next_due_ms, state.acl.clone())
+        };
+        self.next_due
+            .send_if_modified(|current| std::mem::replace(current, next_due_ms) != next_due_ms);
+        self.acl.send_if_modified(|current| {
+            let is_new = !Arc::ptr_eq(current, &acl);
+            *current = acl;
+            is_new
+        });
+        for queues in [&mut self.queues_to_wake, &mut self.lite_topics_to_wake] {
+            queues.sort_unstable();
+            queues.dedup();
+        }
+        (self.wake)(&self.queues_to_wake, &self.lite_topics_to_wake);
+        self.queues_to_wake.clear();
+        self.lite_topics_to_wake.clear();
+        if std::mem::take(&mut self.is_metadata_changed) {
+            self.metadata.send_replace(());
+        }
+    }
+}
+
+type ApplyResult = Result<CommandReply, ApplyError>;
+
+/// The context in which the commands of one log entry are applied.
+struct ApplyContext<'a> {
+    position: LogPosition,
+    time_ms: u64,
+    ordinal: u64,
+    store: &'a StateStore,
+    batch: &'a mut Batch,
+    /// This entry's writes that later commands may read back, because the store does not have them
+    /// yet. `None` marks a deletion.
+    overlay: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    /// The key prefixes under which this entry has deleted all keys.
+    cleared_prefixes: Vec<Vec<u8>>,
+    /// The regular queues and lite topics to pass to [`WakeFn`].
+    queues_to_wake: &'a mut Vec<(u32, u32)>,
+    lite_topics_to_wake: &'a mut Vec<(u32, u32)>,
+}
+
+impl ApplyContext<'_> {
+    fn apply_command(&mut self, state: &mut State, command: Command) -> ApplyResult {
+        match command {
+            Command::Send(send) => self.send(state, send),
+            Command::CreateTopic(command) => self.create_topic(state, command),
+            Command::DeleteTopic(command) => self.delete_topic(state, &command),
+            Command::CreateGroup(command) => self.create_group(state, command),
+            Command::DeleteGroup(command) => self.delete_group(state, &command),
+            Command::Pop(command) => self.pop(state, &command),
+            Command::Ack(command) => self.ack(state, &command.receipt.unwrap_or_default()),
+            Command::ChangeInvisible(command) => self.change_invisible(state, &command),
+            Command::DeadLetter(command) => self.dead_letter(state, &command),
+            Command::Renew(command) => self.renew(state, &command),
+            Command::ReleaseClient(command) => self.release_client(state, &command),
+            Command::Trim(command) => self.trim(state, &command),
+            Command::TrimQueues(command) => Ok(self.trim_queues(state, &command)),
+            Command::SetOffsets(command) => self.set_offsets(state, &command),
+            Command::CommitOffsets(command) => self.commit_offsets(state, &command),
+            Command::Subscribe(command) => self.subscribe(state, command),
+            Command::Unsubscribe(command) => self.unsubscribe(state, command),
+            Command::FireTimers(command) => Ok(self.fire_timers(state, &command)),
+            Command::Recall(command) => self.recall(&command),
+            Command::EndTransaction(command) => self.end_transaction(state, &command),
+            Command::Redrive(command) => self.redrive(state, &command),
+            Command::Discard(command) => self.discard(state, &command),
+            Command::Relocate(relocate) => Ok(self.relocate(state, &relocate)),
+            Command::UpdateTopic(command) => self.update_topic(state, &command),
+            Command::UpdateGroup(command) => self.update_group(state, &command),
+            Command::CreateLiteTopics(command) => self.create_lite(state, &command),
+            Command::SubscribeLite(command) => self.subscribe_lite(state, &command),
+            Command::ExpireLiteTopics(command) => self.expire_lite(state, &command),
+            Command::LockQueues(command) => self.lock_queues(state, &command),
+            Command::RecordBackup(command) => Ok(self.record_backup(state, command)),
+            Command::PutUser(command) => self.put_user(state, command),
+            Command::DeleteUser(command) => self.delete_user(state, command.name),
+            Command::Drain(command) => Ok(self.drain(state, &command)),
+            Command::UpdateManifest(command) => Ok(self.update_manifest(state, command)),
+            Command::AcceptLoss(command) => Ok(self.accept_loss(state, &command)),
+            Command::SplitQueues(command) => self.split_queues(state, command),
+            Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
+            Command::UndeleteTopic(command) => self.undelete_topic(state, command),
+            Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id)),
+            Command::Versioned(..) => panic!("versioned commands must not be nested"),
+        }
+    }
+
+    /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
+    /// message.
+    fn send(&mut self, state: &mut State, send: command::Send) -> ApplyResult {
+        let topic = state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        if topic.moved_to != 0 {
+            return Err(ApplyError::TopicMoved);
+        }
+        let mut queue_ids = send.messages.iter().map(|message| message.queue_id);
+        if queue_ids.any(|id| crate::is_lite(id) && topic.queue(id).is_none()) {
+            return Err(ApplyError::LiteTopicGone);
+        }
+        let mut sent = Vec::with_capacity(send.messages.len());
+        for message in send.messages {
+            sent.push(match self.find_duplicate(send.topic_id, &message.message_id) {
+                Some(original) => original,
+                None => self.store_message(state, send.topic_id, message)?,
+            });
+        }
+        state.messages_in.current += sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
+        Ok(CommandReply::Sent(sent))
+    }
+
+    fn store_message(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        message: NewMessage,
+    ) -> Result<Sent, ApplyError> {
+        let entry = IndexEntry {
+            log_index: self.position.index,
+            offset: message.record_offset,
+            length: message.record.len() as u32,
+            tag_hash: message.tag_hash,
+            message_group_hash: message.message_group_hash,
+            stored_ms: self.time_ms,
+            // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
+            dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_dead_letter_topic),
+            requeued_index: None,
+        };
+        let not_enqueued =
+            |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
+        let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+        let queue_id = topics::queue_after_splits(&topic.record, &message);
+        let sent = match message.visibility {
+            Visibility::Delayed(due_ms) if due_ms > self.time_ms => {
+                let timer = self.delay(state, topic_id, due_ms, entry, &message);
+                not_enqueued(queue_id, Some(timer))
+            }
+            // The deduplication window has passed, but the transaction is still pending. Keep the
+            // original half message.
+            Visibility::OnCommit(_)
+                if self.is_transaction_pending(topic_id, &message.message_id) =>
+            {
+                return Ok(Sent { is_duplicate: true, ..not_enqueued(queue_id, None) });
+            }
+            Visibility::OnCommit(check_ms) => {
+                self.begin_transaction(state, topic_id, check_ms, entry, &message);
+                not_enqueued(queue_id, None)
+            }
+            Visibility::Immediate | Visibility::Delayed(_) => {
+                let sent = self.enqueue(state, topic_id, queue_id, entry, &message.key_hashes);
+                sent.ok_or(ApplyError::TopicNotFound)?
+            }
+            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
+                let position =
+                    self.store_compacted(state, topic_id, queue_id, entry, (key_hash, deletes));
+                let (queue_id, offset) = position.ok_or(ApplyError::TopicNotFound)?;
+                Sent { queue_id, offset, is_duplicate: false, timer: None }
+            }
+        };
+        self.record_message_id(topic_id, &message.message_id, &sent);
+        Ok(sent)
+    }
+
+    /// Returns the result of the original send if the message ID is within the deduplication
+    /// window.
+    fn find_duplicate(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
+        let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
+        let get = |key: &[u8]| self.get(key);
+        let original =
+            key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)?;
+        let offset = original.position.map_or(NO_OFFSET, |(_, offset)| offset);
+        Some(Sent {
+            queue_id: original.queue_id,
+            offset,
+            is_duplicate: true,
+            timer: original.timer,
+        })
+    }
+
+    fn record_message_id(&mut self, topic_id: u32, message_id: &[u8], sent: &Sent) {
+        let mut value = Vec::with_capacity(20 + keys::TIMER_BYTES);
+        value.extend_from_slice(&sent.queue_id.to_be_bytes());
+        value.extend_from_slice(&sent.offset.to_be_bytes());
+        value.extend_from_slice(&self.time_ms.to_be_bytes());
+        if let Some(timer) = &sent.timer {
+            keys::put_timer(&mut value, timer);
+        }
+        self.set(keys::message_id_key(self.time_ms, topic_id, message_id), value);
+    }
+
+    /// Returns the value of `key`, taking this entry's own writes into account.
+    fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
+        match self.overlay.get(key) {
+            Some(value) => value.clone(),
+            None if self.is_cleared(key) => None,
+            None => self.store.get(key),
+        }
+    }
+
+    /// Writes a key and makes the write visible to later commands of this entry.
+    fn set(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        self.batch.put(&key, &value);
+        self.overlay.insert(key, Some(value));
+    }
+
+    /// Deletes a key and makes the deletion visible to later commands of this entry.
+    fn unset(&mut self, key: Vec<u8>) {
+        self.batch.delete(&key);
+        self.overlay.insert(key, None);
+    }
+
+    /// Like [`Self::unset`], but deletes all keys with this prefix.
+    fn unset_prefix(&mut self, prefix: Vec<u8>) {
+        self.batch.delete_range(&prefix, &keys::prefix_end(&prefix));
+        self.overlay.retain(|key, _| !key.starts_with(&prefix));
+        self.cleared_prefixes.push(prefix);
+    }
+
+    fn is_cleared(&self, key: &[u8]) -> bool {
+        self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+
+    /// Calls `visit` for each key in `from..to` until it returns `false`. Keys from the store come
+    /// first, followed by the keys that this entry has written.
+    fn scan(&self, from: &[u8], to: &[u8], mut visit: impl FnMut(&[u8]) -> bool) {
+        let mut keep_going = true;
+        if !self.is_cleared(from) {
+            self.store.scan(from, to, |key, _| {
+                keep_going = self.overlay.contains_key(key) || visit(key);
+                keep_going
+            });
+        }
+        let range = (Bound::Included(from), Bound::Excluded(to));
+        for (key, value) in self.overlay.range::<[u8], _>(range) {
+            if !keep_going {
+                return;
+            }
+            keep_going = value.is_none() || visit(key);
+        }
+    }
+
+    /// Calls `visit` for each index entry in `from..to` until it returns `false`. Skips index
+    /// entries that this log entry has added or removed.
+    fn index_entries(
+        &self,
+        (topic_id, queue_id): (u32, u32),
+        from: u64,
+        to: u64,
+        mut visit: impl FnMut(u64, IndexEntry) -> bool,
+    ) {
+        crate::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
+            let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+            self.overlay.contains_key(&key) || visit(offset, entry)
+        });
+    }
+
+    /// Returns the first index entry in `from..to` that this log entry has neither added nor
+    /// removed.
+    fn first_index_entry(
+        &self,
+        topic_id: u32,
+        queue_id: u32,
+        from: u64,
+        to: u64,
+    ) -> Option<(u64, IndexEntry)> {
+        let (offset, entry) = crate::first_index_entry(self.store, topic_id, queue_id, from, to)?;
+        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        if !self.overlay.contains_key(&key) {
+            return Some((offset, entry));
+        }
+        let mut first = None;
+        self.index_entries((topic_id, queue_id), offset, to, |offset, entry| {
+            first = Some((offset, entry));
+            false
+        });
+        first
+    }
+
+    /// Appends an index entry to a queue and returns its queue ID and offset. A regular queue ID
+    /// wraps around, because it may come from a topic that had more queues.
+    fn append_index_entry(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        queue_id: u32,
+        entry: IndexEntry,
+    ) -> Option<(u32, u64)> {
+        // Retention and searches by time require each queue to be in log order.
+        assert_eq!(
+            entry.enqueued_index(),
+            self.position.index,
+            "index entries must be enqueued in log order"
+        );
+        // A deleted topic still receives delayed messages, because it may be restored.
+        let topic = state.topic_including_deleted_mut(topic_id)?;
+        let is_lite = crate::is_lite(queue_id);
+        let queue_id = if is_lite { queue_id } else { queue_id % topic.queues.len() as u32 };
+        let queue = topic.queue_mut(queue_id)?;
+        let (offset, was_empty) = (queue.max, queue.min == queue.max);
+        queue.max += 1;
+        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        self.batch.put(&key, &entry.encode());
+        if let Some(enqueued_index) = entry.requeued_index {
+            let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
+            self.set(key, enqueued_index.to_be_bytes().to_vec());
+        }
+        if is_lite {
+            topic.lite.touch(queue_id, self.time_ms);
+            self.lite_topics_to_wake.push((topic_id, queue_id));
+        } else {
+            self.queues_to_wake.push((topic_id, queue_id));
+        }
+        state.index_cache.add((topic_id, queue_id, offset), entry);
+        if was_empty {
+            state.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
+        }
+        Some((queue_id, offset))
+    }
+
+    /// Appends an index entry to a queue and adds the message's keys to the key index.
+    fn enqueue(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        queue_id: u32,
+        entry: IndexEntry,
+        key_hashes: &[u64],
+    ) -> Option<Sent> {
+        let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
+        for hash in key_hashes {
+            let key = keys::key_index_key(self.time_ms, topic_id, *hash, (queue_id, offset));
+            self.batch.put(&key, &[]);
+        }
+        Some(Sent { queue_id, offset, is_duplicate: false, timer: None })
+    }
+
+    /// Returns `entry` updated for being enqueued by the current log entry. The record stays where
+    /// it was written.
+    fn requeued(&self, entry: IndexEntry) -> IndexEntry {
+        IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.position.index), ..entry }
+    }
+
+    fn bump_revision(&mut self, state: &mut State) {
+        state.revision = self.position.index;
+        self.batch.put(&[table::COUNTERS], &state.encode_counters());
+    }
+
+    fn record_backup(&mut self, state: &mut State, backup: wire::RecordBackup) -> CommandReply {
+        self.batch.put(&[table::COUNTERS, 3], &backup.encode_to_vec());
+        state.backup = backup;
+        CommandReply::Done
+    }
+
+    fn update_manifest(&mut self, state: &State, update: wire::UpdateManifest) -> CommandReply {
+        // A segment must not expire while queues still reference its messages.
+        let expire_before = update.expire_before.min(state.trimmed_before);
+        self.batch.update_manifest(wire::UpdateManifest { expire_before, ..update });
+        CommandReply::Done
+    }
+
+    /// Returns a value that is unique to the current command, for identifying its deliveries.
+    fn nonce(&self) -> u64 {
+        self.position.index * command::COMMANDS_MAX as u64 + self.ordinal
+    }
+}

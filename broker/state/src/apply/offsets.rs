@@ -1,0 +1,107 @@
+//! Commands that move cursors: offset resets by an admin and offset commits by consumers.
+
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::State;
+use super::keys;
+use super::table;
+
+impl ApplyContext<'_> {
+    /// Resets the cursors of the listed queues. Their in-flight and deferred messages are
+    /// discarded: receipts become invalid, and messages after the new cursor are delivered as if
+    /// for the first time. Other queues get a cursor when the group first receives from them.
+    pub(super) fn set_offsets(
+        &mut self,
+        state: &mut State,
+        command: &wire::SetOffsets,
+    ) -> ApplyResult {
+        let ids = (command.group_id, command.topic_id);
+        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
+            self.move_cursor(state, ids, queue_id, offset);
+        }
+        Ok(CommandReply::Done)
+    }
+
+    /// Moves cursors forward. A queue keeps its in-flight and deferred messages as long as any of
+    /// them is still invisible.
+    pub(super) fn commit_offsets(
+        &mut self,
+        state: &mut State,
+        command: &wire::CommitOffsets,
+    ) -> ApplyResult {
+        let ids = (command.group_id, command.topic_id);
+        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
+            let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+            if offset < cursor.next_offset {
+                // A later commit has already moved the cursor further.
+                continue;
+            }
+            if cursor.has_inflight_at(self.time_ms) {
+                cursor.next_offset = offset;
+                self.put_cursor(state, ids, queue_id);
+            } else {
+                self.move_cursor(state, ids, queue_id, offset);
+            }
+        }
+        Ok(CommandReply::Done)
+    }
+
+    pub(super) fn move_cursor(
+        &mut self,
+        state: &mut State,
+        ids: (u32, u32),
+        queue_id: u32,
+        offset: u64,
+    ) {
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        let (previous_offset, had_in_flight) = (cursor.next_offset, !cursor.inflight.is_empty());
+        let key = |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
+        self.delete_offsets(cursor.inflight.keys().copied(), 0..u64::MAX, key);
+        if cursor.blocked_count > 0 {
+            self.unset_prefix(keys::key(table::BLOCKED, &[ids.0, ids.1, queue_id]));
+        }
+        state.consumer_states.reset(ids, queue_id, offset);
+        self.put_cursor(state, ids, queue_id);
+        // A plain offset commit does not count as a reset, so that it does not block other
+        // consumers.
+        if offset < previous_offset || had_in_flight {
+            state.consumer_state(ids).last_reset_index = self.position.index;
+            self.queues_to_wake.push((ids.1, queue_id));
+        }
+        if crate::is_lite(queue_id) {
+            self.lite_topics_to_wake.push((ids.1, queue_id));
+        } else {
+            self.wake_after_split(state, ids.1, (queue_id, previous_offset));
+        }
+    }
+
+    /// Persists a group's cursor in a queue, together with its number of blocked messages.
+    pub(super) fn put_cursor(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
+        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        let mut value = cursor.next_offset.to_be_bytes().to_vec();
+        if cursor.blocked_count > 0 {
+            value.extend_from_slice(&cursor.blocked_count.to_be_bytes());
+        }
+        self.batch.put(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]), &value);
+    }
+}
+
+/// Returns the (queue ID, offset) pairs with each offset clamped to the bounds of its queue. Skips
+/// queues that do not exist.
+fn clamp_offsets(
+    state: &State,
+    (group_id, topic_id): (u32, u32),
+    offsets: &[wire::QueueOffset],
+) -> Result<Vec<(u32, u64)>, ApplyError> {
+    state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
+    let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+    let clamped = offsets.iter().filter_map(|requested| {
+        let queue = topic.queue(requested.queue_id)?;
+        Some((requested.queue_id, requested.offset.clamp(queue.min, queue.max)))
+    });
+    Ok(clamped.collect())
+}

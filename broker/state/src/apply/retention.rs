@@ -1,0 +1,611 @@
+//! Retention: trims old messages from their queues and deletes the related lookup records.
+//!
+//! The leader chooses what to trim from a state that pending entries may change. A trim that would
+//! delete a message that a consumer now holds is therefore a no-op.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::state::StateStore;
+
+use super::ApplyContext;
+use super::ApplyResult;
+use super::CommandReply;
+use super::RELEASE_BATCH_MAX;
+use super::State;
+use super::keys;
+use super::table;
+use crate::DEDUP_WINDOW_MS;
+use crate::IndexEntry;
+use crate::Queue;
+use crate::QueueHead;
+use crate::REQUEUED_SCAN_MAX;
+use crate::SEQUENTIAL_READ_MAX;
+use crate::SharedState;
+use crate::TRANSACTION_OUTCOME_TTL_MS;
+use crate::command::CHANGES_MAX;
+
+/// The work budget of one trim, which blocks all other commands; see [`TrimBudget`].
+const TRIM_BUDGET: usize = 1000;
+const QUEUE_COST_MIN: usize = 5;
+/// The maximum number of keys to delete individually instead of by range. Every range tombstone
+/// slows later reads of the store.
+pub(super) const POINT_DELETES_MAX: usize = 64;
+
+/// The budget that one trim has used. Each trimmed queue costs one unit per consumer group of its
+/// topic, and at least [`QUEUE_COST_MIN`], so a trim covers at most 200 queues.
+#[derive(Default)]
+pub struct TrimBudget(usize);
+
+impl TrimBudget {
+    /// Charges for one queue of this topic and returns whether it fits in the budget. The first
+    /// queue always fits.
+    pub fn charge(&mut self, state: &State, topic_id: u32) -> bool {
+        let groups = state.consumer_states.for_topic(topic_id).take(TRIM_BUDGET).count();
+        self.0 += groups.max(QUEUE_COST_MIN);
+        self.0 <= TRIM_BUDGET
+    }
+}
+
+impl ApplyContext<'_> {
+    pub(super) fn trim(&mut self, state: &mut State, command: &wire::Trim) -> ApplyResult {
+        self.trim_expired(state);
+        let before = command.before_log_index;
+        let mut cuts = self.plan_cuts(state, before);
+        let partial = limit_cuts(state, &mut cuts);
+        if is_any_pinned(state, &cuts, command.held_since_ms) {
+            // A consumer now holds an affected message. The leader will reevaluate the trim.
+            return Ok(CommandReply::Done);
+        }
+        for ((topic_id, queue_id), min) in cuts {
+            self.trim_queue(state, topic_id, queue_id, min);
+        }
+        if let Some(count) = partial.or_else(|| self.prune_requeued(state, before)) {
+            // The next trim continues the work.
+            return Ok(CommandReply::Processed { count });
+        }
+        state.trimmed_before = state.trimmed_before.max(before);
+        self.delete_old_buckets(table::MESSAGE_ID, command.stored_before_ms, DEDUP_WINDOW_MS);
+        self.delete_old_buckets(table::KEY_INDEX, command.stored_before_ms, 0);
+        self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
+        self.delete_old_buckets(table::RECALLED, u64::MAX, DEDUP_WINDOW_MS);
+        self.batch.put(&[table::COUNTERS], &state.encode_counters());
+        Ok(CommandReply::Done)
+    }
+
+    /// Trims only the listed queues, ahead of a full trim.
+    pub(super) fn trim_queues(
+        &mut self,
+        state: &mut State,
+        command: &wire::TrimQueues,
+    ) -> CommandReply {
+        let mut cuts = BTreeMap::new();
+        for TrimCandidate { topic_id, queue_id, queue, .. } in
+            trim_candidates(state, &command.queues)
+        {
+            let min = first_retained_offset(queue, command.before_log_index, |from, to, visit| {
+                self.index_entries((topic_id, queue_id), from, to, visit);
+            });
+            if min != queue.min {
+                cuts.insert((topic_id, queue_id), min);
+            }
+        }
+        let partial = limit_cuts_to(state, &mut cuts, CHANGES_MAX);
+        if is_any_pinned(state, &cuts, command.held_since_ms) {
+            return CommandReply::Done;
+        }
+        for ((topic_id, queue_id), min) in cuts {
+            self.trim_queue(state, topic_id, queue_id, min);
+        }
+        partial.map_or(CommandReply::Done, |count| CommandReply::Processed { count })
+    }
+
+    /// Trims messages that have exceeded their topic's retention period. This frees no disk space:
+    /// segments hold messages of all topics and follow the node's retention settings.
+    fn trim_expired(&mut self, state: &mut State) {
+        // Sort the expired queues, so that every replica picks the same ones if they exceed the
+        // budget.
+        state.mark_overdue(self.time_ms);
+        let view = &*state;
+        let cuts = trim_candidates_by_age(view, self.time_ms).filter_map(|candidate| {
+            let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = candidate;
+            let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
+            let first_unexpired =
+                crate::search_queue(queue, first, |entry| entry.stored_ms >= stored_before_ms);
+            Some(((topic_id, queue_id), candidate.new_min_offset(view, first_unexpired)?))
+        });
+        let mut budget = TrimBudget::default();
+        let cuts = cuts.take_while(|((topic_id, _), _)| budget.charge(view, *topic_id));
+        let mut cuts: BTreeMap<(u32, u32), u64> = cuts.collect();
+        limit_cuts(state, &mut cuts);
+        for ((topic_id, queue_id), min) in cuts {
+            self.trim_queue(state, topic_id, queue_id, min);
+        }
+    }
+
+    /// Returns the new minimum offset of each queue, by (topic ID, queue ID), that changes when all
+    /// messages enqueued before log index `before` are trimmed.
+    fn plan_cuts(&self, state: &mut State, before: u64) -> BTreeMap<(u32, u32), u64> {
+        let mut cuts = BTreeMap::new();
+        for (index, topic_id, queue_id) in
+            Vec::from_iter(state.queues_older_than(before, (0, 0, 0)))
+        {
+            let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
+            let Some(queue) = queue.copied() else {
+                // This is a lite topic of a deleted topic. Unlist it so that later trims skip it.
+                state.queues_by_age.remove(&(index, topic_id, queue_id));
+                continue;
+            };
+            let min = first_retained_offset(queue, before, |from, to, visit| {
+                self.index_entries((topic_id, queue_id), from, to, visit);
+            });
+            if min != queue.min {
+                cuts.insert((topic_id, queue_id), min);
+            } else {
+                // The oldest messages were removed individually. Update the head so that the next
+                // trim skips this queue.
+                let head = self.read_head(topic_id, queue_id, queue);
+                state.set_queue_head(topic_id, queue_id, head);
+            }
+        }
+        cuts
+    }
+
+    /// Catches a restored topic up on the trims that it missed while deleted, and adds its queues
+    /// back to the retention indexes.
+    pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: u32) {
+        let Some(topic) = state.topics.get(&topic_id) else { return };
+        let queues = topic
+            .queues_from(0)
+            .filter(|(_, queue)| queue.min < queue.max && queue.compacted.is_none());
+        for (queue_id, queue) in Vec::from_iter(queues.map(|(queue_id, queue)| (queue_id, *queue)))
+        {
+            let before = state.trimmed_before;
+            // The recorded head is a lower bound for the first message, so most queues need no
+            // read.
+            if queue.head.enqueued_index >= before {
+                state.set_queue_head(topic_id, queue_id, Some(queue.head));
+                continue;
+            }
+            let min = first_retained_offset(queue, before, |from, to, visit| {
+                self.index_entries((topic_id, queue_id), from, to, visit);
+            });
+            if min == queue.min {
+                state.set_queue_head(topic_id, queue_id, self.read_head(topic_id, queue_id, queue));
+            } else {
+                self.trim_queue(state, topic_id, queue_id, min);
+            }
+        }
+    }
+
+    /// Reads the head of a queue from the store. Returns `None` if the queue is empty.
+    fn read_head(&self, topic_id: u32, queue_id: u32, queue: Queue) -> Option<QueueHead> {
+        match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
+            Some((_, entry)) => Some(QueueHead::from_entry(&entry)),
+            // Messages appended by this entry are not in the store yet.
+            None => (queue.min < queue.max).then_some(QueueHead {
+                enqueued_index: self.position.index,
+                stored_ms: self.time_ms,
+            }),
+        }
+    }
+
+    /// Deletes the hour buckets of a table that end before `before_ms` and are older than
+    /// `window_ms`.
+    fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
+        let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
+        let (from, to) = ([table], keys::key(table, &[bucket as u32]));
+        let mut is_empty = true;
+        self.scan(&from, &to, |_| {
+            is_empty = false;
+            false
+        });
+        match is_empty {
+            // Most trims find nothing. Avoid a range tombstone, which would slow later reads.
+            true => self.batch.delete_range_by_keys(&from, &to, &[]),
+            false => self.batch.delete_range(&from, &to),
+        }
+    }
+
+    /// Deletes the keys of `offsets`, which must be the only keys in `range`.
+    pub(super) fn delete_offsets(
+        &mut self,
+        offsets: impl Iterator<Item = u64>,
+        range: Range<u64>,
+        key: impl Fn(u64) -> Vec<u8>,
+    ) {
+        self.delete_keys(offsets.map(&key), key(range.start)..key(range.end));
+    }
+
+    /// Deletes `keys`, which must be the only keys in `range`.
+    fn delete_keys(&mut self, keys: impl Iterator<Item = Vec<u8>>, range: Range<Vec<u8>>) {
+        let few = Vec::from_iter(keys.take(POINT_DELETES_MAX + 1));
+        if few.len() <= POINT_DELETES_MAX {
+            few.iter().for_each(|key| self.batch.delete(key));
+        } else {
+            self.batch.delete_range(&range.start, &range.end);
+        }
+    }
+
+    /// Deletes all keys with this prefix. `keys` must include every such key that may exist.
+    pub(super) fn delete_prefix(&mut self, prefix: &[u8], keys: impl Iterator<Item = Vec<u8>>) {
+        let (few, end) =
+            (Vec::from_iter(keys.take(POINT_DELETES_MAX + 1)), keys::prefix_end(prefix));
+        if few.len() <= POINT_DELETES_MAX {
+            self.batch.delete_range_by_keys(prefix, &end, &few);
+        } else {
+            self.batch.delete_range(prefix, &end);
+        }
+    }
+
+    /// Deletes all keys with this prefix, finding them with a scan. The table must be written
+    /// through [`Self::set`], so that the scan sees this entry's writes.
+    pub(super) fn scan_and_delete_prefix(&mut self, prefix: &[u8]) {
+        let mut found = Vec::new();
+        self.scan(prefix, &keys::prefix_end(prefix), |key| {
+            found.push(key.to_vec());
+            found.len() <= POINT_DELETES_MAX
+        });
+        self.delete_prefix(prefix, found.into_iter());
+    }
+
+    fn trim_queue(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
+        let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+        let Some(queue) = topic.queue_mut(queue_id) else { return };
+        assert!(
+            (queue.min..=queue.max).contains(&min),
+            "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
+        );
+        let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        self.delete_offsets(queue.min..min, queue.min..min, key);
+        queue.min = min;
+        let queue = *queue;
+        self.put_queue(topic_id, queue_id, queue);
+        state.set_queue_head(topic_id, queue_id, self.read_head(topic_id, queue_id, queue));
+        if crate::is_lite(queue_id) {
+            self.put_lite(state, topic_id, queue_id);
+        }
+        self.skip_trimmed(state, topic_id, queue_id, min);
+    }
+
+    /// Deletes a bounded number of stale rows from the table of requeued index entries. Returns
+    /// their number if more may remain for the next trim.
+    ///
+    /// The scan stops at the first live row. The log is retained from that row's record onward (see
+    /// [`State::first_needed_index`]), and later rows are retained equally long.
+    fn prune_requeued(&mut self, state: &State, before: u64) -> Option<u64> {
+        // Also stop at the first row that this entry wrote. It is not in the store yet, and a range
+        // deletion would remove it.
+        let first_new_row =
+            self.overlay.range(vec![table::REQUEUED]..).find(|(_, value)| value.is_some());
+        let mut stale = Vec::new();
+        crate::requeued_before(self.store, before, |key, requeued| {
+            let is_live = !state.is_trimmed(&requeued, before)
+                || first_new_row.is_some_and(|(first, _)| key > first.as_slice());
+            if !is_live {
+                stale.push(key.to_vec());
+            }
+            !is_live && stale.len() < REQUEUED_SCAN_MAX
+        });
+        let (count, range) = (stale.len(), stale.first()?.clone()..keys::prefix_end(stale.last()?));
+        self.delete_keys(stale.into_iter(), range);
+        (count == REQUEUED_SCAN_MAX).then_some(count as u64)
+    }
+
+    pub(super) fn put_queue(&mut self, topic_id: u32, queue_id: u32, queue: Queue) {
+        let mut value = queue.min.to_be_bytes().to_vec();
+        value.extend_from_slice(&queue.max.to_be_bytes());
+        value.push(queue.has_holes.into());
+        if let Some(newest) = queue.compacted {
+            value.extend_from_slice(&newest.count.to_be_bytes());
+            value.extend_from_slice(&newest.bytes.to_be_bytes());
+        }
+        self.batch.put(&keys::key(table::QUEUE, &[topic_id, queue_id]), &value);
+    }
+
+    /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
+    /// deliveries.
+    fn skip_trimmed(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
+        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+            let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { continue };
+            let trimmed: Vec<u64> =
+                cursor.inflight.range(..min).map(|(offset, _)| *offset).collect();
+            let advances = cursor.next_offset < min;
+            let unconsumed = cursor.unconsumed_count() + min.saturating_sub(cursor.next_offset);
+            cursor.next_offset = cursor.next_offset.max(min);
+            for offset in trimmed {
+                self.remove_delivery(state, ids, queue_id, offset);
+            }
+            if advances {
+                self.put_cursor(state, ids, queue_id);
+            }
+            let consumer_state = state.consumer_state(ids);
+            let left =
+                consumer_state.cursor(queue_id).map_or(0, crate::QueueCursor::unconsumed_count);
+            let count = unconsumed.saturating_sub(left);
+            consumer_state.add_expired(self.position.term, count, self.time_ms);
+        }
+    }
+}
+
+/// Returns the first offset that remains when all messages enqueued before log index `before` are
+/// trimmed. `read` visits the index entries in an offset range until its callback returns `false`.
+fn first_retained_offset(
+    queue: Queue,
+    before: u64,
+    read: impl Fn(u64, u64, &mut dyn FnMut(u64, IndexEntry) -> bool),
+) -> u64 {
+    let is_retained = |entry: &IndexEntry| entry.enqueued_index() >= before;
+    // Scan a few entries before resorting to binary search: when many queues are trimmed, each
+    // loses only a few messages.
+    let (mut min, mut count) = (queue.min, 0);
+    read(queue.min, queue.max, &mut |offset, entry| {
+        if is_retained(&entry) {
+            return false;
+        }
+        (min, count) = (offset + 1, count + 1);
+        count < SEQUENTIAL_READ_MAX
+    });
+    if count < SEQUENTIAL_READ_MAX {
+        return min;
+    }
+    let first = |from, to| {
+        let mut first = None;
+        read(from, to, &mut |offset, entry| {
+            first = Some((offset, entry));
+            false
+        });
+        first
+    };
+    crate::search_queue(Queue { min, ..queue }, first, is_retained)
+}
+
+/// A queue that a trim searches for the first message to retain.
+#[derive(Clone, Copy)]
+pub struct TrimCandidate {
+    topic_id: u32,
+    queue_id: u32,
+    queue: Queue,
+    /// The age cutoff: messages stored before this time are trimmed. If 0, the trim's log index is
+    /// the cutoff instead.
+    stored_before_ms: u64,
+}
+
+/// Returns a trim candidate for each listed queue that exists and is not compacted.
+pub fn trim_candidates(state: &State, queues: &[wire::QueueId]) -> Vec<TrimCandidate> {
+    let candidates = queues.iter().filter_map(|&wire::QueueId { topic_id, queue_id }| {
+        let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
+        queue.compacted.is_none().then_some(TrimCandidate {
+            topic_id,
+            queue_id,
+            queue,
+            stored_before_ms: 0,
+        })
+    });
+    candidates.collect()
+}
+
+/// Returns the queues that may contain messages enqueued before log index `before`.
+pub fn trim_candidates_by_index(state: &State, before: u64) -> Vec<TrimCandidate> {
+    let candidates =
+        state.queues_older_than(before, (0, 0, 0)).filter_map(|(_, topic_id, queue_id)| {
+            let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
+            Some(TrimCandidate { topic_id, queue_id, queue, stored_before_ms: 0 })
+        });
+    candidates.collect()
+}
+
+/// Iterates over the queues that have messages older than their topic's retention period. Queues
+/// without expired messages cost nothing.
+fn trim_candidates_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = TrimCandidate> + '_ {
+    let mut hint = PinHint::default();
+    state
+        .expired_queues(time_ms)
+        .filter_map(move |ids| TrimCandidate::by_age(state, ids, time_ms, &mut hint))
+}
+
+/// The ID of the consumer group that was last found to pin the first message of a queue. A slow
+/// group pins many queues, so checking it first avoids checking the topic's other groups. The hint
+/// never affects results.
+#[derive(Default)]
+pub struct PinHint(u32);
+
+impl PinHint {
+    /// Returns whether any group holds the first message of the queue or has held it since
+    /// `stored_before_ms`, and remembers that group.
+    fn is_head_pinned(&mut self, state: &State, candidate: &TrimCandidate) -> bool {
+        let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = *candidate;
+        let last = state
+            .consumer_states
+            .get(&(self.0, topic_id))
+            .map(|consumer_state| ((self.0, topic_id), consumer_state));
+        let all = std::iter::once_with(|| state.consumer_states.for_topic(topic_id)).flatten();
+        let found = last.into_iter().chain(all).find(|(_, consumer_state)| {
+            let cursor = consumer_state.cursor(queue_id);
+            cursor.is_some_and(|cursor| {
+                cursor.first_pinned(queue.min + 1, stored_before_ms).is_some()
+            })
+        });
+        found.inspect(|((group_id, _), _)| self.0 = *group_id).is_some()
+    }
+}
+
+impl TrimCandidate {
+    /// Returns a candidate for trimming by age. Returns `None`, without reading the store, if the
+    /// queue has no expired message or a group pins its first message.
+    fn by_age(
+        state: &State,
+        (topic_id, queue_id): (u32, u32),
+        time_ms: u64,
+        hint: &mut PinHint,
+    ) -> Option<Self> {
+        let topic = state.topics.get(&topic_id)?;
+        let queue = *topic.queue(queue_id)?;
+        let stored_before_ms = time_ms.saturating_sub(topic.record.retention_ms);
+        let candidate = Self { topic_id, queue_id, queue, stored_before_ms };
+        let is_old = queue.min < queue.max && queue.head.stored_ms < stored_before_ms;
+        (is_old
+            && !hint.is_head_pinned(state, &candidate)
+            && candidate.new_min_offset(state, queue.min + 1).is_some())
+        .then_some(candidate)
+    }
+
+    /// Returns the new minimum offset, given that the messages before offset `old` have expired, or
+    /// `None` if nothing can be trimmed. Messages that a group holds, or has held since
+    /// `stored_before_ms`, are retained.
+    fn new_min_offset(&self, state: &State, expired_end: u64) -> Option<u64> {
+        let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
+        // One trim cannot remove more deliveries than this, so the rest need not be checked.
+        let (expired_end, _) =
+            state.consumer_states.limit_trim(topic_id, queue_id, expired_end, RELEASE_BATCH_MAX);
+        let groups = state.consumer_states.for_topic(topic_id);
+        let pinned = groups.filter_map(|(_, consumer_state)| {
+            consumer_state.cursor(queue_id)?.first_pinned(expired_end, stored_before_ms)
+        });
+        Some(pinned.fold(expired_end, u64::min)).filter(|min| *min > queue.min)
+    }
+}
+
+/// Returns whether a trim at `time_ms` would remove expired messages from the queue `ids`, given as
+/// (topic ID, queue ID). This also warms the store's cache for that trim.
+pub fn has_expired_messages(
+    state: &SharedState,
+    store: &StateStore,
+    ids: (u32, u32),
+    time_ms: u64,
+    hint: &mut PinHint,
+) -> bool {
+    let candidate = TrimCandidate::by_age(&state.read(), ids, time_ms, hint);
+    candidate.is_some_and(|candidate| {
+        let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = candidate;
+        let expired_end = crate::offset_at(store, topic_id, queue_id, queue, stored_before_ms);
+        candidate.new_min_offset(&state.read(), expired_end).is_some()
+    })
+}
+
+/// Warms the store's cache with the index entries that a trim up to log index `before` will read in
+/// these queues.
+pub fn prefetch_candidates(store: &StateStore, before: u64, candidates: &[TrimCandidate]) {
+    for &TrimCandidate { topic_id, queue_id, queue, stored_before_ms } in candidates {
+        let min = match stored_before_ms {
+            0 => first_retained_offset(queue, before, |from, to, visit| {
+                crate::index_entries(store, topic_id, queue_id, from, to, visit);
+            }),
+            _ => crate::offset_at(store, topic_id, queue_id, queue, stored_before_ms),
+        };
+        crate::first_index_entry(store, topic_id, queue_id, min, queue.max);
+    }
+}
+
+/// Prefetches the data that `command` will read before the write lock is taken, so that readers do
+/// not wait for a slow disk.
+pub(super) fn prefetch_trim(
+    state: &SharedState,
+    store: &StateStore,
+    command: &wire::Trim,
+    time_ms: u64,
+) {
+    let before = command.before_log_index;
+    let candidates = {
+        let state = state.read();
+        let mut candidates = trim_candidates_by_index(&state, before);
+        let by_age = trim_candidates_by_age(&state, time_ms.max(state.time_ms));
+        let mut budget = TrimBudget::default();
+        candidates.extend(by_age.take_while(|candidate| budget.charge(&state, candidate.topic_id)));
+        candidates
+    };
+    prefetch_candidates(store, before, &candidates);
+    let mut count = 0;
+    crate::requeued_before(store, before, |_, requeued| {
+        count += 1;
+        requeued.enqueued_index < before && count < REQUEUED_SCAN_MAX
+    });
+}
+
+/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries. Returns the
+/// number of deliveries to remove if any cut was shortened.
+fn limit_cuts(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
+    limit_cuts_to(state, cuts, RELEASE_BATCH_MAX)
+}
+
+/// Shortens the cuts so that they remove at most about `max` deliveries; see `ConsumerStates::limit_trim`.
+/// Returns the number of deliveries to remove if any cut was shortened.
+fn limit_cuts_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
+    let (mut count, mut is_complete) = (0, true);
+    for ((topic_id, queue_id), min) in cuts {
+        let budget = max.saturating_sub(count);
+        let (limit, removed) = state.consumer_states.limit_trim(*topic_id, *queue_id, *min, budget);
+        is_complete &= limit == *min;
+        *min = limit;
+        count += removed;
+    }
+    (!is_complete).then_some(count as u64)
+}
+
+/// Returns whether a consumer group holds a message that the cuts would remove. The group may have
+/// received it after the leader proposed the trim.
+fn is_any_pinned(state: &State, cuts: &BTreeMap<(u32, u32), u64>, since_ms: u64) -> bool {
+    cuts.iter().any(|((topic_id, queue_id), min)| {
+        let mut groups = state.consumer_states.for_topic(*topic_id);
+        groups.any(|(_, consumer_state)| {
+            let cursor = consumer_state.cursor(*queue_id);
+            cursor.is_some_and(|cursor| cursor.first_pinned(*min, since_ms).is_some())
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn queue_with_a_pinned_first_message_is_not_a_trim_candidate() {
+        let mut state = State::default();
+        let (id, queue_count, retention_ms) = (1, 2, 10);
+        let record = wire::TopicRecord { id, queue_count, retention_ms, ..Default::default() };
+        state.insert_topic(record);
+        for queue_id in [0, 1] {
+            state.topics.get_mut(&id).unwrap().queue_mut(queue_id).unwrap().max = 5;
+            state.set_queue_head(id, queue_id, Some(QueueHead { enqueued_index: 1, stored_ms: 1 }));
+        }
+        let inflight =
+            wire::InflightRecord { attempt: 1, visible_at_ms: 100, ..Default::default() };
+        state.put_delivery((1, id), 0, 0, inflight.into());
+        let candidates = trim_candidates_by_age(&state, 100);
+        assert_eq!(Vec::from_iter(candidates.map(|candidate| candidate.queue_id)), [1]);
+        let mut hint = PinHint::default();
+        assert!(TrimCandidate::by_age(&state, (id, 0), 100, &mut hint).is_none());
+        assert_eq!(hint.0, 1, "the pinning group must be checked first for the next queue");
+        assert!(TrimCandidate::by_age(&state, (id, 1), 100, &mut hint).is_some());
+    }
+
+    #[test]
+    fn only_queues_with_expired_messages_are_listed() {
+        let mut state = State::default();
+        for id in 1..=100 {
+            let record =
+                wire::TopicRecord { id, queue_count: 1, retention_ms: 10, ..Default::default() };
+            state.insert_topic(record);
+            state.topics.get_mut(&id).unwrap().queue_mut(0).unwrap().max = 5;
+            let head = QueueHead { enqueued_index: 1, stored_ms: u64::from(id) };
+            state.set_queue_head(id, 0, Some(head));
+        }
+        assert_eq!(Vec::from_iter(state.expired_queues(13)), [(1, 0), (2, 0)]);
+        state.set_retention(1, 0);
+        state.set_retention(2, 50);
+        state.set_retention(100, 1);
+        assert_eq!(state.expired_queues(13).next(), None);
+        let expired = BTreeSet::from_iter(state.expired_queues(102));
+        assert_eq!(expired.len(), 91);
+        state.mark_overdue(102);
+        assert!(
+            state.expired_queues(102).eq(expired),
+            "all replicas must see the queues in ID order"
+        );
+        state.set_queue_head(100, 0, None);
+        assert!(state.expired_queues(102).all(|ids| ids != (100, 0)));
+    }
+}

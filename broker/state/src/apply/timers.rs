@@ -1,0 +1,227 @@
+//! Timers, which enqueue delayed messages and trigger transaction checks.
+//!
+//! Timers exist only in the state store, so a million of them cost only disk space. Their message
+//! records are in the log. A record whose timer would outlive its segment is relocated to the tail
+//! of the log.
+
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::FiredTimers;
+use super::IndexEntry;
+use super::State;
+use super::keys;
+use super::table;
+use crate::DEDUP_WINDOW_MS;
+use crate::command::NewMessage;
+use crate::command::Relocate;
+
+impl ApplyContext<'_> {
+    /// Sets a timer that enqueues the message at `due_ms`.
+    pub(super) fn delay(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        due_ms: u64,
+        entry: IndexEntry,
+        message: &NewMessage,
+    ) -> wire::Timer {
+        let record = wire::TimerRecord {
+            topic_id,
+            queue_id: message.queue_id,
+            entry: entry.encode().into(),
+            // Copy the ID, because a slice would keep the whole log entry in memory.
+            message_id: message.message_id.to_vec().into(),
+            check: false,
+            key_hashes: message.key_hashes.clone(),
+            newest: None,
+        };
+        self.set_timer(state, due_ms, &entry, &record)
+    }
+
+    pub(super) fn set_timer(
+        &mut self,
+        state: &mut State,
+        due_ms: u64,
+        entry: &IndexEntry,
+        record: &wire::TimerRecord,
+    ) -> wire::Timer {
+        let timer = wire::Timer { due_ms, log_index: entry.log_index, offset: entry.offset };
+        self.set(keys::timer_key(&timer), record.encode_to_vec());
+        self.batch.put(&keys::timer_by_log_key(entry, &timer), &[]);
+        state.next_due_ms = state.next_due_ms.min(due_ms);
+        timer
+    }
+
+    /// Returns the record of a pending timer of any kind.
+    pub(super) fn timer_record(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
+        self.get(&keys::timer_key(timer)).map(|value| crate::decode(&value))
+    }
+
+    /// Returns the record of a timer for a delayed message or half message. Ignores timers of
+    /// compacted topics.
+    fn pending_message_timer(
+        &self,
+        pending_message_timer: &wire::Timer,
+    ) -> Option<wire::TimerRecord> {
+        self.timer_record(pending_message_timer).filter(|record| record.newest.is_none())
+    }
+
+    pub(super) fn remove_timer(&mut self, timer: &wire::Timer, entry: &IndexEntry) {
+        self.unset(keys::timer_key(timer));
+        self.batch.delete(&keys::timer_by_log_key(entry, timer));
+    }
+
+    /// Removes a timer together with its delayed message, half message or compacted message.
+    pub(super) fn remove_timer_and_message(
+        &mut self,
+        state: &mut State,
+        timer: &wire::Timer,
+        record: &wire::TimerRecord,
+    ) {
+        self.remove_timer(timer, &IndexEntry::decode(&record.entry));
+        self.remove_compacted_key(state, record);
+        if record.check {
+            self.unset(keys::half_message_key(record.topic_id, &record.message_id));
+        }
+    }
+
+    pub(super) fn fire_timers(
+        &mut self,
+        state: &mut State,
+        command: &wire::FireTimers,
+    ) -> CommandReply {
+        let until_ms = command.until_ms.min(self.time_ms);
+        let count = command.count as usize;
+        let timers = self.next_timers(state.next_due_ms, until_ms, count + 1);
+        let due = timers.iter().take(count).take_while(|timer| timer.due_ms <= until_ms).count();
+        state.next_due_ms = timers.get(due).map_or(u64::MAX, |timer| timer.due_ms);
+        let mut fired = FiredTimers::default();
+        for timer in &timers[..due] {
+            let Some(record) = self.timer_record(timer) else { continue };
+            let entry = IndexEntry::decode(&record.entry);
+            self.remove_timer(timer, &entry);
+            if record.newest.is_some() {
+                self.remove_compacted_key(state, &record);
+            } else if record.check {
+                self.check_transaction(state, command, &record, entry, &mut fired);
+            } else if self.enqueue_delayed(state, &record, entry) {
+                fired.late_ms.push(self.time_ms.saturating_sub(timer.due_ms));
+            }
+        }
+        CommandReply::Fired(fired)
+    }
+
+    /// Returns the next timers in firing order: at least `count` if that many are due by
+    /// `until_ms`, and otherwise all due timers and the one that follows.
+    ///
+    /// No timer may be due before `from_ms`. Starting there avoids rescanning the tombstones of
+    /// timers that have already fired.
+    fn next_timers(&self, from_ms: u64, until_ms: u64, count: usize) -> Vec<wire::Timer> {
+        // The store does not reflect the timers that this entry has set or removed yet.
+        let set = self.overlay.iter().filter(|(_, value)| value.is_some());
+        let set = set.map(|(key, _)| key).filter(|key| key[0] == table::TIMER);
+        let mut found: Vec<Vec<u8>> = set.cloned().collect();
+        let mut remaining = count;
+        let from = keys::timer_key(&wire::Timer { due_ms: from_ms, ..Default::default() });
+        self.store.scan(&from, &[table::TIMER + 1], |key, _| {
+            if self.overlay.contains_key(key) {
+                return true;
+            }
+            found.push(key.to_vec());
+            remaining = remaining.saturating_sub(1);
+            remaining > 0 && keys::timer_at(key, 1).due_ms <= until_ms
+        });
+        found.sort_unstable();
+        found.iter().map(|key| keys::timer_at(key, 1)).collect()
+    }
+
+    /// Enqueues a delayed message. Returns `false` if its topic has been purged.
+    fn enqueue_delayed(
+        &mut self,
+        state: &mut State,
+        record: &wire::TimerRecord,
+        entry: IndexEntry,
+    ) -> bool {
+        let entry = self.requeued(entry);
+        let wire::TimerRecord { topic_id, queue_id, key_hashes, message_id, .. } = record;
+        let sent = self.enqueue(state, *topic_id, *queue_id, entry, key_hashes);
+        let Some(sent) = sent else { return false };
+        self.record_message_id(*topic_id, message_id, &sent);
+        true
+    }
+
+    pub(super) fn recall(&mut self, command: &wire::Recall) -> ApplyResult {
+        let timer = command.timer.unwrap_or_default();
+        let recalled = keys::recalled_key(&timer);
+        let record = self
+            .pending_message_timer(&timer)
+            .filter(|record| !record.check && record.topic_id == command.topic_id);
+        if let Some(record) = record {
+            self.remove_timer(&timer, &IndexEntry::decode(&record.entry));
+            self.set(recalled, record.message_id.to_vec());
+            return Ok(CommandReply::Recalled { message_id: record.message_id });
+        }
+        let hours = |ms: u64| ms / keys::BUCKET_MS;
+        // Apply the same expiry as a trim does, so that the result is the same whether or not a
+        // trim has run.
+        let is_retained =
+            hours(timer.due_ms) >= hours(self.time_ms.saturating_sub(DEDUP_WINDOW_MS));
+        if is_retained && let Some(message_id) = self.get(&recalled) {
+            return Ok(CommandReply::Recalled { message_id: message_id.into() });
+        }
+        let text = if timer.due_ms <= self.time_ms {
+            "cannot recall the message: it was already delivered or never existed"
+        } else {
+            "no delayed message with this recall handle is pending in this topic"
+        };
+        Err(ApplyError::NotPending(text.into()))
+    }
+
+    /// Points timers at the copies of their message records in this log entry.
+    pub(super) fn relocate(&mut self, state: &mut State, relocate: &Relocate) -> CommandReply {
+        for relocated in &relocate.records {
+            let Some(record) = self.timer_record(&relocated.timer) else { continue };
+            let previous = IndexEntry::decode(&record.entry);
+            // The leader omits the records of deleted topics, which must not delay retention.
+            let is_omitted = relocated.record.is_empty() && previous.length > 0;
+            if is_omitted && state.topics.contains_key(&record.topic_id) {
+                // The topic has since been restored. The leader relocates the record in its next
+                // round.
+                continue;
+            }
+            if state.topic_including_deleted(record.topic_id).is_none() {
+                self.remove_timer(&relocated.timer, &previous);
+                continue;
+            }
+            if is_omitted {
+                self.remove_timer_and_message(state, &relocated.timer, &record);
+                continue;
+            }
+            let entry = IndexEntry {
+                log_index: self.position.index,
+                offset: relocated.record_offset,
+                length: relocated.record.len() as u32,
+                ..previous
+            };
+            let encoded = entry.encode();
+            self.batch.delete(&keys::timer_by_log_key(&previous, &relocated.timer));
+            self.batch.put(&keys::timer_by_log_key(&entry, &relocated.timer), &[]);
+            if record.check {
+                self.relocate_half_message(&record, &encoded);
+            }
+            if let Some(newest) = record.newest {
+                let ids = [record.topic_id, record.queue_id];
+                let key = keys::offset_key(table::INDEX, &ids, newest.queue_offset);
+                self.batch.put(&key, &encoded);
+            }
+            let record = wire::TimerRecord { entry: encoded.into(), ..record };
+            self.set(keys::timer_key(&relocated.timer), record.encode_to_vec());
+        }
+        CommandReply::Done
+    }
+}

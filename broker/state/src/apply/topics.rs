@@ -1,0 +1,266 @@
+//! Commands that create, update, delete, restore and purge topics.
+
+use std::sync::Arc;
+
+use prost::Message;
+use raftmq_proto::names::COPY_OF;
+use raftmq_proto::names::DEAD_LETTER_PREFIX;
+use raftmq_proto::raftmq as wire;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::State;
+use super::keys;
+use super::retention::POINT_DELETES_MAX;
+use super::table;
+use crate::Queue;
+use crate::Splits;
+use crate::Topic;
+use crate::command::NewMessage;
+
+/// The maximum number of consumer group cursors that one command creates for new queues. It limits
+/// how long one entry blocks later entries.
+const CURSORS_ADDED_MAX: usize = 500;
+/// The maximum number of restorable deleted topics. Exceeding it purges the oldest, preferring
+/// topics that never had a message.
+const DELETED_TOPICS_MAX: usize = 1000;
+
+/// Returns the queue for a message. The leader may have chosen its queue before a split that
+/// precedes the send in the log.
+pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
+    if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
+        return message.queue_id;
+    }
+    let queue_id = Splits::new(topic).queue(message.message_group_hash);
+    // A mirror replicates messages and offsets queue by queue, so its copies keep their queue.
+    let is_mirrored = || {
+        let record = wire::Message::decode(message.record.clone());
+        !topic.compacted && record.is_ok_and(|decoded| decoded.properties.contains_key(COPY_OF))
+    };
+    if queue_id == message.queue_id || is_mirrored() { message.queue_id } else { queue_id }
+}
+
+impl ApplyContext<'_> {
+    pub(super) fn create_topic(
+        &mut self,
+        state: &mut State,
+        command: wire::CreateTopic,
+    ) -> ApplyResult {
+        if state.topic_ids.contains_key(&command.name) {
+            return Err(ApplyError::Exists(format!("topic {}", command.name)));
+        }
+        let group = command.name.strip_prefix(DEAD_LETTER_PREFIX);
+        let record = self.add_topic(
+            state,
+            wire::TopicRecord {
+                dead_letters_of: group.unwrap_or_default().to_owned(),
+                name: command.name,
+                queue_count: command.queue_count.max(1),
+                message_types: command.message_types,
+                retention_ms: command.retention_ms,
+                send_rate_max: command.send_rate_max,
+                lite_topics_max: command.lite_topics_max,
+                lite_expiration_ms: command.lite_expiration_ms,
+                compacted: command.compacted,
+                ..Default::default()
+            },
+        );
+        Ok(CommandReply::Topic(record))
+    }
+
+    pub(super) fn update_topic(
+        &mut self,
+        state: &mut State,
+        command: &wire::UpdateTopic,
+    ) -> ApplyResult {
+        let id = state.topic_ids.get(&command.name).copied().ok_or(ApplyError::TopicNotFound)?;
+        if let Some(count) = command.queue_count {
+            self.add_queues(state, id, count);
+        }
+        if let Some(retention_ms) = command.retention_ms {
+            state.set_retention(id, retention_ms);
+        }
+        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
+        let record = Arc::make_mut(&mut topic.record);
+        record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
+        record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
+        record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
+        let record = record.clone();
+        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        self.bump_revision(state);
+        Ok(CommandReply::Topic(record))
+    }
+
+    /// Adds queues that take over message groups from existing queues.
+    pub(super) fn split_queues(
+        &mut self,
+        state: &mut State,
+        command: wire::SplitQueues,
+    ) -> ApplyResult {
+        self.add_queues(state, command.topic_id, command.queue_count);
+        let topic = state.topics.get_mut(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        let splits = Splits::new(&topic.record);
+        let added = splits.queue_count()..topic.record.queue_count;
+        let parents = added.filter_map(|queue_id| splits.parent(queue_id));
+        let offsets = Vec::from_iter(parents.map(|parent| topic.queues[parent as usize].max));
+        Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
+        let record = wire::TopicRecord::clone(&topic.record);
+        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        self.bump_revision(state);
+        Ok(CommandReply::Topic(record))
+    }
+
+    /// Wakes waiting consumers if a split queue was blocked by the message at this offset, which a
+    /// consumer group has now passed.
+    pub(super) fn wake_after_split(
+        &mut self,
+        state: &State,
+        topic_id: u32,
+        (queue_id, offset): (u32, u64),
+    ) {
+        let topic = state.topics.get(&topic_id);
+        if topic.is_some_and(|topic| Splits::new(&topic.record).blocks_child(queue_id, offset)) {
+            self.queues_to_wake.push((topic_id, queue_id));
+        }
+    }
+
+    /// Grows a topic to `count` queues, or to fewer if that would create too many cursors. Message
+    /// groups stay in the existing queues.
+    fn add_queues(&mut self, state: &mut State, topic_id: u32, count: u32) {
+        // Groups that already consume the topic read new queues from the first message, regardless
+        // of their start position.
+        let active_groups = state
+            .consumer_states
+            .for_topic(topic_id)
+            .filter(|(_, consumer_state)| !consumer_state.queues.is_empty());
+        let active_groups = Vec::from_iter(active_groups.map(|(ids, _)| ids));
+        let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+        let previous_count = topic.record.queue_count;
+        let added_max = (CURSORS_ADDED_MAX / active_groups.len().max(1)).max(1) as u32;
+        let count = count.min(previous_count + added_max);
+        if count <= previous_count {
+            return;
+        }
+        topic.queues.resize(count as usize, Queue::new(&topic.record));
+        let record = Arc::make_mut(&mut topic.record);
+        record.queue_count = count;
+        if record.message_group_queue_count == 0 {
+            record.message_group_queue_count = previous_count;
+        }
+        for ids in active_groups {
+            (previous_count..count).for_each(|queue_id| self.put_cursor(state, ids, queue_id));
+        }
+    }
+
+    pub(super) fn add_topic(
+        &mut self,
+        state: &mut State,
+        record: wire::TopicRecord,
+    ) -> wire::TopicRecord {
+        let record =
+            wire::TopicRecord { id: state.next_topic_id, created_ms: self.time_ms, ..record };
+        state.next_topic_id += 1;
+        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        state.insert_topic(record.clone());
+        self.bump_revision(state);
+        record
+    }
+
+    pub(super) fn delete_topic(
+        &mut self,
+        state: &mut State,
+        command: &wire::DeleteTopic,
+    ) -> ApplyResult {
+        let id = state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
+        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
+        let is_restorable = topic.record.uid != 0 && topic.is_local();
+        if is_restorable {
+            Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
+            self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
+        }
+        state.hide_topic(id);
+        if !is_restorable {
+            self.purge_topic(state, id);
+        } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
+            let retention_priority = |topic: &&Topic| {
+                let was_used =
+                    topic.lite.len() > 0 || topic.queues.iter().any(|queue| queue.max > 0);
+                (was_used, topic.record.deleted_ms)
+            };
+            let victim = state
+                .deleted_topics
+                .values()
+                .min_by_key(retention_priority)
+                .map(|topic| topic.record.id);
+            self.purge_topic(state, victim.unwrap_or(id));
+        }
+        self.bump_revision(state);
+        Ok(CommandReply::Done)
+    }
+
+    /// Restores a deleted topic under the given name, with the messages that retention has kept.
+    pub(super) fn undelete_topic(
+        &mut self,
+        state: &mut State,
+        command: wire::UndeleteTopic,
+    ) -> ApplyResult {
+        let wire::UndeleteTopic { topic_id: id, name } = command;
+        if state.topic_ids.contains_key(&name) {
+            return Err(ApplyError::Exists(format!("topic {name}")));
+        }
+        let mut topic = state.deleted_topics.remove(&id).ok_or(ApplyError::TopicNotFound)?;
+        let record = Arc::make_mut(&mut topic.record);
+        record.was_renamed |= record.name != name;
+        record.name = name;
+        record.deleted_ms = 0;
+        let record = record.clone();
+        self.batch.put(&keys::key(table::TOPIC, &[id]), &record.encode_to_vec());
+        state.topic_ids.insert(record.name.clone(), id);
+        if record.compacted {
+            state.compacted.insert(id);
+        }
+        state.topics.insert(id, topic);
+        state.consumer_states.unhide_topic(id);
+        self.trim_restored(state, id);
+        self.bump_revision(state);
+        Ok(CommandReply::Topic(record))
+    }
+
+    /// Permanently removes a deleted topic. Does nothing if the topic was already restored or
+    /// purged.
+    pub(super) fn purge_topic(&mut self, state: &mut State, id: u32) -> CommandReply {
+        let Some(topic) = state.deleted_topics.remove(&id) else { return CommandReply::Done };
+        let queues = || topic.queues_from(0);
+        self.batch.delete(&keys::key(table::TOPIC, &[id]));
+        // Timers are not deleted here. When they fire, they find that the topic no longer exists.
+        let prefix = |table| keys::key(table, &[id]);
+        let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
+        self.delete_prefix(&prefix(table::QUEUE), queue_keys);
+        let index = prefix(table::INDEX);
+        if topic.lite.len() > POINT_DELETES_MAX {
+            // Enumerating the messages of this many lite topics could be slow.
+            self.batch.delete_range(&index, &keys::prefix_end(&index));
+        } else {
+            let messages = queues().flat_map(|(queue_id, queue)| {
+                let key = move |offset| keys::offset_key(table::INDEX, &[id, queue_id], offset);
+                (queue.min..queue.max).map(key)
+            });
+            self.delete_prefix(&index, messages);
+        }
+        self.scan_and_delete_prefix(&prefix(table::HALF_MESSAGE));
+        let lite = topic.lite.iter_from(0);
+        let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, &[id, queue_id]));
+        self.delete_prefix(&prefix(table::LITE), lite);
+        if topic.record.compacted {
+            self.scan_and_delete_prefix(&prefix(table::COMPACTED_KEY));
+        }
+        match topic.lite.len() {
+            0 => state.pending_drops.push(Box::new(topic)),
+            _ => state.purged_lite_parents.push((topic, 0)),
+        }
+        state.consumer_states.delete_topic(id);
+        CommandReply::Done
+    }
+}

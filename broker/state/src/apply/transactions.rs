@@ -1,0 +1,198 @@
+//! Transactional messages. A half message stays invisible until its producer commits or rolls back.
+//! If the producer does neither, the broker sends it transaction checks.
+//!
+//! A transaction ends exactly once. Its outcome is retained for a day, so that a late or duplicate
+//! request receives the actual outcome.
+
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::TransactionResolution;
+use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
+
+use super::ApplyContext;
+use super::ApplyError;
+use super::ApplyResult;
+use super::CommandReply;
+use super::FiredTimers;
+use super::IndexEntry;
+use super::State;
+use super::TransactionCheck;
+use super::keys;
+use crate::TRANSACTION_OUTCOME_TTL_MS;
+use crate::command::NewMessage;
+
+impl ApplyContext<'_> {
+    pub(super) fn begin_transaction(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        check_ms: u64,
+        entry: IndexEntry,
+        message: &NewMessage,
+    ) {
+        let transaction_id = &message.message_id;
+        let timer = self.schedule_check(state, topic_id, check_ms, &entry, transaction_id);
+        let half = wire::HalfMessageRecord {
+            queue_id: message.queue_id,
+            entry: entry.encode().into(),
+            stored_ms: self.time_ms,
+            checks: 0,
+            timer: Some(timer),
+            key_hashes: message.key_hashes.clone(),
+        };
+        self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+    }
+
+    fn schedule_check(
+        &mut self,
+        state: &mut State,
+        topic_id: u32,
+        check_ms: u64,
+        entry: &IndexEntry,
+        transaction_id: &[u8],
+    ) -> wire::Timer {
+        let record = wire::TimerRecord {
+            topic_id,
+            queue_id: 0,
+            entry: entry.encode().into(),
+            message_id: transaction_id.to_vec().into(),
+            check: true,
+            key_hashes: Vec::new(),
+            newest: None,
+        };
+        self.set_timer(state, check_ms, entry, &record)
+    }
+
+    /// Returns whether a transaction with this ID awaits a commit or rollback.
+    pub(super) fn is_transaction_pending(&self, topic_id: u32, transaction_id: &[u8]) -> bool {
+        self.half_message(topic_id, transaction_id).is_some()
+    }
+
+    fn half_message(
+        &self,
+        topic_id: u32,
+        transaction_id: &[u8],
+    ) -> Option<wire::HalfMessageRecord> {
+        self.get(&keys::half_message_key(topic_id, transaction_id))
+            .map(|value| crate::decode(&value))
+    }
+
+    pub(super) fn end_transaction(
+        &mut self,
+        state: &mut State,
+        command: &wire::EndTransaction,
+    ) -> ApplyResult {
+        let (topic_id, transaction_id) = (command.topic_id, &command.transaction_id);
+        if !state.topics.contains_key(&topic_id) {
+            return Err(ApplyError::TopicNotFound);
+        }
+        let Some(half) = self.half_message(topic_id, transaction_id) else {
+            return self
+                .find_outcome(topic_id, transaction_id)
+                .map(CommandReply::TransactionEnded)
+                .ok_or_else(|| {
+                    let id = String::from_utf8_lossy(transaction_id);
+                    ApplyError::TransactionNotFound(id.into_owned())
+                });
+        };
+        let entry = IndexEntry::decode(&half.entry);
+        if let Some(timer) = &half.timer {
+            self.remove_timer(timer, &entry);
+        }
+        let mut ended =
+            wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
+        if command.resolution == i32::from(TransactionResolution::Commit) {
+            let entry = self.requeued(entry);
+            let sent = self.enqueue(state, topic_id, half.queue_id, entry, &half.key_hashes);
+            let sent = sent.ok_or(ApplyError::TopicNotFound)?;
+            self.record_message_id(topic_id, transaction_id, &sent);
+            ended.set_how(Outcome::Committed);
+            (ended.queue_id, ended.offset) = (sent.queue_id, sent.offset);
+        } else {
+            ended.set_how(Outcome::RolledBack);
+        }
+        self.record_outcome(topic_id, transaction_id, &ended);
+        Ok(CommandReply::TransactionEnded(ended))
+    }
+
+    fn record_outcome(
+        &mut self,
+        topic_id: u32,
+        transaction_id: &[u8],
+        ended: &wire::TransactionOutcomeRecord,
+    ) {
+        self.unset(keys::half_message_key(topic_id, transaction_id));
+        self.set(
+            keys::transaction_outcome_key(self.time_ms, topic_id, transaction_id),
+            ended.encode_to_vec(),
+        );
+    }
+
+    fn find_outcome(
+        &self,
+        topic_id: u32,
+        transaction_id: &[u8],
+    ) -> Option<wire::TransactionOutcomeRecord> {
+        let window_start = self.time_ms.saturating_sub(TRANSACTION_OUTCOME_TTL_MS);
+        let mut buckets = (window_start / keys::BUCKET_MS..=self.time_ms / keys::BUCKET_MS).rev();
+        buckets.find_map(|bucket| {
+            let key =
+                keys::transaction_outcome_key(bucket * keys::BUCKET_MS, topic_id, transaction_id);
+            self.get(&key).map(|value| crate::decode(&value))
+        })
+    }
+
+    /// Handles the check timer of a pending transaction: schedules a check with the producer, or
+    /// rolls back if the check limit is reached.
+    pub(super) fn check_transaction(
+        &mut self,
+        state: &mut State,
+        command: &wire::FireTimers,
+        record: &wire::TimerRecord,
+        entry: IndexEntry,
+        fired: &mut FiredTimers,
+    ) {
+        let (topic_id, transaction_id) = (record.topic_id, &record.message_id);
+        if state.topic_including_deleted(topic_id).is_none() {
+            // The half message was purged with its topic. If this entry purged it, the store does
+            // not reflect that yet.
+            return;
+        }
+        let Some(half) = self.half_message(topic_id, transaction_id) else { return };
+        if state.deleted_topics.contains_key(&topic_id) {
+            // Producers cannot end a transaction in a deleted topic. Checks resume if the topic is
+            // restored.
+            let next_ms = self.time_ms + command.check_interval_ms.max(1);
+            let timer = self.schedule_check(state, topic_id, next_ms, &entry, transaction_id);
+            let half = wire::HalfMessageRecord { timer: Some(timer), ..half };
+            self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+            return;
+        }
+        if half.checks >= command.check_max {
+            let mut ended =
+                wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
+            ended.set_how(Outcome::GivenUp);
+            self.record_outcome(topic_id, transaction_id, &ended);
+            fired.rolled_back.push(topic_id);
+            return;
+        }
+        let next_ms = self.time_ms + command.check_interval_ms.max(1);
+        let timer = self.schedule_check(state, topic_id, next_ms, &entry, transaction_id);
+        let half = wire::HalfMessageRecord { checks: half.checks + 1, timer: Some(timer), ..half };
+        self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
+        fired.checks.push(TransactionCheck {
+            topic_id,
+            transaction_id: transaction_id.clone(),
+            entry,
+        });
+    }
+
+    /// Updates the index entry of a half message whose record was relocated.
+    pub(super) fn relocate_half_message(&mut self, record: &wire::TimerRecord, entry: &[u8]) {
+        if let Some(half) = self.half_message(record.topic_id, &record.message_id) {
+            let half = wire::HalfMessageRecord { entry: entry.to_vec().into(), ..half };
+            let key = keys::half_message_key(record.topic_id, &record.message_id);
+            self.set(key, half.encode_to_vec());
+        }
+    }
+}

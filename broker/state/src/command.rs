@@ -1,0 +1,795 @@
+//! State machine commands and their encoding in the body of a log entry.
+//!
+//! One entry holds a batch of commands that were proposed at about the same time. All integers are
+//! little-endian. `docs/formats.md` also documents these layouts.
+//!
+//! An entry body is a 16-byte header followed by the commands:
+//!
+//! | offset | bytes | field |
+//! |---|---|---|
+//! | 0 | 1 | version, 2 |
+//! | 1 | 3 | zero |
+//! | 4 | 4 | number of commands |
+//! | 8 | 8 | leader's timestamp, Unix time in milliseconds |
+//!
+//! A command is an 8-byte header followed by its body. The header holds the kind (1 byte), zeros
+//! (3) and the body length (4). Send and relocate commands have the layouts below. All other bodies
+//! are protobuf messages from `raftmq/v1/command.proto`.
+//!
+//! A send body holds the topic ID (4) and the number of messages (4), then for each message:
+//!
+//! | offset | bytes | field |
+//! |---|---|---|
+//! | 0 | 4 | queue ID |
+//! | 4 | 4 | record length |
+//! | 8 | 8 | tag hash, or 0 |
+//! | 16 | 8 | message group hash, or 0; in a compacted topic, the first key hash |
+//! | 24 | 8 | due time or first check time (Unix ms); in a compacted topic, the second key hash |
+//! | 32 | 2 | message ID length |
+//! | 34 | 1 | visibility: 0 immediate, 1 delayed, 2 on commit, 3 compacted, 4 tombstone |
+//! | 35 | 1 | number of key hashes |
+//! | 36 | … | key hashes (8 each), message ID, record (an encoded `apache.rocketmq.v2.Message`) |
+//!
+//! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
+//! (8), offset (4), record length (4) and the record.
+//!
+//! An index entry locates a record by log index, offset in the entry body and length.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+use std::hash::Hasher;
+
+use bytes::Buf;
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+
+const VERSION: u8 = 2;
+/// The last command kind of each feature level, starting with level 1. A release that adds kinds
+/// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
+const LAST_KINDS: [u8; 1] = [39];
+/// The highest feature level that this build supports.
+pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
+/// A level without features, which tests use to simulate the next release. Only builds with debug
+/// assertions accept it as a setting, and it is never the default.
+pub const TEST_FEATURE_LEVEL: u32 = FEATURE_LEVEL + 1;
+/// The name and version of this build, for error messages.
+const THIS_VERSION: &str = concat!("raftmq ", env!("CARGO_PKG_VERSION"));
+/// The command kind of a send. In a busy broker group, sends make up most of the log.
+pub const SEND: u8 = 1;
+const ENTRY_HEADER_BYTES: usize = 16;
+const COMMAND_HEADER_BYTES: usize = 8;
+const MESSAGE_HEADER_BYTES: usize = 36;
+const RELOCATED_HEADER_BYTES: usize = 24;
+
+/// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
+const KEY_HASHES_MAX: usize = u8::MAX as usize;
+
+/// The maximum number of commands in a log entry. Receipt nonces are unique only within this limit.
+pub const COMMANDS_MAX: usize = 1024;
+/// The cost, in bytes, of each message, delivery or name that a command changes. Applying one
+/// change takes about as long as writing this many bytes, regardless of its encoded size.
+const CHANGE_COST_BYTES: usize = 1024;
+/// The maximum number of changes per command when the leader can split the work. Each change takes
+/// up to 10 µs to apply and blocks all other requests.
+pub const CHANGES_MAX: usize = 500;
+/// The number of changes charged for deleting a topic or consumer group, which scans several
+/// tables.
+const DELETION_CHANGES: usize = 20;
+
+/// A state change that the leader has decided on and replicates through the log.
+#[derive(Clone, Debug, PartialEq)]
+#[allow(missing_docs, reason = "command.proto documents the message of each variant")]
+pub enum Command {
+    Send(Send),
+    CreateTopic(wire::CreateTopic),
+    DeleteTopic(wire::DeleteTopic),
+    CreateGroup(wire::CreateGroup),
+    DeleteGroup(wire::DeleteGroup),
+    Pop(wire::Pop),
+    Ack(wire::Ack),
+    ChangeInvisible(wire::ChangeInvisible),
+    DeadLetter(wire::DeadLetter),
+    Renew(wire::Renew),
+    ReleaseClient(wire::ReleaseClient),
+    Trim(wire::Trim),
+    TrimQueues(wire::TrimQueues),
+    SetOffsets(wire::SetOffsets),
+    CommitOffsets(wire::CommitOffsets),
+    Subscribe(wire::Subscribe),
+    Unsubscribe(wire::Unsubscribe),
+    FireTimers(wire::FireTimers),
+    Recall(wire::Recall),
+    EndTransaction(wire::EndTransaction),
+    Redrive(wire::Redrive),
+    Discard(wire::Discard),
+    Relocate(Relocate),
+    UpdateTopic(wire::UpdateTopic),
+    UpdateGroup(wire::UpdateGroup),
+    CreateLiteTopics(wire::CreateLiteTopics),
+    SubscribeLite(wire::SubscribeLite),
+    ExpireLiteTopics(wire::ExpireLiteTopics),
+    LockQueues(wire::LockQueues),
+    RecordBackup(wire::RecordBackup),
+    PutUser(wire::PutUser),
+    DeleteUser(wire::DeleteUser),
+    Drain(wire::Drain),
+    UpdateManifest(wire::UpdateManifest),
+    SplitQueues(wire::SplitQueues),
+    AcceptLoss(wire::AcceptLoss),
+    JoinCluster(wire::JoinCluster),
+    UndeleteTopic(wire::UndeleteTopic),
+    PurgeTopic(wire::PurgeTopic),
+    /// A command that creates, updates or deletes a topic, consumer group or user, together with
+    /// the version (timestamps and unique ID) of that change.
+    Versioned(Box<Command>, wire::MetadataVersion),
+}
+
+impl Command {
+    /// Returns the total size of the message records in this command.
+    pub fn record_bytes(&self) -> usize {
+        match self {
+            Self::Send(send) => send.messages.iter().map(|message| message.record.len()).sum(),
+            Self::Relocate(relocate) => {
+                relocate.records.iter().map(|relocated| relocated.record.len()).sum()
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// A batch of messages for one topic, which is stored atomically.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Send {
+    /// The ID of the destination topic.
+    pub topic_id: u32,
+    /// The messages to store. Never empty.
+    pub messages: Vec<NewMessage>,
+}
+
+/// A message to be stored.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct NewMessage {
+    /// The ID of the queue that the leader chose.
+    pub queue_id: u32,
+    /// The hash of the message's tag; see `raftmq_filter::tag_hash`.
+    pub tag_hash: u64,
+    /// The hash of the message's FIFO message group; see [`message_group_hash`].
+    pub message_group_hash: u64,
+    /// The hashes of the message's keys; see [`key_hashes`].
+    pub key_hashes: Vec<u64>,
+    /// The condition under which the message becomes visible to consumers.
+    pub visibility: Visibility,
+    /// The client-assigned message ID, at most 65,535 bytes.
+    pub message_id: Bytes,
+    /// The encoded message.
+    pub record: Bytes,
+    /// The byte offset of the record in the entry body. Only set by decoding.
+    pub record_offset: u32,
+}
+
+/// The condition under which a message becomes visible to consumers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Visibility {
+    /// The message is visible as soon as it is stored.
+    #[default]
+    Immediate,
+    /// The message becomes visible at the given Unix time in milliseconds.
+    Delayed(u64),
+    /// The message becomes visible when its transaction commits. The value is the time of the first
+    /// transaction check, as Unix time in milliseconds.
+    OnCommit(u64),
+    /// The message is visible immediately and replaces the previous message with the same key. Only
+    /// valid for compacted topics.
+    Compacted {
+        /// The [`second_key_hash`] of the key. The message's `message_group_hash` holds the first
+        /// hash.
+        key_hash: u64,
+        /// Whether the message is a tombstone, which removes its key after a grace period.
+        is_tombstone: bool,
+    },
+}
+
+/// Rewrites message records at the tail of the log, because their timers outlive the segments that
+/// contain them.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Relocate {
+    /// The records to relocate. Never empty.
+    pub records: Vec<RelocatedRecord>,
+}
+
+/// A message record that is rewritten at the tail of the log.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RelocatedRecord {
+    /// The timer that references the record.
+    pub timer: wire::Timer,
+    /// The encoded message.
+    pub record: Bytes,
+    /// The byte offset of the record in the entry body. Only set by decoding.
+    pub record_offset: u32,
+}
+
+/// Returns the hash of a FIFO message group, which selects the queue. Returns 0 only if the name is
+/// absent or empty.
+pub fn message_group_hash(name: Option<&str>) -> u64 {
+    match name {
+        None | Some("") => 0,
+        Some(name) => xxhash_rust::xxh3::xxh3_64(name.as_bytes()).max(1),
+    }
+}
+
+/// Returns the hash of a message key, for the key index.
+pub fn key_hash(key: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(key.as_bytes())
+}
+
+/// Returns a second hash of a message key. Among many millions of keys, a single 64-bit hash could
+/// collide.
+pub fn second_key_hash(key: &str) -> u64 {
+    (xxhash_rust::xxh3::xxh3_128(key.as_bytes()) >> 64) as u64
+}
+
+/// Returns a hash of the fields of a message that the application sets.
+pub fn content_hash(message: &wire::Message) -> u64 {
+    let properties: BTreeMap<_, _> = message.properties.iter().collect();
+    // With a relative delay, each retry of the send has a different absolute delivery time.
+    let deliver_at_ms = message.deliver_at_ms.filter(|_| message.deliver_after_ms == 0);
+    let kind = (message.message_type, deliver_at_ms, message.deliver_after_ms);
+    let mut hasher = xxhash_rust::xxh3::Xxh3::new();
+    (&message.body[..], &message.tag, &message.keys, &message.message_group, properties, kind)
+        .hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Returns an upper bound on the number of hashes that [`key_hashes`] returns for `keys`.
+pub fn indexed_key_count(keys: &[String]) -> usize {
+    keys.len().min(KEY_HASHES_MAX)
+}
+
+/// Returns the distinct hashes of the first 255 non-empty keys of a message.
+pub fn key_hashes(keys: &[String]) -> Vec<u64> {
+    let mut hashes = Vec::new();
+    for key in keys.iter().filter(|key| !key.is_empty()).take(KEY_HASHES_MAX) {
+        let hash = key_hash(key);
+        if !hashes.contains(&hash) {
+            hashes.push(hash);
+        }
+    }
+    hashes
+}
+
+/// An error from decoding an entry body. If the entry is committed, the process exits.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid log entry body: {0}")]
+pub struct DecodeError(String);
+
+/// An encoded command body. [`encode_entry`] writes the command header, which avoids copying a
+/// large body just to prepend it.
+#[derive(Debug)]
+pub struct EncodedCommand {
+    pub kind: u8,
+    pub body: Bytes,
+    pub changes: usize,
+}
+
+impl EncodedCommand {
+    /// Returns the size of the command in an entry, including its header.
+    pub fn size(&self) -> usize {
+        COMMAND_HEADER_BYTES + self.body.len()
+    }
+
+    /// Returns the cost in bytes that the command adds to an entry: its size or the cost of its
+    /// changes, whichever is greater.
+    pub fn cost(&self) -> usize {
+        self.size().max(self.changes * CHANGE_COST_BYTES)
+    }
+
+    /// Overrides the number of changes, for a command whose contents do not reveal it.
+    pub fn with_changes(self, changes: usize) -> Self {
+        Self { changes, ..self }
+    }
+
+    /// Returns the feature level that introduced this kind of command.
+    pub fn feature_level(&self) -> u32 {
+        LAST_KINDS.partition_point(|last| *last < self.kind) as u32 + 1
+    }
+}
+
+/// Encodes one command.
+pub fn encode(command: &Command) -> EncodedCommand {
+    let (kind, body) = match command {
+        Command::Send(send) => (SEND, encode_send(send)),
+        Command::CreateTopic(message) => (2, message.encode_to_vec().into()),
+        Command::DeleteTopic(message) => (3, message.encode_to_vec().into()),
+        Command::CreateGroup(message) => (4, message.encode_to_vec().into()),
+        Command::DeleteGroup(message) => (5, message.encode_to_vec().into()),
+        Command::Pop(message) => (6, message.encode_to_vec().into()),
+        Command::Ack(message) => (7, message.encode_to_vec().into()),
+        Command::ChangeInvisible(message) => (8, message.encode_to_vec().into()),
+        Command::DeadLetter(message) => (9, message.encode_to_vec().into()),
+        Command::Renew(message) => (10, message.encode_to_vec().into()),
+        Command::ReleaseClient(message) => (11, message.encode_to_vec().into()),
+        Command::Trim(message) => (12, message.encode_to_vec().into()),
+        Command::SetOffsets(message) => (13, message.encode_to_vec().into()),
+        Command::Subscribe(message) => (14, message.encode_to_vec().into()),
+        Command::Unsubscribe(message) => (15, message.encode_to_vec().into()),
+        Command::FireTimers(message) => (16, message.encode_to_vec().into()),
+        Command::Recall(message) => (17, message.encode_to_vec().into()),
+        Command::EndTransaction(message) => (18, message.encode_to_vec().into()),
+        Command::Redrive(message) => (19, message.encode_to_vec().into()),
+        Command::Discard(message) => (20, message.encode_to_vec().into()),
+        Command::Relocate(relocate) => (21, encode_relocate(relocate)),
+        Command::UpdateTopic(message) => (22, message.encode_to_vec().into()),
+        Command::UpdateGroup(message) => (23, message.encode_to_vec().into()),
+        Command::CreateLiteTopics(message) => (24, message.encode_to_vec().into()),
+        Command::SubscribeLite(message) => (25, message.encode_to_vec().into()),
+        Command::ExpireLiteTopics(message) => (26, message.encode_to_vec().into()),
+        Command::LockQueues(message) => (27, message.encode_to_vec().into()),
+        Command::RecordBackup(message) => (28, message.encode_to_vec().into()),
+        Command::PutUser(message) => (29, message.encode_to_vec().into()),
+        Command::DeleteUser(message) => (30, message.encode_to_vec().into()),
+        Command::Drain(message) => (31, message.encode_to_vec().into()),
+        Command::CommitOffsets(message) => (32, message.encode_to_vec().into()),
+        Command::TrimQueues(message) => (33, message.encode_to_vec().into()),
+        Command::UpdateManifest(message) => (34, message.encode_to_vec().into()),
+        Command::SplitQueues(message) => (35, message.encode_to_vec().into()),
+        Command::AcceptLoss(message) => (36, message.encode_to_vec().into()),
+        Command::JoinCluster(message) => (37, message.encode_to_vec().into()),
+        Command::UndeleteTopic(message) => (38, message.encode_to_vec().into()),
+        Command::PurgeTopic(message) => (39, message.encode_to_vec().into()),
+        Command::Versioned(command, version) => {
+            let EncodedCommand { kind, body, .. } = encode(command);
+            let suffix = wire::Versioned { times: Some(version.clone()) }.encode_to_vec();
+            (kind, [&body[..], &suffix].concat().into())
+        }
+    };
+    EncodedCommand { kind, body, changes: estimate_changes(command) }
+}
+
+/// Estimates the number of messages, deliveries and names that a command changes. A rare command
+/// whose count is known only at apply time is charged enough to fill an entry.
+fn estimate_changes(command: &Command) -> usize {
+    match command {
+        Command::Send(send) => send.messages.len(),
+        Command::Pop(pop) => {
+            let counts = pop.queues.iter().map(|queue| {
+                let new = queue.taken.len() + queue.held.len();
+                new + queue.again.len() + queue.reread.len() + queue.dropped.len()
+            });
+            counts.sum()
+        }
+        Command::Renew(renew) => renew.receipts.len() + renew.abandoned.len(),
+        Command::SetOffsets(set) => set.queues.len(),
+        Command::CommitOffsets(commit) => commit.queues.len(),
+        Command::Trim(_) | Command::TrimQueues(_) | Command::ExpireLiteTopics(_) => CHANGES_MAX,
+        Command::UpdateTopic(update) if update.queue_count.is_some() => CHANGES_MAX,
+        Command::SplitQueues(_) | Command::UndeleteTopic(_) => CHANGES_MAX,
+        Command::DeleteTopic(_) | Command::PurgeTopic(_) | Command::DeleteGroup(_) => {
+            DELETION_CHANGES
+        }
+        // This command must be the first in its entry, so it is charged a whole entry.
+        Command::AcceptLoss(_) => COMMANDS_MAX,
+        Command::Versioned(command, _) => estimate_changes(command),
+        Command::Relocate(relocate) => relocate.records.len(),
+        // Each message is removed from one queue and appended to another.
+        Command::Redrive(redrive) => 2 * redrive.messages.len(),
+        Command::Discard(discard) => discard.messages.len(),
+        Command::CreateLiteTopics(create) => create.names.len(),
+        Command::SubscribeLite(subscribe) => subscribe.added.len() + subscribe.removed.len(),
+        Command::FireTimers(fire) => fire.count as usize,
+        Command::LockQueues(lock) => lock.queues.len(),
+        _ => 1,
+    }
+}
+
+fn encode_send(send: &Send) -> Bytes {
+    let length: usize = send
+        .messages
+        .iter()
+        .map(|message| {
+            let keys = message.key_hashes.len() * 8;
+            MESSAGE_HEADER_BYTES + keys + message.message_id.len() + message.record.len()
+        })
+        .sum();
+    let mut bytes = BytesMut::with_capacity(8 + length);
+    bytes.put_u32_le(send.topic_id);
+    bytes.put_u32_le(send.messages.len() as u32);
+    for message in &send.messages {
+        bytes.put_u32_le(message.queue_id);
+        bytes.put_u32_le(message.record.len() as u32);
+        bytes.put_u64_le(message.tag_hash);
+        bytes.put_u64_le(message.message_group_hash);
+        let (visibility, time_ms) = match message.visibility {
+            Visibility::Immediate => (0, 0),
+            Visibility::Delayed(due_ms) => (1, due_ms),
+            Visibility::OnCommit(check_ms) => (2, check_ms),
+            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
+                (3 + u8::from(deletes), key_hash)
+            }
+        };
+        bytes.put_u64_le(time_ms);
+        bytes.put_u16_le(message.message_id.len() as u16);
+        bytes.put_u8(visibility);
+        let key_hashes = &message.key_hashes[..message.key_hashes.len().min(KEY_HASHES_MAX)];
+        bytes.put_u8(key_hashes.len() as u8);
+        key_hashes.iter().for_each(|hash| bytes.put_u64_le(*hash));
+        bytes.put_slice(&message.message_id);
+        bytes.put_slice(&message.record);
+    }
+    bytes.freeze()
+}
+
+fn encode_relocate(relocate: &Relocate) -> Bytes {
+    let records = relocate.records.iter();
+    let length: usize =
+        records.map(|relocated| RELOCATED_HEADER_BYTES + relocated.record.len()).sum();
+    let mut bytes = BytesMut::with_capacity(4 + length);
+    bytes.put_u32_le(relocate.records.len() as u32);
+    for relocated in &relocate.records {
+        bytes.put_u64_le(relocated.timer.due_ms);
+        bytes.put_u64_le(relocated.timer.log_index);
+        bytes.put_u32_le(relocated.timer.offset);
+        bytes.put_u32_le(relocated.record.len() as u32);
+        bytes.put_slice(&relocated.record);
+    }
+    bytes.freeze()
+}
+
+/// Builds an entry body from the leader's timestamp and encoded commands.
+///
+/// # Panics
+/// Panics if there are more than [`COMMANDS_MAX`] commands.
+pub fn encode_entry(time_ms: u64, commands: &[EncodedCommand]) -> Bytes {
+    assert!(commands.len() <= COMMANDS_MAX, "too many commands in one entry: {}", commands.len());
+    let length: usize = commands.iter().map(EncodedCommand::size).sum();
+    let mut bytes = BytesMut::with_capacity(ENTRY_HEADER_BYTES + length);
+    bytes.put_u8(VERSION);
+    bytes.put_slice(&[0; 3]);
+    bytes.put_u32_le(commands.len() as u32);
+    bytes.put_u64_le(time_ms);
+    for EncodedCommand { kind, body, .. } in commands {
+        bytes.put_u8(*kind);
+        bytes.put_slice(&[0; 3]);
+        bytes.put_u32_le(body.len() as u32);
+        bytes.put_slice(body);
+    }
+    bytes.freeze()
+}
+
+/// Returns the leader's timestamp in an entry body, as Unix time in milliseconds, without decoding
+/// the commands. Returns `None` if the header is truncated or has another version.
+pub fn entry_time_ms(body: &[u8]) -> Option<u64> {
+    let header = body.first_chunk::<ENTRY_HEADER_BYTES>()?;
+    let (_, time_ms) = header.split_last_chunk::<8>()?;
+    (header[0] == VERSION).then(|| u64::from_le_bytes(*time_ms))
+}
+
+/// Decodes an entry body into the leader's timestamp and the commands.
+///
+/// # Errors
+/// Returns [`DecodeError`] if the body is truncated or malformed, or uses a format version or
+/// command kind that this build does not support.
+pub fn decode_entry(body: &Bytes) -> Result<(u64, Vec<Command>), DecodeError> {
+    let (time_ms, commands) = decode_entry_filtered(body, |_| true)?;
+    Ok((time_ms, commands.into_iter().map(|(_, command)| command).collect()))
+}
+
+/// Like [`decode_entry`], but decodes only the commands whose kind satisfies `filter`, and returns
+/// each with its position in the entry.
+pub fn decode_entry_filtered(
+    body: &Bytes,
+    filter: impl Fn(u8) -> bool,
+) -> Result<(u64, Vec<(u64, Command)>), DecodeError> {
+    let mut rest = body.clone();
+    let truncated = || DecodeError("unexpected end of input".to_owned());
+    if rest.len() < ENTRY_HEADER_BYTES {
+        return Err(truncated());
+    }
+    let version = rest.get_u8();
+    if version != VERSION {
+        let text = format!(
+            "unsupported format version {version} ({THIS_VERSION} supports {VERSION}); \
+             run the release that wrote the entry"
+        );
+        return Err(DecodeError(text));
+    }
+    rest.advance(3);
+    let count = rest.get_u32_le() as usize;
+    let time_ms = rest.get_u64_le();
+    let mut commands = Vec::with_capacity(count.min(COMMANDS_MAX));
+    for ordinal in 0..count {
+        if rest.len() < COMMAND_HEADER_BYTES {
+            return Err(truncated());
+        }
+        let kind = rest.get_u8();
+        rest.advance(3);
+        let length = rest.get_u32_le() as usize;
+        if rest.len() < length {
+            return Err(truncated());
+        }
+        let offset = body.len() - rest.len();
+        let body = rest.split_to(length);
+        if filter(kind) {
+            let metadata_version = decode_metadata_version(kind, &body)?;
+            let command = decode(kind, body, offset)?;
+            let command = match metadata_version {
+                Some(metadata_version) => Command::Versioned(Box::new(command), metadata_version),
+                None => command,
+            };
+            commands.push((ordinal as u64, command));
+        }
+    }
+    Ok((time_ms, commands))
+}
+
+/// Decodes the optional metadata version that follows a command that creates, updates or deletes a
+/// topic, consumer group or user.
+fn decode_metadata_version(
+    kind: u8,
+    body: &[u8],
+) -> Result<Option<wire::MetadataVersion>, DecodeError> {
+    if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38) {
+        return Ok(None);
+    }
+    let suffix = wire::Versioned::decode(body).map_err(|error| DecodeError(error.to_string()))?;
+    Ok(suffix.times)
+}
+
+fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
+    fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
+        M::decode(body).map_err(|error| DecodeError(error.to_string()))
+    }
+    Ok(match kind {
+        SEND => Command::Send(decode_send(body, offset)?),
+        2 => Command::CreateTopic(message(body)?),
+        3 => Command::DeleteTopic(message(body)?),
+        4 => Command::CreateGroup(message(body)?),
+        5 => Command::DeleteGroup(message(body)?),
+        6 => Command::Pop(message(body)?),
+        7 => Command::Ack(message(body)?),
+        8 => Command::ChangeInvisible(message(body)?),
+        9 => Command::DeadLetter(message(body)?),
+        10 => Command::Renew(message(body)?),
+        11 => Command::ReleaseClient(message(body)?),
+        12 => Command::Trim(message(body)?),
+        13 => Command::SetOffsets(message(body)?),
+        14 => Command::Subscribe(message(body)?),
+        15 => Command::Unsubscribe(message(body)?),
+        16 => Command::FireTimers(message(body)?),
+        17 => Command::Recall(message(body)?),
+        18 => Command::EndTransaction(message(body)?),
+        19 => Command::Redrive(message(body)?),
+        20 => Command::Discard(message(body)?),
+        21 => Command::Relocate(decode_relocate(body, offset)?),
+        22 => Command::UpdateTopic(message(body)?),
+        23 => Command::UpdateGroup(message(body)?),
+        24 => Command::CreateLiteTopics(message(body)?),
+        25 => Command::SubscribeLite(message(body)?),
+        26 => Command::ExpireLiteTopics(message(body)?),
+        27 => Command::LockQueues(message(body)?),
+        28 => Command::RecordBackup(message(body)?),
+        29 => Command::PutUser(message(body)?),
+        30 => Command::DeleteUser(message(body)?),
+        31 => Command::Drain(message(body)?),
+        32 => Command::CommitOffsets(message(body)?),
+        33 => Command::TrimQueues(message(body)?),
+        34 => Command::UpdateManifest(message(body)?),
+        35 => Command::SplitQueues(message(body)?),
+        36 => Command::AcceptLoss(message(body)?),
+        37 => Command::JoinCluster(message(body)?),
+        38 => Command::UndeleteTopic(message(body)?),
+        39 => Command::PurgeTopic(message(body)?),
+        other => {
+            let text = format!(
+                "command kind {other} is not known to {THIS_VERSION}; \
+                 upgrade to the release that wrote the entry"
+            );
+            return Err(DecodeError(text));
+        }
+    })
+}
+
+fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
+    let truncated = || DecodeError("truncated send command".to_owned());
+    let total = body.len();
+    let mut rest = body;
+    if rest.len() < 8 {
+        return Err(truncated());
+    }
+    let topic_id = rest.get_u32_le();
+    let count = rest.get_u32_le() as usize;
+    let mut messages = Vec::with_capacity(count.min(COMMANDS_MAX));
+    for _ in 0..count {
+        if rest.len() < MESSAGE_HEADER_BYTES {
+            return Err(truncated());
+        }
+        let queue_id = rest.get_u32_le();
+        let record_length = rest.get_u32_le() as usize;
+        let tag_hash = rest.get_u64_le();
+        let message_group_hash = rest.get_u64_le();
+        let time_ms = rest.get_u64_le();
+        let id_length = rest.get_u16_le() as usize;
+        let visibility = match rest.get_u8() {
+            0 => Visibility::Immediate,
+            1 => Visibility::Delayed(time_ms),
+            2 => Visibility::OnCommit(time_ms),
+            mode @ 3..=4 => Visibility::Compacted { key_hash: time_ms, is_tombstone: mode == 4 },
+            other => {
+                return Err(DecodeError(format!(
+                    "visibility mode {other} is not known to {THIS_VERSION}; \
+                     upgrade to the release that wrote the entry"
+                )));
+            }
+        };
+        let key_count = rest.get_u8() as usize;
+        if rest.len() < key_count * 8 + id_length + record_length {
+            return Err(truncated());
+        }
+        let key_hashes = (0..key_count).map(|_| rest.get_u64_le()).collect();
+        let message_id = rest.split_to(id_length);
+        let record_offset = (offset + total - rest.len()) as u32;
+        let record = rest.split_to(record_length);
+        messages.push(NewMessage {
+            queue_id,
+            tag_hash,
+            message_group_hash,
+            key_hashes,
+            visibility,
+            message_id,
+            record,
+            record_offset,
+        });
+    }
+    Ok(Send { topic_id, messages })
+}
+
+fn decode_relocate(body: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
+    let truncated = || DecodeError("truncated relocate command".to_owned());
+    let total = body.len();
+    let mut rest = body;
+    if rest.len() < 4 {
+        return Err(truncated());
+    }
+    let count = rest.get_u32_le() as usize;
+    let mut records = Vec::with_capacity(count.min(COMMANDS_MAX));
+    for _ in 0..count {
+        if rest.len() < RELOCATED_HEADER_BYTES {
+            return Err(truncated());
+        }
+        let timer = wire::Timer {
+            due_ms: rest.get_u64_le(),
+            log_index: rest.get_u64_le(),
+            offset: rest.get_u32_le(),
+        };
+        let length = rest.get_u32_le() as usize;
+        if rest.len() < length {
+            return Err(truncated());
+        }
+        let record_offset = (offset + total - rest.len()) as u32;
+        records.push(RelocatedRecord { timer, record: rest.split_to(length), record_offset });
+    }
+    Ok(Relocate { records })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn message(queue_id: u32, id: &str, record: &[u8]) -> NewMessage {
+        NewMessage {
+            queue_id,
+            tag_hash: 5,
+            message_group_hash: 6,
+            key_hashes: vec![8; queue_id as usize],
+            visibility: Visibility::Delayed(7),
+            message_id: Bytes::copy_from_slice(id.as_bytes()),
+            record: Bytes::copy_from_slice(record),
+            record_offset: 0,
+        }
+    }
+
+    #[test]
+    fn content_hash_distinguishes_delays() {
+        let hash = |deliver_at_ms, deliver_after_ms| {
+            content_hash(&wire::Message { deliver_at_ms, deliver_after_ms, ..Default::default() })
+        };
+        assert_eq!(hash(Some(5), 3), hash(Some(6), 3), "a later retry must have the same hash");
+        let others = [hash(None, 0), hash(Some(5), 0), hash(Some(6), 0), hash(Some(5), 3)];
+        assert!((0..4).all(|index| !others[index + 1..].contains(&others[index])));
+    }
+
+    #[test]
+    fn decoded_send_offsets_point_to_the_records() {
+        let send = Send {
+            topic_id: 3,
+            messages: vec![message(0, "a", b"one"), message(1, "bc", b"two!")],
+        };
+        let ack = Command::Ack(wire::Ack { receipt: None });
+        let entry = encode_entry(77, &[encode(&ack), encode(&Command::Send(send))]);
+        let (time_ms, commands) = decode_entry(&entry).unwrap();
+        assert_eq!((time_ms, entry_time_ms(&entry)), (77, Some(77)));
+        assert_eq!(commands[0], ack);
+        let Command::Send(send) = &commands[1] else { panic!("expected a send command") };
+        for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
+            let start = message.record_offset as usize;
+            assert_eq!(&entry[start..start + message.record.len()], record);
+            assert_eq!(message.key_hashes, vec![8; message.queue_id as usize]);
+        }
+    }
+
+    #[test]
+    fn small_but_expensive_commands_are_charged_the_maximum() {
+        let update = wire::UpdateTopic { queue_count: Some(9), ..Default::default() };
+        let update = Command::Versioned(
+            Box::new(Command::UpdateTopic(update)),
+            wire::MetadataVersion::default(),
+        );
+        for command in [update, Command::Trim(wire::Trim::default())] {
+            assert_eq!(encode(&command).changes, CHANGES_MAX);
+        }
+    }
+
+    /// A kind added to an existing level could be written while older nodes, which exit on unknown
+    /// kinds, are still running. Add a new level instead, and list it here.
+    #[test]
+    fn each_feature_level_keeps_its_kinds() {
+        let mut levels = vec![Vec::new(); LAST_KINDS.len()];
+        for kind in 0..=u8::MAX {
+            let decoded = decode(kind, Bytes::new(), 0);
+            if !decoded.is_err_and(|error| error.0.starts_with("command kind")) {
+                let level = EncodedCommand { kind, body: Bytes::new(), changes: 0 }.feature_level();
+                levels[level as usize - 1].push(kind);
+            }
+        }
+        assert_eq!(levels, [Vec::from_iter(1..=39)]);
+    }
+
+    #[test]
+    fn key_hashes_are_deduplicated_and_capped() {
+        let keys = ["a", "", "b", "a"].map(str::to_owned);
+        assert_eq!(key_hashes(&keys), [key_hash("a"), key_hash("b")]);
+        let many: Vec<String> = (0..300).map(|number| number.to_string()).collect();
+        assert_eq!(key_hashes(&many).len(), 255);
+    }
+
+    #[test]
+    fn filtered_decoding_skips_other_command_kinds() {
+        let send = Send { topic_id: 3, messages: vec![message(0, "a", b"one")] };
+        let ack = Command::Ack(wire::Ack { receipt: None });
+        let entry = encode_entry(77, &[encode(&Command::Send(send)), encode(&ack)]);
+        let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();
+        assert_eq!(commands, [(1, ack)]);
+    }
+
+    #[test]
+    fn decoded_relocate_offsets_point_to_the_records() {
+        let timer = wire::Timer { due_ms: 1 << 41, log_index: 9, offset: 8 };
+        let relocated = |record: &'static [u8]| RelocatedRecord {
+            timer,
+            record: Bytes::from_static(record),
+            record_offset: 0,
+        };
+        let relocate = Relocate { records: vec![relocated(b"one"), relocated(b"two!")] };
+        let entry = encode_entry(77, &[encode(&Command::Relocate(relocate))]);
+        let (_, commands) = decode_entry(&entry).unwrap();
+        let Command::Relocate(relocate) = &commands[0] else {
+            panic!("expected a relocate command")
+        };
+        for (relocated, record) in relocate.records.iter().zip([&b"one"[..], b"two!"]) {
+            let start = relocated.record_offset as usize;
+            assert_eq!(relocated.timer, timer);
+            assert_eq!(&entry[start..start + relocated.record.len()], record);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode_entry(&Bytes::from(bytes));
+        }
+    }
+}

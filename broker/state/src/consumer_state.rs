@@ -1,0 +1,1034 @@
+//! The state of each consumer group in each topic: cursors and unconsumed messages.
+//!
+//! A message that the cursor has passed is consumed, *in flight* (delivered but not acknowledged)
+//! or *deferred* (not delivered yet, because of FIFO order or another member's filter). The last
+//! two are tracked as deliveries. Only the first deferred message of a message group is a delivery;
+//! later ones are *blocked* and exist only in the state store.
+//!
+//! Invariants:
+//!
+//! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::ready`, `ConsumerState::by_attempt_id` and
+//!   `QueueCursor::message_groups` are secondary indexes that can be derived from the deliveries.
+//! - After an offset reset, all these indexes except `message_groups` contain stale entries until
+//!   `ConsumerStates::sweep` removes them.
+//! - A deferred message is ready only if it is the first unconsumed message of its message group.
+//!
+//! This module is purely in-memory. `apply` validates commands and writes the state store, and the
+//! leader's dispatchers choose which consumer receives which message.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::ops::Bound;
+use std::ops::Range;
+use std::ops::RangeBounds;
+use std::sync::Arc;
+
+use raftmq_proto::raftmq as wire;
+
+use crate::delivery::Delivery;
+use crate::delivery::Inflight;
+use crate::lite::LiteConsumerState;
+use crate::lite::is_lite;
+
+/// The lead time with which the leader renews a live client's delivery before it expires, so that
+/// no other consumer receives the message in between.
+pub const RENEWAL_LEAD_MS: u64 = 10_000;
+
+/// The maximum number of blocked messages that one trim of a queue removes per consumer group. The
+/// applier must read the key of each.
+const BLOCKED_TRIM_MAX: u64 = 10_000;
+
+/// Deliveries ordered by the end of their invisible time: (Unix time in milliseconds, queue ID,
+/// offset).
+pub(crate) type DeadlineIndex = BTreeSet<(u64, u32, u64)>;
+
+/// The cursors, deliveries, subscriptions and queue locks of one consumer group in one topic.
+#[derive(Clone, Debug, Default)]
+pub struct ConsumerState {
+    /// The cursors of the regular queues that the group has started to consume, by queue ID.
+    pub queues: BTreeMap<u32, QueueCursor>,
+    /// The group's cursors in lite topics, and the subscribers of each lite topic.
+    pub lite: LiteConsumerState,
+    /// In-flight messages that are not auto-renewed for a client, by attempt number. Suspended
+    /// deliveries do not count as attempts and are filed under 0.
+    ///
+    /// Readers compare the key with the group's attempt limit, so changing the limit takes constant
+    /// time. This index and `owned` omit lite topics that have no subscribers.
+    pub(super) unowned: BTreeMap<u32, DeadlineIndex>,
+    /// In-flight messages that the leader auto-renews while their client is alive.
+    pub owned: DeadlineIndex,
+    /// The (queue ID, offset) of owned and abandoned deliveries, by client ID.
+    pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(u32, u64)>>,
+    /// Deferred messages that can now be delivered.
+    pub ready: ReadySet,
+    /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
+    /// hash of that ID.
+    pub by_attempt_id: BTreeMap<u64, BTreeSet<(u32, u64)>>,
+    /// The filters that members of the group use, in order of registration.
+    pub subscriptions: Vec<wire::Subscription>,
+    /// The log index of the last change to `subscriptions` that this process has applied.
+    pub subscriptions_revision: u64,
+    /// The exclusive queue locks held by clients, by queue ID.
+    pub locks: BTreeMap<u32, wire::LockRecord>,
+    /// The log index of the last cursor reset. Messages that the leader selected before it are
+    /// stale. The value is not persisted: loading sets it to the store's applied index, which no
+    /// earlier reset can exceed.
+    pub last_reset_index: u64,
+    /// Messages that retention deleted before the group had consumed them.
+    expired: ExpiredCounter,
+}
+
+/// Counts the unconsumed messages that retention deleted in one Raft term. Only a single term is
+/// counted, because a restarted process reapplies entries of earlier terms.
+#[derive(Clone, Copy, Debug, Default)]
+struct ExpiredCounter {
+    term: u64,
+    count: u64,
+    last_ms: u64,
+}
+
+/// A set of (queue ID, offset) positions, ordered both by position and by the order in which they
+/// became ready in this process.
+#[derive(Clone, Debug, Default)]
+pub struct ReadySet {
+    by_position: BTreeMap<(u32, u64), u64>,
+    by_sequence: BTreeMap<u64, (u32, u64)>,
+    last_sequence: u64,
+}
+
+impl ReadySet {
+    /// Adds a position. A position that is already present keeps its sequence number.
+    fn insert(&mut self, position: (u32, u64)) {
+        if let Entry::Vacant(vacant) = self.by_position.entry(position) {
+            self.last_sequence += 1;
+            vacant.insert(self.last_sequence);
+            self.by_sequence.insert(self.last_sequence, position);
+        }
+    }
+
+    fn remove(&mut self, position: &(u32, u64)) {
+        if let Some(sequence) = self.by_position.remove(position) {
+            self.by_sequence.remove(&sequence);
+        }
+    }
+
+    /// Iterates over the positions, ordered by queue ID and offset.
+    pub fn iter(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
+        self.by_position.keys().copied()
+    }
+
+    /// Iterates over the positions in the order in which they became ready, starting at the given
+    /// sequence number.
+    pub fn since(&self, start: u64) -> impl Iterator<Item = (u64, (u32, u64))> + '_ {
+        self.by_sequence.range(start..).map(|(sequence, position)| (*sequence, *position))
+    }
+}
+
+/// The cursor and the unconsumed messages of one consumer group in one queue.
+#[derive(Clone, Debug, Default)]
+pub struct QueueCursor {
+    /// The first offset that has been neither delivered nor deferred.
+    pub next_offset: u64,
+    /// The in-flight and deferred messages, by offset. Includes only the first deferred message of
+    /// each message group.
+    pub inflight: BTreeMap<u64, Delivery>,
+    /// The number of deferred messages in `inflight`.
+    pub deferred_count: usize,
+    /// The end of the invisible time of each in-flight message, as (Unix time in milliseconds,
+    /// offset), by the hash of the filter with which it was received.
+    pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, u64)>>,
+    /// The number of in-flight messages that were delivered more than once.
+    pub retried_count: usize,
+    /// The offsets in `inflight`, by message group hash. Only FIFO consumer groups populate it.
+    pub(crate) message_groups: BTreeMap<u64, BTreeSet<u64>>,
+    /// The number of messages that are blocked behind the first deferred message of their message
+    /// group. Their offsets are only in the state store.
+    pub blocked_count: u64,
+}
+
+impl QueueCursor {
+    /// Returns the commit offset: every offset below it is consumed.
+    pub fn commit_offset(&self) -> u64 {
+        self.inflight.keys().next().copied().unwrap_or(self.next_offset)
+    }
+
+    /// Returns the number of messages that the cursor has passed but that are not consumed.
+    pub fn unconsumed_count(&self) -> u64 {
+        self.inflight.len() as u64 + self.blocked_count
+    }
+
+    /// Returns whether the message group has a deferred message.
+    pub(crate) fn has_deferred(&self, message_group_hash: u64) -> bool {
+        // Within a message group, in-flight messages precede deferred ones.
+        let last = self.message_groups.get(&message_group_hash).and_then(BTreeSet::last);
+        last.and_then(|last| self.inflight.get(last)).is_some_and(Delivery::is_deferred)
+    }
+
+    /// Returns whether any message is still invisible at `time_ms`.
+    pub(crate) fn has_inflight_at(&self, time_ms: u64) -> bool {
+        let mut last = self.deadlines_by_filter.values().filter_map(BTreeSet::last);
+        last.any(|(until_ms, _)| *until_ms > time_ms)
+    }
+
+    /// Returns the first offset below `offset` that is protected from retention; see
+    /// [`Delivery::is_pinned`].
+    pub fn first_pinned(&self, offset: u64, since_ms: u64) -> Option<u64> {
+        let mut before = self.inflight.range(..offset);
+        before.find(|(_, delivery)| delivery.is_pinned(since_ms)).map(|(offset, _)| *offset)
+    }
+
+    /// Iterates over the unconsumed offsets of a message group that precede `offset`.
+    pub(crate) fn before_in_message_group(
+        &self,
+        message_group_hash: u64,
+        offset: u64,
+    ) -> impl DoubleEndedIterator<Item = u64> + '_ {
+        let message_group =
+            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
+        message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
+    }
+
+    /// Iterates over the in-flight and deferred offsets of a message group that follow `offset`.
+    fn after_in_message_group(
+        &self,
+        message_group_hash: u64,
+        offset: u64,
+    ) -> impl Iterator<Item = u64> + '_ {
+        let message_group =
+            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
+        message_group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
+    }
+
+    /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
+    fn put(&mut self, offset: u64, delivery: Delivery) {
+        self.deferred_count += usize::from(delivery.is_deferred());
+        self.retried_count += usize::from(delivery.attempt() > 1);
+        if delivery.message_group_hash() != 0 {
+            self.message_groups.entry(delivery.message_group_hash()).or_default().insert(offset);
+        }
+        if let Some(record) = delivery.inflight() {
+            let deadlines = self.deadlines_by_filter.entry(record.filter_hash).or_default();
+            deadlines.insert((record.visible_at_ms, offset));
+        }
+        self.inflight.insert(offset, delivery);
+    }
+
+    /// Removes the delivery at `offset` and its index entries.
+    fn take(&mut self, offset: u64) -> Option<Delivery> {
+        let delivery = self.inflight.remove(&offset)?;
+        self.deferred_count -= usize::from(delivery.is_deferred());
+        self.retried_count -= usize::from(delivery.attempt() > 1);
+        if let Some(record) = delivery.inflight() {
+            let position = (record.visible_at_ms, offset);
+            remove_position(&mut self.deadlines_by_filter, &record.filter_hash, position);
+        }
+        if let Some(offsets) = self.message_groups.get_mut(&delivery.message_group_hash()) {
+            offsets.remove(&offset);
+            if offsets.is_empty() {
+                self.message_groups.remove(&delivery.message_group_hash());
+            }
+        }
+        Some(delivery)
+    }
+}
+
+impl ConsumerState {
+    /// Returns the number of unconsumed messages that retention deleted in the given Raft term.
+    pub fn expired_count(&self, term: u64) -> u64 {
+        if self.expired.term == term { self.expired.count } else { 0 }
+    }
+
+    /// Returns the time at which retention last deleted unconsumed messages.
+    pub fn last_expired_ms(&self) -> u64 {
+        self.expired.last_ms
+    }
+
+    /// Adds to [`Self::expired_count`].
+    pub(super) fn add_expired(&mut self, term: u64, count: u64, time_ms: u64) {
+        if count > 0 {
+            let count = self.expired_count(term) + count;
+            self.expired = ExpiredCounter { term, count, last_ms: time_ms };
+        }
+    }
+
+    /// Returns the cursor of a queue, creating it at offset 0 if absent.
+    pub fn cursor_or_insert(&mut self, queue_id: u32) -> &mut QueueCursor {
+        let queues = if is_lite(queue_id) { &mut self.lite.cursors } else { &mut self.queues };
+        queues.entry(queue_id).or_default()
+    }
+
+    /// Returns the cursor of a queue, or `None` if the group has not started to consume it.
+    pub fn cursor(&self, queue_id: u32) -> Option<&QueueCursor> {
+        match is_lite(queue_id) {
+            true => self.lite.cursors.get(&queue_id),
+            false => self.queues.get(&queue_id),
+        }
+    }
+
+    pub(crate) fn cursor_mut(&mut self, queue_id: u32) -> Option<&mut QueueCursor> {
+        match is_lite(queue_id) {
+            true => self.lite.cursors.get_mut(&queue_id),
+            false => self.queues.get_mut(&queue_id),
+        }
+    }
+
+    /// Iterates over the cursors, including lite topic cursors, in queue ID order, starting at
+    /// `queue_id`.
+    pub fn cursors_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &QueueCursor)> {
+        let all = self.queues.range(queue_id..).chain(self.lite.cursors.range(queue_id..));
+        all.map(|(queue_id, cursor)| (*queue_id, cursor))
+    }
+
+    /// Returns whether any message received with the given filter is still invisible at `time_ms`.
+    pub fn has_inflight_for_filter(&self, filter_hash: u64, time_ms: u64) -> bool {
+        let last =
+            |cursor: &QueueCursor| Some(cursor.deadlines_by_filter.get(&filter_hash)?.last()?.0);
+        self.queues.values().filter_map(last).any(|until_ms| until_ms > time_ms)
+    }
+
+    /// Returns the delivery of a message that the cursor has passed, or `None` if the message is
+    /// consumed or blocked.
+    pub fn delivery(&self, queue_id: u32, offset: u64) -> Option<&Delivery> {
+        self.cursor(queue_id)?.inflight.get(&offset)
+    }
+
+    /// Iterates over the (queue ID, offset) of a client's deliveries. After a reset the index may
+    /// contain very many stale entries, so this seeks from one existing delivery to the next.
+    pub fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (u32, u64)> + '_ {
+        let positions = self.by_owner.get(client_id);
+        let mut from: (u32, u64) = (0, 0);
+        std::iter::from_fn(move || {
+            while let Some(position) = positions?.range(from..).next().copied() {
+                let inflight = self.cursor(position.0).map(|cursor| &cursor.inflight);
+                let next = inflight.and_then(|inflight| inflight.range(position.1..).next());
+                // If the queue has no further delivery, continue in the next queue.
+                from = (position.0, next.map_or(u64::MAX, |(offset, _)| *offset));
+                if from == position {
+                    from.1 += 1;
+                    return Some(position);
+                }
+            }
+            None
+        })
+    }
+
+    /// Returns whether there are no cursors, subscriptions, locks or lite topic state.
+    pub(super) fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+            && self.lite.is_empty()
+            && self.subscriptions.is_empty()
+            && self.locks.is_empty()
+    }
+
+    /// Returns whether the client has deliveries in `by_owner` or subscribes to lite topics.
+    fn has_client(&self, client_id: &str) -> bool {
+        self.by_owner.contains_key(client_id) || self.lite.subscriptions(client_id).is_some()
+    }
+
+    /// Iterates over the clients that have deliveries or lite subscriptions. A client may appear
+    /// twice.
+    fn clients(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.by_owner.keys().chain(self.lite.members().map(|(client_id, _)| client_id))
+    }
+
+    fn schedule(&mut self, queue_id: u32, offset: u64, inflight: &Inflight) {
+        let position = (inflight.visible_at_ms, queue_id, offset);
+        let positions = match inflight.is_owned() {
+            true => &mut self.owned,
+            false => self.unowned.entry(inflight.counted_attempts()).or_default(),
+        };
+        positions.insert(position);
+    }
+
+    fn unschedule(&mut self, queue_id: u32, offset: u64, inflight: &Inflight) {
+        let position = (inflight.visible_at_ms, queue_id, offset);
+        if inflight.is_owned() {
+            self.owned.remove(&position);
+        } else {
+            remove_position(&mut self.unowned, &inflight.counted_attempts(), position);
+        }
+    }
+
+    /// Iterates, in deadline order, over the unowned deliveries whose attempt number is in
+    /// `attempts` and whose [`DeadlineIndex`] key is in `range`. Deliveries that have reached the group's
+    /// attempt limit are candidates for dead-lettering.
+    pub fn unowned(
+        &self,
+        attempts: impl RangeBounds<u32>,
+        range: Range<(u64, u32, u64)>,
+    ) -> impl Iterator<Item = (u64, u32, u64)> {
+        let parts = self.unowned.range(attempts);
+        let parts = parts.map(|(_, positions)| positions.range(range.clone()).copied().peekable());
+        let mut parts = Vec::from_iter(parts);
+        std::iter::from_fn(move || {
+            let firsts = parts.iter_mut().filter_map(|part| Some((*part.peek()?, part)));
+            firsts.min_by_key(|(first, _)| *first)?.1.next()
+        })
+    }
+
+    /// Iterates over the deadline indexes, which together cover all in-flight messages.
+    pub(super) fn deadline_indexes(&self) -> impl Iterator<Item = &DeadlineIndex> {
+        self.unowned.values().chain([&self.owned])
+    }
+
+    /// Returns the time at which the next owned delivery needs renewal and the time at which the
+    /// next unowned delivery expires.
+    fn next_deadlines_ms(&self) -> [Option<u64>; 2] {
+        let first = |positions: &DeadlineIndex| positions.first().map(|(time_ms, ..)| *time_ms);
+        let renewal_ms = first(&self.owned).map(|time_ms| time_ms.saturating_sub(RENEWAL_LEAD_MS));
+        [renewal_ms, self.unowned.values().filter_map(first).min()]
+    }
+
+    /// Returns whether the queue can have consumers. Deliveries in a lite topic without subscribers
+    /// never become due.
+    fn can_have_consumers(&self, queue_id: u32) -> bool {
+        !is_lite(queue_id) || self.lite.subscribers(queue_id).next().is_some()
+    }
+
+    /// Subscribes a client to a lite topic and schedules the deadlines of the topic's deliveries.
+    fn subscribe_lite(&mut self, client_id: &str, queue_id: u32) {
+        self.lite.subscribe(client_id, queue_id);
+        for (offset, record) in self.lite_inflight(queue_id) {
+            self.schedule(queue_id, offset, &record);
+        }
+    }
+
+    /// Unsubscribes a client from a lite topic. If no subscriber remains, unschedules the deadlines
+    /// of the topic's deliveries.
+    fn unsubscribe_lite(&mut self, client_id: &str, queue_id: u32) {
+        self.lite.unsubscribe(client_id, queue_id);
+        if self.can_have_consumers(queue_id) {
+            return;
+        }
+        for (offset, record) in self.lite_inflight(queue_id) {
+            self.unschedule(queue_id, offset, &record);
+        }
+    }
+
+    /// Returns a copy of the in-flight messages of a lite topic, which are few.
+    fn lite_inflight(&self, queue_id: u32) -> Vec<(u64, Inflight)> {
+        let cursor = self.lite.cursors.get(&queue_id);
+        let deliveries = cursor.into_iter().flat_map(|cursor| &cursor.inflight);
+        deliveries
+            .filter_map(|(offset, delivery)| Some((*offset, delivery.inflight()?.clone())))
+            .collect()
+    }
+
+    /// Inserts a delivery, replacing any existing delivery at that offset.
+    fn insert(&mut self, queue_id: u32, offset: u64, delivery: Delivery) {
+        if let Some(previous) = self.cursor_or_insert(queue_id).take(offset) {
+            self.unlink(queue_id, offset, &previous);
+        }
+        if let Delivery::Inflight(record) = &delivery {
+            if self.can_have_consumers(queue_id) {
+                self.schedule(queue_id, offset, record);
+            }
+            if let Some(owner) = record.client_id() {
+                self.by_owner.entry(owner.clone()).or_default().insert((queue_id, offset));
+            }
+            if record.attempt_hash != 0 {
+                self.by_attempt_id
+                    .entry(record.attempt_hash)
+                    .or_default()
+                    .insert((queue_id, offset));
+            }
+        }
+        let (is_deferred, message_group_hash) =
+            (delivery.is_deferred(), delivery.message_group_hash());
+        let cursor = self.cursor_or_insert(queue_id);
+        cursor.put(offset, delivery);
+        let is_first = cursor.before_in_message_group(message_group_hash, offset).next().is_none();
+        let after = cursor.after_in_message_group(message_group_hash, offset).next();
+        if is_deferred && is_first {
+            self.ready.insert((queue_id, offset));
+        }
+        if let Some(after) = after {
+            // The successor may have been the first message of its message group until now.
+            self.ready.remove(&(queue_id, after));
+        }
+    }
+
+    /// Removes a delivery. Returns it with the offset of the next message in its message group, if
+    /// that message has become ready.
+    fn remove(&mut self, queue_id: u32, offset: u64) -> Option<(Delivery, Option<u64>)> {
+        let cursor = self.cursor_mut(queue_id)?;
+        let delivery = cursor.take(offset)?;
+        let message_group = cursor.message_groups.get(&delivery.message_group_hash());
+        let is_deferred =
+            |offset: &u64| cursor.inflight.get(offset).is_some_and(Delivery::is_deferred);
+        let next = message_group.and_then(|offsets| offsets.first().copied()).filter(is_deferred);
+        self.unlink(queue_id, offset, &delivery);
+        if let Some(next) = next {
+            self.ready.insert((queue_id, next));
+        }
+        Some((delivery, next))
+    }
+
+    /// Removes a delivery from the secondary indexes.
+    fn unlink(&mut self, queue_id: u32, offset: u64, delivery: &Delivery) {
+        let Some(record) = delivery.inflight() else {
+            self.ready.remove(&(queue_id, offset));
+            return;
+        };
+        self.unschedule(queue_id, offset, record);
+        if let Some(owner) = record.client_id() {
+            remove_position(&mut self.by_owner, owner, (queue_id, offset));
+        }
+        remove_position(&mut self.by_attempt_id, &record.attempt_hash, (queue_id, offset));
+    }
+}
+
+fn remove_position<K, Q, P>(index: &mut BTreeMap<K, BTreeSet<P>>, key: &Q, position: P)
+where
+    K: Ord + std::borrow::Borrow<Q>,
+    Q: Ord + ?Sized,
+    P: Ord,
+{
+    if let Some(positions) = index.get_mut(key) {
+        positions.remove(&position);
+        if positions.is_empty() {
+            index.remove(key);
+        }
+    }
+}
+
+/// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
+/// client so that no operation needs a full scan.
+///
+/// A tuple named `ids` is always (group ID, topic ID).
+#[derive(Debug, Default)]
+pub struct ConsumerStates {
+    /// The primary map, keyed by (topic ID, group ID).
+    by_topic: BTreeMap<(u32, u32), ConsumerState>,
+    by_group: BTreeSet<(u32, u32)>,
+    /// The pairs ordered by their next deadline, as Unix time in milliseconds. A pair has separate
+    /// entries for renewal and for expiry, so that an expired message that no consumer receives
+    /// cannot mask a pending renewal.
+    by_deadline: BTreeSet<(u64, (u32, u32))>,
+    /// The pairs in which each client has auto-renewed deliveries or lite subscriptions.
+    by_client: BTreeMap<Arc<str>, BTreeSet<(u32, u32)>>,
+    /// Cursors replaced by a reset, by `ids` and queue ID. The secondary indexes still reference
+    /// their deliveries. They contain no offset that has a new delivery.
+    stale_cursors: BTreeMap<((u32, u32), u32), Vec<QueueCursor>>,
+    /// The IDs of deleted topics and groups whose consumer states await [`Self::take_deleted`].
+    /// Other methods skip these states.
+    deleted_topics: BTreeSet<u32>,
+    deleted_groups: BTreeSet<u32>,
+    /// The IDs of deleted topics that can still be restored. Their consumer states are retained,
+    /// but lookups skip them.
+    hidden_topics: BTreeSet<u32>,
+    /// Entries of `by_client` that refer to consumer states removed by `take_deleted`.
+    stale_clients: Vec<(Arc<str>, (u32, u32))>,
+    /// The total number of lite topic subscriptions, across all clients and groups.
+    pub lite_subscription_count: usize,
+}
+
+impl ConsumerStates {
+    pub fn get(&self, (group_id, topic_id): &(u32, u32)) -> Option<&ConsumerState> {
+        if self.is_deleted((*group_id, *topic_id)) {
+            return None;
+        }
+        self.by_topic.get(&(*topic_id, *group_id))
+    }
+
+    /// Returns a consumer state for updating cursors and subscriptions. Use
+    /// [`Self::insert_delivery`] and [`Self::remove_delivery`] to change deliveries.
+    pub fn get_mut(&mut self, (group_id, topic_id): &(u32, u32)) -> Option<&mut ConsumerState> {
+        if self.is_deleted((*group_id, *topic_id)) {
+            return None;
+        }
+        self.by_topic.get_mut(&(*topic_id, *group_id))
+    }
+
+    /// Like [`Self::get_mut`], but creates the state if absent. The group and the topic must exist.
+    pub fn get_or_insert(&mut self, ids: (u32, u32)) -> &mut ConsumerState {
+        self.by_topic.entry((ids.1, ids.0)).or_insert_with(|| {
+            self.by_group.insert(ids);
+            ConsumerState::default()
+        })
+    }
+
+    /// Iterates over all consumer states with their IDs, ordered by topic.
+    pub fn iter(&self) -> impl Iterator<Item = ((u32, u32), &ConsumerState)> {
+        let all = self.by_topic.iter();
+        let all = all.map(|((topic_id, group_id), state)| ((*group_id, *topic_id), state));
+        all.filter(move |(ids, _)| !self.is_deleted(*ids))
+    }
+
+    /// Iterates over the consumer states of one topic.
+    pub fn for_topic(&self, topic_id: u32) -> impl Iterator<Item = ((u32, u32), &ConsumerState)> {
+        let range = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX));
+        let all = range.map(|((topic_id, group_id), state)| ((*group_id, *topic_id), state));
+        let exists = !self.is_topic_deleted(topic_id);
+        all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
+    }
+
+    /// Iterates over the (group ID, topic ID) pairs of one topic.
+    pub fn ids_for_topic(&self, topic_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
+        self.for_topic(topic_id).map(|(ids, _)| ids)
+    }
+
+    /// Iterates over the (group ID, topic ID) pairs of one consumer group.
+    pub fn ids_for_group(&self, group_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
+        let all = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).copied();
+        let exists = !self.deleted_groups.contains(&group_id);
+        all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
+    }
+
+    /// Iterates over the pairs in which a client has auto-renewed deliveries or lite subscriptions.
+    /// May include deleted pairs.
+    pub(crate) fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = (u32, u32)> + '_ {
+        self.by_client.get(client_id).into_iter().flatten().copied()
+    }
+
+    /// Returns the number of auto-renewed deliveries that a client has in a group. Overcounts
+    /// briefly after a reset.
+    pub fn owned_count(&self, group_id: u32, client_id: &str) -> usize {
+        let topics = self.ids_for_client(client_id).filter(|ids| ids.0 == group_id);
+        topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(client_id)?.len())).sum()
+    }
+
+    /// Returns the number of auto-renewed deliveries and lite subscriptions that a client has
+    /// across all groups.
+    pub fn releasable_count(&self, client_id: &str) -> usize {
+        let counts = self.ids_for_client(client_id).filter_map(|ids| {
+            let consumer_state = self.get(&ids)?;
+            let owned = consumer_state.by_owner.get(client_id).map_or(0, BTreeSet::len);
+            Some(owned + consumer_state.lite.subscriptions(client_id).map_or(0, BTreeSet::len))
+        });
+        counts.sum()
+    }
+
+    /// Iterates over the pairs whose next renewal or expiry deadline is in `times`. A pair may
+    /// appear twice.
+    pub fn ids_due_in(&self, times: Range<u64>) -> impl Iterator<Item = (u32, u32)> + '_ {
+        let all = self.by_deadline.range((times.start, (0, 0))..(times.end, (0, 0)));
+        all.map(|(_, ids)| *ids).filter(move |ids| !self.is_deleted(*ids))
+    }
+
+    /// Iterates over the clients that have auto-renewed deliveries or lite subscriptions, in ID
+    /// order, starting after `last`.
+    pub fn clients_after<'a>(
+        &'a self,
+        last: &str,
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a BTreeSet<(u32, u32)>)> + use<'a> {
+        self.by_client.range::<str, _>((Bound::Excluded(last), Bound::Unbounded))
+    }
+
+    /// Removes a consumer state and returns it, because it may be expensive to drop.
+    pub fn remove(&mut self, ids: (u32, u32)) -> Option<ConsumerState> {
+        let consumer_state = self.take(ids)?;
+        for client_id in consumer_state.clients() {
+            remove_from_client_index(&mut self.by_client, client_id, ids);
+        }
+        Some(consumer_state)
+    }
+
+    /// Removes a consumer state from all indexes except `by_client`.
+    fn take(&mut self, ids: (u32, u32)) -> Option<ConsumerState> {
+        let consumer_state = self.by_topic.remove(&(ids.1, ids.0))?;
+        self.by_group.remove(&ids);
+        self.lite_subscription_count -= consumer_state.lite.subscription_count;
+        for time_ms in consumer_state.next_deadlines_ms().into_iter().flatten() {
+            self.by_deadline.remove(&(time_ms, ids));
+        }
+        Some(consumer_state)
+    }
+
+    /// Marks the consumer states of a topic as deleted, in constant time. The topic ID is never
+    /// reused.
+    pub(super) fn delete_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.remove(&topic_id);
+        self.deleted_topics.insert(topic_id);
+    }
+
+    /// Hides the consumer states of a topic until [`Self::unhide_topic`] or
+    /// [`Self::delete_topic`] is called.
+    pub(super) fn hide_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.insert(topic_id);
+    }
+
+    /// Undoes [`Self::hide_topic`].
+    pub(super) fn unhide_topic(&mut self, topic_id: u32) {
+        self.hidden_topics.remove(&topic_id);
+    }
+
+    fn is_topic_deleted(&self, topic_id: u32) -> bool {
+        self.deleted_topics.contains(&topic_id) || self.hidden_topics.contains(&topic_id)
+    }
+
+    /// Marks the consumer states of a group as deleted, in constant time. The group ID is never
+    /// reused.
+    pub(super) fn delete_group(&mut self, group_id: u32) {
+        self.deleted_groups.insert(group_id);
+    }
+
+    fn is_deleted(&self, (group_id, topic_id): (u32, u32)) -> bool {
+        self.is_topic_deleted(topic_id) || self.deleted_groups.contains(&group_id)
+    }
+
+    /// Removes one deleted consumer state and returns it with its IDs. [`Self::sweep`] later
+    /// removes its entries from the client index.
+    pub(super) fn take_deleted(&mut self) -> Option<((u32, u32), ConsumerState)> {
+        let ids = self.next_deleted()?;
+        let consumer_state = self.take(ids)?;
+        self.stale_clients
+            .extend(consumer_state.clients().map(|client_id| (client_id.clone(), ids)));
+        Some((ids, consumer_state))
+    }
+
+    /// Returns the IDs of the next deleted consumer state. Also drops the deletion marks of topics
+    /// and groups that have no state left.
+    fn next_deleted(&mut self) -> Option<(u32, u32)> {
+        while let Some(topic_id) = self.deleted_topics.first().copied() {
+            let first = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX)).next();
+            if let Some(((_, group_id), _)) = first {
+                return Some((*group_id, topic_id));
+            }
+            self.deleted_topics.remove(&topic_id);
+        }
+        while let Some(group_id) = self.deleted_groups.first().copied() {
+            if let Some(ids) = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).next() {
+                return Some(*ids);
+            }
+            self.deleted_groups.remove(&group_id);
+        }
+        None
+    }
+
+    /// Moves a cursor and discards the queue's deliveries in constant time. [`Self::sweep`] frees
+    /// their memory later.
+    pub fn reset(&mut self, ids: (u32, u32), queue_id: u32, next_offset: u64) {
+        let Some(consumer_state) = self.get_mut(&ids) else { return };
+        let cursor = QueueCursor { next_offset, ..QueueCursor::default() };
+        let previous = std::mem::replace(consumer_state.cursor_or_insert(queue_id), cursor);
+        if !previous.inflight.is_empty() {
+            self.stale_cursors.entry((ids, queue_id)).or_default().push(previous);
+        }
+    }
+
+    /// Returns whether `sweep` or [`Self::take_deleted`] has work left.
+    pub fn has_garbage(&self) -> bool {
+        !(self.stale_cursors.is_empty()
+            && self.deleted_topics.is_empty()
+            && self.deleted_groups.is_empty()
+            && self.stale_clients.is_empty())
+    }
+
+    /// Frees up to `count` deliveries that a reset discarded, and up to `count` client index
+    /// entries of deleted consumer states.
+    pub fn sweep(&mut self, count: usize) {
+        let remaining = self.stale_clients.len().saturating_sub(count);
+        for (client_id, ids) in self.stale_clients.drain(remaining..) {
+            remove_from_client_index(&mut self.by_client, &client_id, ids);
+        }
+        for _ in 0..count {
+            let Some((queue, cursors)) = self.stale_cursors.first_key_value() else { return };
+            let (ids, queue_id) = *queue;
+            let offset = cursors.iter().find_map(|cursor| cursor.inflight.keys().next().copied());
+            match offset {
+                Some(offset) => self.sweep_offset(ids, queue_id, offset),
+                None => drop(self.stale_cursors.remove(&(ids, queue_id))),
+            }
+        }
+    }
+
+    /// Frees the discarded delivery at this offset, if there is one.
+    fn sweep_offset(&mut self, ids: (u32, u32), queue_id: u32, offset: u64) {
+        let Some(cursors) = self.stale_cursors.get_mut(&(ids, queue_id)) else { return };
+        let Some(delivery) = cursors.iter_mut().find_map(|cursor| cursor.take(offset)) else {
+            return;
+        };
+        let owner = delivery.client_id().cloned();
+        self.update(ids, (queue_id, offset), owner, |state| {
+            state.unlink(queue_id, offset, &delivery)
+        });
+    }
+
+    /// Bounds the work of trimming a queue up to `offset`. Returns the offset that one trim may
+    /// reach and the number of deliveries that it removes.
+    ///
+    /// The trim removes at most `count` deliveries, or one per consumer group if that is more. If a
+    /// group has more than [`BLOCKED_TRIM_MAX`] blocked messages, the trim advances at most that
+    /// many offsets past the group's first delivery.
+    pub(crate) fn limit_trim(
+        &self,
+        topic_id: u32,
+        queue_id: u32,
+        offset: u64,
+        count: usize,
+    ) -> (u64, usize) {
+        let cursors =
+            || self.for_topic(topic_id).filter_map(move |(_, state)| state.cursor(queue_id));
+        let backlogged = cursors().filter(|cursor| cursor.blocked_count > BLOCKED_TRIM_MAX);
+        let offset = backlogged
+            .map(|cursor| cursor.commit_offset() + BLOCKED_TRIM_MAX)
+            .fold(offset, u64::min);
+        let removed_before = |offset: u64| -> usize {
+            cursors().map(|cursor| cursor.inflight.range(..offset).take(count + 1).count()).sum()
+        };
+        let total = removed_before(offset);
+        if total <= count {
+            return (offset, total);
+        }
+        let is_affected = |cursor: &&QueueCursor| cursor.inflight.range(..offset).next().is_some();
+        let share = (count / cursors().filter(is_affected).count()).max(1);
+        let first_retained =
+            cursors().filter_map(|cursor| cursor.inflight.range(..offset).nth(share));
+        let limit = first_retained.map(|(offset, _)| *offset).fold(offset, u64::min);
+        (limit, removed_before(limit))
+    }
+
+    /// Inserts a delivery, replacing any existing delivery at that offset.
+    pub fn insert_delivery(
+        &mut self,
+        ids: (u32, u32),
+        queue_id: u32,
+        offset: u64,
+        delivery: Delivery,
+    ) {
+        self.sweep_offset(ids, queue_id, offset);
+        let owner = delivery.client_id().cloned();
+        self.update(ids, (queue_id, offset), owner, |state| {
+            state.insert(queue_id, offset, delivery)
+        });
+    }
+
+    /// Removes a delivery; see [`ConsumerState::remove`].
+    pub fn remove_delivery(
+        &mut self,
+        ids: (u32, u32),
+        queue_id: u32,
+        offset: u64,
+    ) -> Option<(Delivery, Option<u64>)> {
+        self.update(ids, (queue_id, offset), None, |state| state.remove(queue_id, offset))?
+    }
+
+    pub fn subscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
+        let client = Some(client_id.into());
+        self.update(ids, (queue_id, 0), client, |state| state.subscribe_lite(client_id, queue_id));
+    }
+
+    pub(crate) fn unsubscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
+        let client = Some(client_id.into());
+        self.update(ids, (queue_id, 0), client, |state| {
+            state.unsubscribe_lite(client_id, queue_id)
+        });
+    }
+
+    /// Runs a mutation on a consumer state, then updates the deadline index, the client index and
+    /// the lite subscription count.
+    fn update<T>(
+        &mut self,
+        ids: (u32, u32),
+        (queue_id, offset): (u32, u64),
+        client_id: Option<Arc<str>>,
+        mutate: impl FnOnce(&mut ConsumerState) -> T,
+    ) -> Option<T> {
+        let consumer_state = self.by_topic.get_mut(&(ids.1, ids.0))?;
+        let before_ms = consumer_state.next_deadlines_ms();
+        let owner = consumer_state.delivery(queue_id, offset).and_then(Delivery::client_id);
+        let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
+        self.lite_subscription_count -= consumer_state.lite.subscription_count;
+        let result = mutate(consumer_state);
+        self.lite_subscription_count += consumer_state.lite.subscription_count;
+        let after_ms = consumer_state.next_deadlines_ms();
+        if before_ms != after_ms {
+            for time_ms in before_ms.into_iter().flatten() {
+                self.by_deadline.remove(&(time_ms, ids));
+            }
+            self.by_deadline.extend(after_ms.into_iter().flatten().map(|time_ms| (time_ms, ids)));
+        }
+        for client_id in owner.into_iter().chain(client_id).filter(|id| !id.is_empty()) {
+            if consumer_state.has_client(&client_id) {
+                self.by_client.entry(client_id).or_default().insert(ids);
+            } else {
+                remove_from_client_index(&mut self.by_client, &client_id, ids);
+            }
+        }
+        Some(result)
+    }
+}
+
+fn remove_from_client_index(
+    by_client: &mut BTreeMap<Arc<str>, BTreeSet<(u32, u32)>>,
+    client_id: &str,
+    ids: (u32, u32),
+) {
+    if let Some(pairs) = by_client.get_mut(client_id) {
+        pairs.remove(&ids);
+        if pairs.is_empty() {
+            by_client.remove(client_id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(attempt: u32, message_group_hash: u64) -> wire::InflightRecord {
+        wire::InflightRecord {
+            attempt,
+            message_group_hash,
+            visible_at_ms: 10,
+            ..Default::default()
+        }
+    }
+
+    fn delivery(attempt: u32, message_group_hash: u64) -> Delivery {
+        record(attempt, message_group_hash).into()
+    }
+
+    #[test]
+    fn only_the_first_message_of_a_message_group_is_ready() {
+        let mut consumer_state = ConsumerState::default();
+        consumer_state.insert(0, 1, delivery(1, 7));
+        consumer_state.insert(0, 2, delivery(0, 7));
+        consumer_state.insert(0, 3, delivery(0, 7));
+        consumer_state.insert(0, 4, delivery(0, 8));
+        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 4)]);
+        let (_, next) = consumer_state.remove(0, 1).unwrap();
+        assert_eq!(next, Some(2));
+        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2), (0, 4)]);
+        // Once offset 2 is in flight, neither it nor its successor is ready.
+        consumer_state.insert(0, 2, delivery(1, 7));
+        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 4)]);
+        assert_eq!(consumer_state.deadline_indexes().flatten().count(), 1);
+    }
+
+    #[test]
+    fn inserting_an_earlier_message_blocks_the_ready_one() {
+        let mut consumer_state = ConsumerState::default();
+        consumer_state.insert(0, 2, delivery(0, 7));
+        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2)]);
+        consumer_state.insert(0, 1, delivery(1, 7));
+        assert_eq!(consumer_state.ready.iter().next(), None);
+        consumer_state.remove(0, 1);
+        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2)]);
+    }
+
+    #[test]
+    fn removing_a_delivery_clears_all_indexes() {
+        let mut consumer_state = ConsumerState::default();
+        let with_attempt = wire::InflightRecord { attempt_hash: 5, ..record(1, 7) };
+        consumer_state.insert(0, 1, with_attempt.into());
+        assert_eq!(consumer_state.by_attempt_id.len(), 1);
+        consumer_state.remove(0, 1);
+        assert!(consumer_state.unowned.is_empty() && consumer_state.by_attempt_id.is_empty());
+        assert!(consumer_state.queues[&0].message_groups.is_empty());
+        assert_eq!(consumer_state.remove(0, 1), None);
+    }
+
+    #[test]
+    fn expired_deliveries_are_ordered_by_deadline_across_attempts() {
+        let mut consumer_state = ConsumerState::default();
+        for (offset, attempt) in [(1, 2), (2, 1), (3, 5), (4, 1)] {
+            let visible_at_ms = offset;
+            consumer_state.insert(
+                0,
+                offset,
+                wire::InflightRecord { visible_at_ms, ..record(attempt, 0) }.into(),
+            );
+        }
+        let due = consumer_state.unowned(..5, (2, 0, 0)..(9, 0, 0)).map(|(.., offset)| offset);
+        assert_eq!(Vec::from_iter(due), [2, 4]);
+        let due = consumer_state.unowned(..5, (0, 0, 0)..(4, 0, 0)).map(|(.., offset)| offset);
+        assert_eq!(Vec::from_iter(due), [1, 2]);
+    }
+
+    #[test]
+    fn owned_by_skips_deliveries_discarded_by_a_reset() {
+        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        all.get_or_insert(ids);
+        let deliver = |all: &mut ConsumerStates, queue_id, offset| {
+            let renew_client_id = "c".to_owned();
+            let owned = wire::InflightRecord { renew_client_id, ..record(1, 0) };
+            all.insert_delivery(ids, queue_id, offset, owned.into());
+        };
+        for (queue_id, offset) in [(0, 1), (0, 2), (0, 5), (1, 3), (2, 4)] {
+            deliver(&mut all, queue_id, offset);
+        }
+        all.reset(ids, 0, 0);
+        all.reset(ids, 2, 0);
+        deliver(&mut all, 0, 2);
+        let owned = |all: &ConsumerStates| Vec::from_iter(all.get(&ids).unwrap().owned_by("c"));
+        assert_eq!(owned(&all), [(0, 2), (1, 3)]);
+        all.sweep(9);
+        assert!(!all.has_garbage());
+        assert_eq!(owned(&all), [(0, 2), (1, 3)]);
+        assert_eq!((all.owned_count(ids.0, "c"), all.owned_count(ids.0, "d")), (2, 0));
+        assert_eq!((all.releasable_count("c"), all.releasable_count("d")), (2, 0));
+    }
+
+    #[test]
+    fn deleted_states_are_hidden_and_eventually_freed() {
+        let mut all = ConsumerStates::default();
+        for ids in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            all.get_or_insert(ids);
+            let renew_client_id = "c".to_owned();
+            let owned = wire::InflightRecord { renew_client_id, ..record(1, 0) };
+            all.insert_delivery(ids, 0, 1, owned.into());
+        }
+        all.delete_topic(1);
+        all.delete_group(1);
+        assert!(all.get(&(1, 2)).is_none() && all.get_mut(&(2, 1)).is_none());
+        assert_eq!(Vec::from_iter(all.ids_for_topic(1).chain(all.ids_for_topic(2))), [(2, 2)]);
+        assert_eq!(Vec::from_iter(all.ids_for_group(1).chain(all.ids_for_group(2))), [(2, 2)]);
+        assert_eq!(Vec::from_iter(all.ids_due_in(0..u64::MAX)), [(2, 2)]);
+        assert_eq!(all.releasable_count("c"), 1);
+        assert_eq!(std::iter::from_fn(|| all.take_deleted()).count(), 3);
+        all.sweep(2);
+        assert!(all.has_garbage());
+        all.sweep(2);
+        assert!(!all.has_garbage());
+        assert_eq!(Vec::from_iter(all.ids_for_client("c")), [(2, 2)]);
+        assert_eq!((all.by_topic.len(), all.by_group.len(), all.by_deadline.len()), (1, 1, 1));
+    }
+
+    #[test]
+    fn groups_without_deliveries_do_not_slow_a_trim() {
+        let mut all = ConsumerStates::default();
+        (1..=500).for_each(|group_id| _ = all.get_or_insert((group_id, 1)).cursor_or_insert(0));
+        (0..2000).for_each(|offset| all.insert_delivery((1, 1), 0, offset, delivery(1, 0)));
+        assert_eq!(all.limit_trim(1, 0, 2000, 500), (500, 500));
+    }
+
+    #[test]
+    fn expiry_and_renewal_are_indexed_by_deadline() {
+        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        all.get_or_insert(ids);
+        let due_count = |all: &ConsumerStates, now_ms| all.ids_due_in(0..now_ms + 1).count();
+        all.insert_delivery(ids, 0, 1, delivery(1, 0));
+        assert_eq!((due_count(&all, 9), due_count(&all, 10)), (0, 1));
+        all.insert_delivery(ids, 0, 1, delivery(3, 0));
+        let consumer_state = all.get(&ids).unwrap();
+        let past = || (0, 0, 0)..(11, 0, 0);
+        let due = |max_attempts: u32| consumer_state.unowned(..max_attempts, past()).count();
+        let exhausted = |max_attempts: u32| consumer_state.unowned(max_attempts.., past()).count();
+        assert_eq!((due(3), exhausted(3), due(4), exhausted(4)), (0, 1, 1, 0));
+        let renew_client_id = "c".to_owned();
+        let visible_at_ms = RENEWAL_LEAD_MS + 5;
+        let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(3, 0) };
+        all.insert_delivery(ids, 0, 1, owned.into());
+        assert_eq!((due_count(&all, 4), due_count(&all, 5)), (0, 1));
+        assert_eq!(Vec::from_iter(all.ids_for_client("c")), [ids]);
+        all.remove_delivery(ids, 0, 1);
+        assert_eq!((due_count(&all, u64::MAX - 1), all.ids_for_client("c").count()), (0, 0));
+    }
+
+    #[test]
+    fn an_expired_delivery_does_not_mask_a_pending_renewal() {
+        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        all.get_or_insert(ids);
+        all.insert_delivery(ids, 0, 1, delivery(1, 0));
+        let renew_client_id = "c".to_owned();
+        let visible_at_ms = RENEWAL_LEAD_MS + 500;
+        let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(1, 0) };
+        all.insert_delivery(ids, 0, 2, owned.into());
+        assert_eq!(Vec::from_iter(all.ids_due_in(400..501)), [ids]);
+        all.remove(ids);
+        assert_eq!(all.ids_due_in(0..u64::MAX).count(), 0);
+    }
+}

@@ -1,0 +1,329 @@
+//! State transitions of a single message that a consumer group has not consumed yet.
+//!
+//! Each transition is a pure function of the delivery, the command and the log's timestamp.
+//! `state::apply` stores the results, and `log::history` replays the log with the same functions to
+//! reconstruct the history of a message.
+//!
+//! `state::consumption` handles the order within a message group and tracks deadlines.
+
+use std::sync::Arc;
+
+use raftmq_proto::raftmq as wire;
+
+/// The invisible time that each automatic renewal grants to a live owner.
+pub const RENEWAL_MS: u64 = 30_000;
+
+/// An unconsumed message that the consumer group's cursor has passed.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Delivery {
+    /// The message has not been delivered yet. A queue may have hundreds of thousands of deferred
+    /// messages.
+    Deferred {
+        /// See [`IndexEntry::message_group_hash`](crate::IndexEntry::message_group_hash).
+        message_group_hash: u64,
+    },
+    /// The message has been delivered but not acknowledged.
+    Inflight(Box<Inflight>),
+}
+
+/// Determines what happens to an in-flight message when its invisible time ends.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum InflightState {
+    /// The message becomes visible again and its receipt expires.
+    #[default]
+    Timed,
+    /// Like `Timed`, but the consumer did not process the message, so redelivery does not increase
+    /// the attempt number.
+    Suspended,
+    /// The leader renews the invisible time while this client is alive.
+    Owned(Arc<str>),
+    /// This client is presumed dead, so the message becomes visible again. The receipt stays valid
+    /// until the message is redelivered.
+    Abandoned(Arc<str>),
+}
+
+/// A delivered but unacknowledged message. [`wire::InflightRecord`] documents the fields.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Inflight {
+    pub state: InflightState,
+    pub attempt: u32,
+    pub visible_at_ms: u64,
+    pub nonce: u64,
+    pub delivered_ms: u64,
+    pub message_group_hash: u64,
+    pub attempt_hash: u64,
+    pub(crate) previous_nonce: u64,
+    pub filter_hash: u64,
+}
+
+/// A pop command that is being applied. It creates the in-flight record for each popped message.
+#[derive(Debug)]
+pub struct PopContext<'a> {
+    command: &'a wire::Pop,
+    state: InflightState,
+    nonce: u64,
+    time_ms: u64,
+}
+
+impl<'a> PopContext<'a> {
+    /// Creates the context. `nonce` identifies the resulting deliveries, and `time_ms` is the
+    /// timestamp of the log entry.
+    pub fn new(command: &'a wire::Pop, nonce: u64, time_ms: u64) -> Self {
+        let state = match command.renew_client_id.as_str() {
+            "" => InflightState::Timed,
+            client_id => InflightState::Owned(client_id.into()),
+        };
+        Self { command, state, nonce, time_ms }
+    }
+
+    /// Returns (group ID, topic ID).
+    pub fn ids(&self) -> (u32, u32) {
+        (self.command.group_id, self.command.topic_id)
+    }
+
+    /// Returns the record for the first delivery of a message.
+    pub fn first_delivery(&self, message_group_hash: u64) -> Inflight {
+        Inflight {
+            state: self.state.clone(),
+            attempt: 1,
+            visible_at_ms: self.command.visible_at_ms,
+            nonce: self.nonce,
+            delivered_ms: self.time_ms,
+            message_group_hash,
+            attempt_hash: self.command.attempt_hash,
+            previous_nonce: 0,
+            filter_hash: self.command.filter_hash,
+        }
+    }
+
+    /// Returns the record for redelivering an expired message or for delivering a deferred one.
+    /// Returns `None` if the message is still invisible.
+    pub fn next_delivery(&self, delivery: &Delivery) -> Option<Inflight> {
+        let first = self.first_delivery(delivery.message_group_hash());
+        match delivery {
+            _ if !delivery.is_visible(self.time_ms) => None,
+            Delivery::Deferred { .. } => Some(first),
+            Delivery::Inflight(last) => Some(match last.state {
+                InflightState::Suspended => Inflight { attempt: last.attempt, ..first },
+                _ => Inflight { attempt: last.attempt + 1, ..first },
+            }),
+        }
+    }
+
+    /// Returns the record for a receive request that is retried because its response was lost. The
+    /// attempt number stays the same. Returns `None` if the attempt ID does not match.
+    pub fn retried_delivery(&self, delivery: &Delivery) -> Option<Inflight> {
+        let attempt_hash = self.command.attempt_hash;
+        let last = delivery
+            .inflight()
+            .filter(|inflight| attempt_hash != 0 && inflight.attempt_hash == attempt_hash)?;
+        let Inflight { attempt, message_group_hash, filter_hash, .. } = *last;
+        Some(Inflight { attempt, filter_hash, ..self.first_delivery(message_group_hash) })
+    }
+}
+
+impl Inflight {
+    /// Returns the client for which the delivery is or was auto-renewed.
+    pub fn client_id(&self) -> Option<&Arc<str>> {
+        match &self.state {
+            InflightState::Owned(client_id) | InflightState::Abandoned(client_id) => {
+                Some(client_id)
+            }
+            InflightState::Timed | InflightState::Suspended => None,
+        }
+    }
+
+    /// Returns whether the leader auto-renews the delivery for its client.
+    pub(crate) fn is_owned(&self) -> bool {
+        matches!(self.state, InflightState::Owned(_))
+    }
+
+    /// Returns whether an owned delivery has been renewed, which implies that a leader knew that
+    /// the client had received it.
+    pub fn is_renewed(&self) -> bool {
+        self.visible_at_ms > self.delivered_ms + RENEWAL_MS
+    }
+
+    /// Returns the attempt number to compare with the group's limit. It is 0 for a suspended
+    /// delivery, which is never the final attempt.
+    pub(super) fn counted_attempts(&self) -> u32 {
+        if self.state == InflightState::Suspended { 0 } else { self.attempt }
+    }
+
+    /// Returns whether the invisible time has ended and the message should be redelivered.
+    pub(super) fn is_redeliverable(&self, time_ms: u64, max_attempts: u32) -> bool {
+        // Only the redelivery task can determine that an owner is dead. An owned delivery may have
+        // expired merely because this node was stalled or down and could not renew it.
+        self.visible_at_ms <= time_ms && self.counted_attempts() < max_attempts && !self.is_owned()
+    }
+}
+
+impl Delivery {
+    /// Returns the attempt number, or 0 if the message is deferred.
+    pub fn attempt(&self) -> u32 {
+        self.inflight().map_or(0, |inflight| inflight.attempt)
+    }
+
+    pub fn message_group_hash(&self) -> u64 {
+        match self {
+            Self::Deferred { message_group_hash } => *message_group_hash,
+            Self::Inflight(inflight) => inflight.message_group_hash,
+        }
+    }
+
+    /// Returns whether the message has not been delivered yet.
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.inflight().is_none()
+    }
+
+    /// Returns the in-flight record, or `None` if the message is deferred.
+    pub fn inflight(&self) -> Option<&Inflight> {
+        match self {
+            Self::Deferred { .. } => None,
+            Self::Inflight(inflight) => Some(inflight),
+        }
+    }
+
+    /// Returns the client for which the delivery is or was auto-renewed.
+    pub(super) fn client_id(&self) -> Option<&Arc<str>> {
+        self.inflight()?.client_id()
+    }
+
+    /// Returns whether the message is deferred or its invisible time has ended by `time_ms`.
+    pub fn is_visible(&self, time_ms: u64) -> bool {
+        self.inflight().is_none_or(|inflight| inflight.visible_at_ms <= time_ms)
+    }
+
+    /// Returns whether the message is protected from retention: it is in flight and its invisible
+    /// time ends at or after `since_ms`. A message that became visible earlier and was not received
+    /// again counts as abandoned.
+    pub fn is_pinned(&self, since_ms: u64) -> bool {
+        self.inflight().is_some_and(|inflight| inflight.visible_at_ms >= since_ms)
+    }
+
+    /// Returns whether a receipt with this nonce is valid for acknowledging the message.
+    pub fn is_receipt_valid(&self, nonce: u64, time_ms: u64) -> bool {
+        // No receipt is valid for a message that was deferred again after an offset reset.
+        self.inflight().filter(|inflight| inflight.nonce == nonce).is_some_and(|inflight| {
+            match inflight.state {
+                // The client knows the deadline, so the receipt expires with it.
+                InflightState::Timed | InflightState::Suspended => inflight.visible_at_ms > time_ms,
+                InflightState::Owned(_) | InflightState::Abandoned(_) => true,
+            }
+        })
+    }
+
+    /// Returns whether `command` moves this message to the dead-letter topic.
+    pub fn should_dead_letter(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
+        let nonce = command.receipt.unwrap_or_default().nonce;
+        match command.exhausted {
+            true => self.inflight().is_some_and(|inflight| inflight.nonce == nonce),
+            false => self.is_receipt_valid(nonce, time_ms),
+        }
+    }
+
+    /// Changes the invisible time at the client's request and assigns the new `nonce`. Returns
+    /// `None` if the receipt is no longer valid.
+    pub fn change_invisible(
+        &self,
+        command: &wire::ChangeInvisible,
+        nonce: u64,
+        time_ms: u64,
+    ) -> Option<Inflight> {
+        let inflight = self.inflight()?;
+        let previous_nonce = command.receipt.unwrap_or_default().nonce;
+        // A client that missed the response retries with the receipt that the change replaced.
+        let is_retry = inflight.previous_nonce != 0 && inflight.previous_nonce == previous_nonce;
+        let is_valid = match is_retry {
+            true => inflight.visible_at_ms > time_ms,
+            false => self.is_receipt_valid(previous_nonce, time_ms),
+        };
+        is_valid.then_some(Inflight {
+            // An explicit invisible time turns off automatic renewal.
+            state: if command.suspended { InflightState::Suspended } else { InflightState::Timed },
+            visible_at_ms: command.visible_at_ms,
+            nonce: if is_retry { inflight.nonce } else { nonce },
+            // The client evidently received the message, so it will not retry the receive request.
+            attempt_hash: 0,
+            previous_nonce,
+            ..*inflight
+        })
+    }
+
+    /// Extends the invisible time to `visible_at_ms` on behalf of the owner. Passing `None`
+    /// abandons the delivery, because the client is dead or has held the message for too long.
+    pub fn renew(&self, nonce: u64, visible_at_ms: Option<u64>) -> Option<Inflight> {
+        let inflight = self.inflight().filter(|inflight| inflight.nonce == nonce)?;
+        let client_id = inflight.client_id()?.clone();
+        Some(match visible_at_ms {
+            Some(visible_at_ms) => {
+                Inflight { state: InflightState::Owned(client_id), visible_at_ms, ..*inflight }
+            }
+            None => Inflight { state: InflightState::Abandoned(client_id), ..*inflight },
+        })
+    }
+
+    /// Releases the delivery because its client has disconnected. Returns `None` if the delivery
+    /// does not belong to that client.
+    pub fn release(&self, command: &wire::ReleaseClient) -> Option<Inflight> {
+        let (inflight, client_id) = (self.inflight()?, self.client_id()?);
+        let released = Inflight {
+            state: InflightState::Timed,
+            visible_at_ms: command.visible_at_ms,
+            ..*inflight
+        };
+        (**client_id == command.client_id).then_some(released)
+    }
+
+    /// Converts the delivery to its state store record.
+    pub fn to_record(&self) -> wire::InflightRecord {
+        let message_group_hash = self.message_group_hash();
+        let Self::Inflight(inflight) = self else {
+            return wire::InflightRecord { message_group_hash, ..Default::default() };
+        };
+        wire::InflightRecord {
+            attempt: inflight.attempt,
+            visible_at_ms: inflight.visible_at_ms,
+            nonce: inflight.nonce,
+            delivered_ms: inflight.delivered_ms,
+            renew_client_id: inflight.client_id().map_or("", |client_id| client_id).to_owned(),
+            message_group_hash,
+            attempt_hash: inflight.attempt_hash,
+            changed_from: inflight.previous_nonce,
+            suspended: inflight.state == InflightState::Suspended,
+            abandoned: matches!(inflight.state, InflightState::Abandoned(_)),
+            filter_hash: inflight.filter_hash,
+        }
+    }
+}
+
+impl From<Inflight> for Delivery {
+    fn from(inflight: Inflight) -> Self {
+        Self::Inflight(Box::new(inflight))
+    }
+}
+
+impl From<wire::InflightRecord> for Delivery {
+    fn from(record: wire::InflightRecord) -> Self {
+        if record.attempt == 0 {
+            return Self::Deferred { message_group_hash: record.message_group_hash };
+        }
+        let state = match record.renew_client_id.as_str() {
+            "" if record.suspended => InflightState::Suspended,
+            "" => InflightState::Timed,
+            client_id if record.abandoned => InflightState::Abandoned(client_id.into()),
+            client_id => InflightState::Owned(client_id.into()),
+        };
+        Self::from(Inflight {
+            state,
+            attempt: record.attempt,
+            visible_at_ms: record.visible_at_ms,
+            nonce: record.nonce,
+            delivered_ms: record.delivered_ms,
+            message_group_hash: record.message_group_hash,
+            attempt_hash: record.attempt_hash,
+            previous_nonce: record.changed_from,
+            filter_hash: record.filter_hash,
+        })
+    }
+}

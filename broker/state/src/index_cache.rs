@@ -1,0 +1,88 @@
+//! An in-memory cache of the newest index entries, so that consumers at the tail of a queue do not
+//! wait for the disk.
+//!
+//! The cache does not serve queues from which individual messages were removed, because only the
+//! state store records which messages remain.
+
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::fmt;
+
+use crate::Topic;
+use crate::keys::IndexEntry;
+
+/// The capacity of the cache, across all queues. Each entry takes about 150 bytes on every node.
+const ENTRIES_MAX: usize = 16_384;
+
+/// A FIFO cache of index entries. It starts empty, so its contents may differ between replicas.
+#[derive(Default)]
+pub struct TailIndexCache {
+    /// The cached entries, by (topic ID, queue ID, offset).
+    entries: HashMap<(u32, u32, u64), IndexEntry>,
+    /// The keys of `entries`, oldest first.
+    order: VecDeque<(u32, u32, u64)>,
+}
+
+impl TailIndexCache {
+    /// Caches the index entry of a newly enqueued message, and evicts the oldest entry if the cache
+    /// is full.
+    pub(super) fn add(&mut self, key: (u32, u32, u64), entry: IndexEntry) {
+        self.entries.insert(key, entry);
+        self.order.push_back(key);
+        if self.order.len() > ENTRIES_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.entries.remove(&oldest);
+        }
+    }
+
+    /// Returns a cached index entry. On `None`, the caller must consult the state store.
+    pub fn get(&self, topic: &Topic, queue_id: u32, offset: u64) -> Option<IndexEntry> {
+        let queue = topic.queue(queue_id)?;
+        let is_valid = queue.is_contiguous() && queue.min <= offset;
+        self.entries.get(&(topic.record.id, queue_id, offset)).filter(|_| is_valid).copied()
+    }
+}
+
+/// Omits the contents, so that replicas with equal state produce equal output.
+impl fmt::Debug for TailIndexCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RecentIndex")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+
+    use super::*;
+    use crate::Queue;
+    use crate::State;
+
+    #[test]
+    fn cache_serves_the_newest_entries_of_contiguous_queues() {
+        let entry = |offset| IndexEntry {
+            log_index: offset,
+            offset: 0,
+            length: 1,
+            tag_hash: 0,
+            message_group_hash: 0,
+            stored_ms: 0,
+            dead_letter: false,
+            requeued_index: None,
+        };
+        let (mut state, mut cache) = (State::default(), TailIndexCache::default());
+        let count = ENTRIES_MAX as u64 + 2;
+        state.insert_topic(wire::TopicRecord { id: 1, queue_count: 1, ..Default::default() });
+        (0..count).for_each(|offset| cache.add((1, 0, offset), entry(offset)));
+        let get = |queue, offset| {
+            let mut topic = state.topics[&1].clone();
+            topic.queues[0] = queue;
+            cache.get(&topic, 0, offset)
+        };
+        let queue = Queue { max: count, ..Queue::default() };
+        assert_eq!((get(queue, 1), get(queue, 2)), (None, Some(entry(2))));
+        assert_eq!(get(Queue { min: 3, ..queue }, 2), None);
+        assert_eq!(get(Queue { has_holes: true, ..queue }, 2), None);
+    }
+}

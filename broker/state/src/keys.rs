@@ -1,0 +1,383 @@
+//! The key and value layouts of the state store. The first byte of a key selects the table.
+//! Integers are big-endian, so range scans return keys in numeric order. Sizes are in bytes.
+//!
+//! | table byte | key | value |
+//! |---|---|---|
+//! | 1 topic | topic ID (4) | `TopicRecord` |
+//! | 2 queue | topic ID (4), queue ID (4) | min offset (8), max offset (8), holes flag (1); if compacted, message count (8) and total size (8) |
+//! | 3 index | topic ID (4), queue ID (4), queue offset (8) | [`IndexEntry`], 36 to 52 bytes |
+//! | 4 group | group ID (4) | `GroupRecord` |
+//! | 5 cursor | group ID (4), topic ID (4), queue ID (4) | next offset (8); number of keys in table 20 (8), if nonzero |
+//! | 6 in flight | group ID (4), topic ID (4), queue ID (4), queue offset (8) | `InflightRecord` |
+//! | 7 message ID | hour stored (4), topic ID (4), message ID | queue ID (4), queue offset (8), time (8); timer (20) if delayed |
+//! | 8 counters | optional selector byte | next topic and group IDs, revision, trim index, leader's timestamp, totals, last lite topic ID, backup, draining flag, lost messages, cluster ID |
+//! | 9 timer | due time (8), log index (8), offset (4) | `TimerRecord` |
+//! | 10 timer by log | log index (8), offset (4), timer (20) | empty |
+//! | 11 half message | topic ID (4), transaction ID | `HalfMessageRecord` |
+//! | 12 transaction outcome | hour ended (4), topic ID (4), transaction ID | `TransactionOutcomeRecord` |
+//! | 13 recalled | hour due (4), timer (20) | message ID |
+//! | 14 subscriptions | group ID (4), topic ID (4) | `SubscriptionRecord` |
+//! | 15 requeued | log index of the record (8), topic ID (4), queue ID (4), queue offset (8) | log index that enqueued it (8) |
+//! | 16 key index | hour stored (4), topic ID (4), key hash (8), queue ID (4), queue offset (8) | empty |
+//! | 17 lite topic | topic ID (4), queue ID (4) | `LiteTopicRecord` |
+//! | 18 lite subscription | group ID (4), topic ID (4), queue ID (4), client ID | empty |
+//! | 19 lock | group ID (4), topic ID (4), queue ID (4) | `LockRecord` |
+//! | 20 blocked | group ID (4), topic ID (4), queue ID (4), message group hash (8), queue offset (8) | empty |
+//! | 21 user | name | `UserRecord` |
+//! | 22 compacted key | topic ID (4), two key hashes (8 each) | timer (20) of the key's latest message |
+//! | 23 metadata version | kind (1), name | `MetadataVersion` |
+//! | 24 moved topic | topic ID (4) | ID of the broker group that now stores the topic (8); `u64::MAX` during the handover |
+//! | 25 loss | log index that accepted the loss (8), sequence number (4) | `LossRecord` |
+//!
+//! A queue has a row in table 2 only if it is compacted, was trimmed or had a message removed.
+//!
+//! Tables 5, 6, 14 and 18 to 20 may temporarily contain keys of deleted topics and consumer groups;
+//! `apply::deleted` removes them incrementally.
+//!
+//! The log index and offset in a timer give the location of its record when the timer was set, and
+//! do not change when the record is relocated. In table 7, a queue offset of `u64::MAX` means that
+//! the message is not enqueued yet.
+
+use raftmq_proto::raftmq::Timer;
+use raftmq_proto::raftmq::metadata_entry::Kind;
+use raftmq_raft_store::RecordLocation;
+
+/// The first key byte of each table.
+pub(super) mod table {
+    pub const TOPIC: u8 = 1;
+    pub(crate) const QUEUE: u8 = 2;
+    pub(crate) const INDEX: u8 = 3;
+    pub const GROUP: u8 = 4;
+    pub(crate) const CURSOR: u8 = 5;
+    pub(crate) const INFLIGHT: u8 = 6;
+    pub(crate) const MESSAGE_ID: u8 = 7;
+    pub(crate) const COUNTERS: u8 = 8;
+    pub(crate) const TIMER: u8 = 9;
+    pub(crate) const TIMER_BY_LOG: u8 = 10;
+    pub(crate) const HALF_MESSAGE: u8 = 11;
+    pub(crate) const TRANSACTION_OUTCOME: u8 = 12;
+    pub(crate) const RECALLED: u8 = 13;
+    pub(crate) const SUBSCRIPTIONS: u8 = 14;
+    pub(crate) const REQUEUED: u8 = 15;
+    pub(crate) const KEY_INDEX: u8 = 16;
+    pub(crate) const LITE: u8 = 17;
+    pub(crate) const LITE_SUBSCRIPTION: u8 = 18;
+    pub(crate) const LOCK: u8 = 19;
+    pub(crate) const BLOCKED: u8 = 20;
+    pub(crate) const USER: u8 = 21;
+    pub(crate) const COMPACTED_KEY: u8 = 22;
+    pub(crate) const METADATA_VERSION: u8 = 23;
+    pub(crate) const MOVED_TOPIC: u8 = 24;
+    pub(crate) const LOSS: u8 = 25;
+}
+
+/// The width of a time bucket in the tables that are keyed by hour, such as the message ID and key
+/// indexes. Retention drops whole buckets.
+pub(super) const BUCKET_MS: u64 = 3_600_000;
+
+/// An element of a queue: the location of a message record in the log, and the hashes needed for
+/// filtering and ordering. It corresponds to a `ConsumeQueue` entry in RocketMQ.
+///
+/// The encoding is big-endian: log index (8 bytes), offset in the entry body (4), length (4), tag
+/// hash (8), store time (8) and flags (4). Flag 1 marks a dead letter. Flag 2 appends the message
+/// group hash (8), and flag 4 appends `requeued_index` (8), in that order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IndexEntry {
+    /// The index of the log entry that contains the record.
+    pub log_index: u64,
+    /// The byte offset of the record in the entry body.
+    pub offset: u32,
+    /// The length of the record in bytes.
+    pub length: u32,
+    /// The hash of the tag, or 0; see `raftmq_filter::tag_hash`.
+    pub tag_hash: u64,
+    /// The hash of the FIFO message group, or 0; see [`crate::command::message_group_hash`].
+    pub message_group_hash: u64,
+    /// The leader's timestamp when the message was enqueued, as Unix time in milliseconds.
+    pub stored_ms: u64,
+    /// Whether the message is a dead letter, in which case its record names the original topic.
+    pub dead_letter: bool,
+    /// The index of the log entry that enqueued the message, if it was enqueued separately from its
+    /// record because it was delayed, transactional or dead-lettered. Retention uses this index.
+    pub requeued_index: Option<u64>,
+}
+
+const DEAD_LETTER: u32 = 1;
+const HAS_MESSAGE_GROUP: u32 = 2;
+const HAS_ENQUEUED_INDEX: u32 = 4;
+
+impl IndexEntry {
+    /// Returns the index of the log entry that enqueued the message.
+    pub fn enqueued_index(&self) -> u64 {
+        self.requeued_index.unwrap_or(self.log_index)
+    }
+
+    /// Returns the location of the message record in the log.
+    pub fn record(&self) -> RecordLocation {
+        RecordLocation { index: self.log_index, offset: self.offset, length: self.length }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut flags = 0;
+        if self.dead_letter {
+            flags |= DEAD_LETTER;
+        }
+        if self.message_group_hash != 0 {
+            flags |= HAS_MESSAGE_GROUP;
+        }
+        if self.requeued_index.is_some() {
+            flags |= HAS_ENQUEUED_INDEX;
+        }
+        let mut bytes = Vec::with_capacity(52);
+        bytes.extend_from_slice(&self.log_index.to_be_bytes());
+        bytes.extend_from_slice(&self.offset.to_be_bytes());
+        bytes.extend_from_slice(&self.length.to_be_bytes());
+        bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
+        bytes.extend_from_slice(&self.stored_ms.to_be_bytes());
+        bytes.extend_from_slice(&flags.to_be_bytes());
+        if self.message_group_hash != 0 {
+            bytes.extend_from_slice(&self.message_group_hash.to_be_bytes());
+        }
+        if let Some(index) = self.requeued_index {
+            bytes.extend_from_slice(&index.to_be_bytes());
+        }
+        bytes
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Self {
+        let flags = u32_at(bytes, 32);
+        let has_message_group = flags & HAS_MESSAGE_GROUP != 0;
+        let requeued_index_start = if has_message_group { 44 } else { 36 };
+        Self {
+            log_index: u64_at(bytes, 0),
+            offset: u32_at(bytes, 8),
+            length: u32_at(bytes, 12),
+            tag_hash: u64_at(bytes, 16),
+            stored_ms: u64_at(bytes, 24),
+            dead_letter: flags & DEAD_LETTER != 0,
+            message_group_hash: if has_message_group { u64_at(bytes, 36) } else { 0 },
+            requeued_index: (flags & HAS_ENQUEUED_INDEX != 0)
+                .then(|| u64_at(bytes, requeued_index_start)),
+        }
+    }
+}
+
+/// Builds a key from a table byte and a sequence of integers.
+pub(super) fn key(table: u8, numbers: &[u32]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + numbers.len() * 4 + 8);
+    key.push(table);
+    for number in numbers {
+        key.extend_from_slice(&number.to_be_bytes());
+    }
+    key
+}
+
+/// Builds a key like [`key`] and appends a queue offset.
+pub(super) fn offset_key(table: u8, numbers: &[u32], offset: u64) -> Vec<u8> {
+    let mut key = key(table, numbers);
+    key.extend_from_slice(&offset.to_be_bytes());
+    key
+}
+
+/// Returns the key of a message that is blocked behind a deferred message of its message group.
+pub(super) fn blocked_key(
+    (group_id, topic_id): (u32, u32),
+    queue_id: u32,
+    message_group_hash: u64,
+    offset: u64,
+) -> Vec<u8> {
+    let mut key = key(table::BLOCKED, &[group_id, topic_id, queue_id]);
+    key.extend_from_slice(&message_group_hash.to_be_bytes());
+    key.extend_from_slice(&offset.to_be_bytes());
+    key
+}
+
+/// Extracts the queue offset from a key built by `blocked_key`.
+pub(super) fn blocked_key_offset(key: &[u8]) -> u64 {
+    u64_at(key, 21)
+}
+
+pub(super) fn user_key(name: &str) -> Vec<u8> {
+    [&[table::USER][..], name.as_bytes()].concat()
+}
+
+/// Returns the key of the metadata version of a topic, consumer group or user.
+pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
+    [&[table::METADATA_VERSION, *kind as u8][..], name.as_bytes()].concat()
+}
+
+/// Returns the key of a message ID that was stored at `time_ms`.
+pub(super) fn message_id_key(time_ms: u64, topic_id: u32, message_id: &[u8]) -> Vec<u8> {
+    let mut key = key(table::MESSAGE_ID, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+    key.extend_from_slice(message_id);
+    key
+}
+
+/// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
+pub(super) fn key_index_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Vec<u8> {
+    let mut key = key(table::KEY_INDEX, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+    key.extend_from_slice(&key_hash.to_be_bytes());
+    key
+}
+
+/// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
+pub(super) fn key_index_key(
+    time_ms: u64,
+    topic_id: u32,
+    key_hash: u64,
+    (queue_id, offset): (u32, u64),
+) -> Vec<u8> {
+    let mut key = key_index_prefix(time_ms, topic_id, key_hash);
+    key.extend_from_slice(&queue_id.to_be_bytes());
+    key.extend_from_slice(&offset.to_be_bytes());
+    key
+}
+
+/// Returns the key of the outcome of a transaction that ended at `time_ms`.
+pub(super) fn transaction_outcome_key(
+    time_ms: u64,
+    topic_id: u32,
+    transaction_id: &[u8],
+) -> Vec<u8> {
+    let mut key = key(table::TRANSACTION_OUTCOME, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+    key.extend_from_slice(transaction_id);
+    key
+}
+
+/// Returns the key of a client's subscription to a lite topic.
+pub(super) fn lite_subscription_key(
+    (group_id, topic_id): (u32, u32),
+    queue_id: u32,
+    client_id: &str,
+) -> Vec<u8> {
+    let mut key = key(table::LITE_SUBSCRIPTION, &[group_id, topic_id, queue_id]);
+    key.extend_from_slice(client_id.as_bytes());
+    key
+}
+
+/// Returns the key of a transaction's half message.
+pub(super) fn half_message_key(topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
+    let mut key = key(table::HALF_MESSAGE, &[topic_id]);
+    key.extend_from_slice(transaction_id);
+    key
+}
+
+/// Returns the key under which a compacted topic tracks the latest message for a message key.
+pub(super) fn compacted_key(topic_id: u32, key_hashes: [u64; 2]) -> Vec<u8> {
+    let mut key = key(table::COMPACTED_KEY, &[topic_id]);
+    key_hashes.iter().for_each(|hash| key.extend_from_slice(&hash.to_be_bytes()));
+    key
+}
+
+/// The size of an encoded timer.
+pub(super) const TIMER_BYTES: usize = 20;
+
+/// Returns the key of a timer in the table that is ordered by due time.
+pub(super) fn timer_key(timer: &Timer) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + TIMER_BYTES);
+    key.push(table::TIMER);
+    put_timer(&mut key, timer);
+    key
+}
+
+/// Returns the key of a timer in the table that is ordered by the location of its record, `entry`.
+pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
+    let mut key = key(table::TIMER_BY_LOG, &[]);
+    key.extend_from_slice(&entry.log_index.to_be_bytes());
+    key.extend_from_slice(&entry.offset.to_be_bytes());
+    put_timer(&mut key, timer);
+    key
+}
+
+/// Returns the key that marks a delayed message as recalled.
+pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
+    let mut key = key(table::RECALLED, &[(timer.due_ms / BUCKET_MS) as u32]);
+    put_timer(&mut key, timer);
+    key
+}
+
+/// Returns the key of a requeued index entry, whose record was written at `log_index` and enqueued
+/// later.
+pub(super) fn requeued_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u64) -> Vec<u8> {
+    let mut key = vec![table::REQUEUED];
+    key.extend_from_slice(&log_index.to_be_bytes());
+    key.extend_from_slice(&topic_id.to_be_bytes());
+    key.extend_from_slice(&queue_id.to_be_bytes());
+    key.extend_from_slice(&offset.to_be_bytes());
+    key
+}
+
+/// Returns the smallest key for `log_index` in a table whose keys start with a log index.
+pub(super) fn log_index_key(table: u8, log_index: u64) -> Vec<u8> {
+    [&[table][..], &log_index.to_be_bytes()].concat()
+}
+
+pub(super) fn put_timer(bytes: &mut Vec<u8>, timer: &Timer) {
+    bytes.extend_from_slice(&timer.due_ms.to_be_bytes());
+    bytes.extend_from_slice(&timer.log_index.to_be_bytes());
+    bytes.extend_from_slice(&timer.offset.to_be_bytes());
+}
+
+pub(super) fn timer_at(bytes: &[u8], start: usize) -> Timer {
+    Timer {
+        due_ms: u64_at(bytes, start),
+        log_index: u64_at(bytes, start + 8),
+        offset: u32_at(bytes, start + 16),
+    }
+}
+
+/// Returns the exclusive upper bound of the keys that start with `prefix`.
+pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    while let Some(last) = end.pop() {
+        if last < u8::MAX {
+            end.push(last + 1);
+            return end;
+        }
+    }
+    vec![u8::MAX; prefix.len() + 1]
+}
+
+pub(super) fn u32_at(bytes: &[u8], start: usize) -> u32 {
+    let mut value = [0; 4];
+    value.copy_from_slice(&bytes[start..start + 4]);
+    u32::from_be_bytes(value)
+}
+
+pub(super) fn u64_at(bytes: &[u8], start: usize) -> u64 {
+    let mut value = [0; 8];
+    value.copy_from_slice(&bytes[start..start + 8]);
+    u64::from_be_bytes(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_entry_round_trip() {
+        let entry = IndexEntry {
+            log_index: 1 << 40,
+            offset: 7,
+            length: 9,
+            tag_hash: u64::MAX,
+            message_group_hash: 0,
+            stored_ms: 123,
+            dead_letter: true,
+            requeued_index: None,
+        };
+        assert_eq!(entry.encode().len(), 36);
+        for (message_group_hash, requeued_index) in
+            [(0, None), (5, None), (0, Some(6)), (5, Some(6))]
+        {
+            let entry = IndexEntry { message_group_hash, requeued_index, ..entry };
+            assert_eq!(IndexEntry::decode(&entry.encode()), entry);
+        }
+    }
+
+    #[test]
+    fn prefix_end_sorts_after_all_keys_with_the_prefix() {
+        assert_eq!(prefix_end(&[1, 2]), [1, 3]);
+        assert_eq!(prefix_end(&[1, u8::MAX]), [2]);
+    }
+}

@@ -1,0 +1,1010 @@
+//! The replicated state machine of a broker group: topics, queue indexes, consumer groups,
+//! in-flight messages, timers, transactions and users.
+//!
+//! The leader makes every decision that depends on a clock or on clients, and proposes it as a
+//! [`command::Command`]. On each replica, [`Applier`] applies the committed commands in log order
+//! and returns a [`CommandReply`] for each. Message bodies stay in the commit log; a queue is a
+//! sequence of [`IndexEntry`] values that point into the log.
+//!
+//! The state store (RocksDB) persists the state. [`State`] caches the small parts that every
+//! request needs, and is loaded from the store at startup. Queue indexes, message IDs, timers and
+//! half messages are read from the store. [`View`] exposes both parts to tests and tools.
+//!
+//! # Invariants
+//!
+//! - Only [`Applier`] modifies the state.
+//! - The same commands produce the same state on every replica. The only clock is the leader's
+//!   timestamp in each log entry. A few in-memory indexes and caches may differ between replicas,
+//!   but never affect the result of a command.
+//! - Topic IDs and consumer group IDs are never reused.
+//!
+//! # Locking
+//!
+//! [`SharedState`] wraps [`State`] in a read-write lock. The applier holds the write lock for one
+//! log entry and writes to the store before it unlocks, so memory is never ahead of the store. A
+//! slow reader stalls the applier, so readers must keep their critical sections short.
+
+pub mod acl;
+mod apply;
+pub mod command;
+mod consumer_state;
+mod counter;
+mod delivery;
+mod index_cache;
+pub mod key_index;
+mod keys;
+mod lite;
+pub mod metadata;
+mod pop_reader;
+mod shared;
+mod splits;
+mod view;
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::ops::Range;
+use std::sync::Arc;
+
+use prost::Message;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::MessageType;
+use raftmq_proto::route;
+use raftmq_raft_store::state::StateStore;
+
+use self::acl::AccessControl;
+pub use self::apply::Applier;
+pub use self::apply::ApplyError;
+pub use self::apply::CommandReply;
+pub use self::apply::FiredTimers;
+pub use self::apply::NO_OFFSET;
+pub use self::apply::PinHint;
+pub use self::apply::Popped;
+pub use self::apply::RELEASE_BATCH_MAX;
+pub use self::apply::Sent;
+pub use self::apply::TransactionCheck;
+pub use self::apply::TrimBudget;
+pub use self::apply::TrimCandidate;
+pub use self::apply::WakeFn;
+pub use self::apply::has_expired_messages;
+pub use self::apply::prefetch_candidates;
+pub use self::apply::trim_candidates;
+pub use self::apply::trim_candidates_by_index;
+pub use self::consumer_state::ConsumerState;
+pub use self::consumer_state::ConsumerStates;
+pub use self::consumer_state::QueueCursor;
+pub use self::consumer_state::RENEWAL_LEAD_MS;
+pub use self::counter::MessageCounter;
+pub use self::delivery::Delivery;
+pub use self::delivery::Inflight;
+pub use self::delivery::PopContext;
+pub use self::delivery::RENEWAL_MS;
+pub use self::index_cache::TailIndexCache;
+pub use self::keys::IndexEntry;
+use self::keys::table;
+pub use self::lite::EMPTY_LITE_TOPIC_TTL_MS;
+pub use self::lite::FIRST_LITE_QUEUE_ID;
+pub use self::lite::LITE_SUBSCRIPTIONS_DEFAULT;
+pub use self::lite::LiteTopic;
+pub use self::lite::LiteTopics;
+pub use self::lite::is_lite;
+pub use self::lite::lite_subscriptions_max;
+pub use self::lite::lite_topics_max;
+use self::metadata::MetadataCatalog;
+pub use self::pop_reader::Candidate;
+pub use self::pop_reader::CursorSnapshot;
+pub use self::pop_reader::DeliveryStatus;
+pub use self::pop_reader::PopReader;
+pub use self::shared::LONG_READS;
+pub use self::shared::SharedState;
+pub use self::shared::StateGuard;
+pub use self::splits::Splits;
+pub use self::view::ConsumerStateView;
+pub use self::view::LiteView;
+pub use self::view::QueueCursorView;
+pub use self::view::QueueView;
+pub use self::view::View;
+
+/// The time for which the broker deduplicates sends by message ID. It affects the result of a send,
+/// so it must be equal on all replicas.
+pub const DEDUP_WINDOW_MS: u64 = 600_000;
+
+/// The time for which the outcome of an ended transaction is retained. It affects the reply to a
+/// duplicate commit or rollback, so it must be equal on all replicas.
+pub const TRANSACTION_OUTCOME_TTL_MS: u64 = 24 * 3_600_000;
+
+/// The time for which a compacted topic retains a tombstone, so that lagging consumers see the
+/// deletion. It affects the contents of the topic, so it must be equal on all replicas.
+pub const TOMBSTONE_TTL_MS: u64 = 72 * 3_600_000;
+
+/// The time for which a deleted topic can be restored before the leader purges it.
+pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
+
+/// The maximum number of requeued index entries to scan while holding the state lock.
+const REQUEUED_SCAN_MAX: usize = 1000;
+/// The number of index entries to read sequentially before seeking instead. Reading this many costs
+/// about as much as one seek.
+const SEQUENTIAL_READ_MAX: usize = 16;
+
+/// The in-memory part of the replicated state.
+#[derive(Debug)]
+pub struct State {
+    pub topics: BTreeMap<u32, Topic>,
+    topic_ids: BTreeMap<String, u32>,
+    /// Deleted topics that can still be restored, by ID. Their keys stay in the state store.
+    /// Retention skips them, so their queues may start with messages that are no longer in the log;
+    /// restoring a topic trims those messages.
+    pub deleted_topics: BTreeMap<u32, Topic>,
+    /// Queues of topics with per-topic retention, ordered by a lower bound on the expiry of their
+    /// first message: (Unix time in milliseconds, topic ID, queue ID). May differ between replicas.
+    expiring: BTreeSet<(u64, u32, u32)>,
+    /// Queues that were due in `expiring` at the last trim, in the order in which trims visit them:
+    /// (topic ID, queue ID).
+    overdue: BTreeSet<(u32, u32)>,
+    /// The IDs of compacted topics, which keep only the latest message for each key.
+    pub compacted: BTreeSet<u32>,
+    pub groups: BTreeMap<u32, wire::GroupRecord>,
+    group_ids: BTreeMap<String, u32>,
+    /// Users and their policies. Copied on write, so that readers can keep a snapshot.
+    pub acl: Arc<AccessControl>,
+    pub catalog: MetadataCatalog,
+    /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
+    pub cluster_id: u64,
+    /// Whether producers should send to other broker groups instead.
+    pub is_draining: bool,
+    pub consumer_states: ConsumerStates,
+    /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
+    /// their first message: (log index, topic ID, queue ID). May differ between replicas.
+    queues_by_age: BTreeSet<(u64, u32, u32)>,
+    pub index_cache: TailIndexCache,
+    next_topic_id: u32,
+    next_group_id: u32,
+    /// The most recently assigned lite topic queue ID, across all parent topics.
+    last_lite_id: u32,
+    /// The leader's timestamp in the last applied entry, as Unix time in milliseconds. Never
+    /// decreases.
+    pub time_ms: u64,
+    /// The number of messages sent by producers, as of `time_ms`.
+    messages_in: MessageCounter,
+    /// The number of messages delivered to consumers, as of `time_ms`.
+    messages_out: MessageCounter,
+    /// The log index of the last change to a topic or consumer group.
+    pub revision: u64,
+    /// Retention has deleted all messages that were enqueued before this log index.
+    pub trimmed_before: u64,
+    /// A lower bound on the due time of the next timer, or `u64::MAX` if there are no timers.
+    pub next_due_ms: u64,
+    /// The most recently recorded complete backup.
+    pub backup: wire::RecordBackup,
+    /// The number of messages removed by `AcceptLoss` commands since the broker group was created.
+    pub lost_messages: u64,
+    /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first queue ID
+    /// that remains to be removed.
+    purged_lite_parents: Vec<(Topic, u32)>,
+    /// Deleted values that are expensive to drop. The applier drops them after it releases the
+    /// lock.
+    pending_drops: Vec<Box<dyn Any + Send + Sync>>,
+}
+
+/// The value of `Topic::moved_to` until the target broker group has taken over the topic. No broker
+/// group has this ID.
+pub const MOVING: u64 = u64::MAX;
+
+/// A topic and its queues.
+#[derive(Clone, Debug)]
+pub struct Topic {
+    /// The topic's configuration. The `Arc` lets a reader copy all records without holding the lock
+    /// for long.
+    pub record: Arc<wire::TopicRecord>,
+    /// The regular queues, indexed by queue ID.
+    pub queues: Vec<Queue>,
+    /// The lite topics of this topic. Each is backed by one queue.
+    pub lite: LiteTopics,
+    /// The ID of the broker group that now stores the topic's messages: 0 for the local group, or
+    /// [`MOVING`] during a handover.
+    pub moved_to: u64,
+}
+
+impl Topic {
+    /// Returns whether the topic belongs to this broker group. A topic that is moving still does,
+    /// because the target group may not have it yet.
+    pub fn is_local(&self) -> bool {
+        matches!(self.moved_to, 0 | MOVING)
+    }
+
+    /// Returns the regular queue or lite topic queue with this ID.
+    pub fn queue(&self, queue_id: u32) -> Option<&Queue> {
+        match is_lite(queue_id) {
+            true => self.lite.get(queue_id).map(|lite| &lite.queue),
+            false => self.queues.get(queue_id as usize),
+        }
+    }
+
+    /// Returns a mutable reference to the regular queue or lite topic queue with this ID.
+    pub(crate) fn queue_mut(&mut self, queue_id: u32) -> Option<&mut Queue> {
+        match is_lite(queue_id) {
+            true => self.lite.queue_mut(queue_id),
+            false => self.queues.get_mut(queue_id as usize),
+        }
+    }
+
+    /// Iterates over all queues, including lite topic queues, in ID order, starting at `queue_id`.
+    pub fn queues_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Queue)> {
+        let lite = self.lite.iter_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
+        (0_u32..).zip(&self.queues).skip(queue_id as usize).chain(lite)
+    }
+
+    /// Returns whether this topic is a parent of lite topics.
+    pub fn is_lite(&self) -> bool {
+        self.accepts(MessageType::Lite)
+    }
+
+    /// Returns whether the topic accepts messages of this type.
+    pub fn accepts(&self, message_type: MessageType) -> bool {
+        self.record.message_types.contains(&message_type.into())
+    }
+
+    /// Returns whether all messages of the topic are ordered. An ordered topic exists in only one
+    /// broker group.
+    pub fn is_ordered(&self) -> bool {
+        route::is_ordered(&self.record.message_types, self.record.compacted)
+    }
+
+    /// Returns whether this is the dead-letter topic of a consumer group.
+    pub fn is_dead_letter_topic(&self) -> bool {
+        !self.record.dead_letters_of.is_empty()
+    }
+
+    /// Returns whether this is a priority topic, in which queues with higher IDs are delivered
+    /// first.
+    pub fn is_priority_topic(&self) -> bool {
+        self.accepts(MessageType::Priority)
+    }
+}
+
+/// The bounds of a queue. Offsets in `min..max` are readable.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Queue {
+    pub min: u64,
+    pub max: u64,
+    /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
+    pub has_holes: bool,
+    /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
+    /// queue.
+    pub compacted: Option<CompactedStats>,
+    pub head: QueueHead,
+}
+
+/// The number and size of the live messages (one per key) in a queue of a compacted topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactedStats {
+    pub count: u64,
+    /// The total size of the message records.
+    pub bytes: u64,
+}
+
+impl Queue {
+    /// Creates an empty queue for `topic`.
+    fn new(topic: &wire::TopicRecord) -> Self {
+        Self { compacted: topic.compacted.then(CompactedStats::default), ..Self::default() }
+    }
+
+    /// Decodes a stored queue record. Messages may have been appended since it was written, so
+    /// `max` can be out of date.
+    fn decode(value: &[u8]) -> Self {
+        Self {
+            min: keys::u64_at(value, 0),
+            max: keys::u64_at(value, 8),
+            has_holes: value.get(16).is_some_and(|holes| *holes != 0),
+            compacted: (value.len() > 17).then(|| CompactedStats {
+                count: keys::u64_at(value, 17),
+                bytes: keys::u64_at(value, 25),
+            }),
+            head: QueueHead::default(),
+        }
+    }
+
+    /// Returns whether messages were only ever removed from the front of the queue. If so, the
+    /// index entry at an offset never changes.
+    pub fn is_contiguous(&self) -> bool {
+        !self.has_holes && self.compacted.is_none()
+    }
+
+    /// Returns an upper bound on the number of messages at or after `offset`. Some offsets may be
+    /// empty.
+    pub fn count_from(&self, offset: u64) -> u64 {
+        let count = self.max.saturating_sub(offset);
+        self.compacted.map_or(count, |newest| newest.count.min(count))
+    }
+}
+
+/// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct QueueHead {
+    enqueued_index: u64,
+    stored_ms: u64,
+}
+
+impl QueueHead {
+    fn from_entry(entry: &IndexEntry) -> Self {
+        Self { enqueued_index: entry.enqueued_index(), stored_ms: entry.stored_ms }
+    }
+
+    /// Returns the time at which the first message expires under the given retention period.
+    fn expires_ms(self, retention_ms: u64) -> u64 {
+        self.stored_ms.saturating_add(retention_ms)
+    }
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            topics: BTreeMap::new(),
+            topic_ids: BTreeMap::new(),
+            deleted_topics: BTreeMap::new(),
+            expiring: BTreeSet::new(),
+            overdue: BTreeSet::new(),
+            compacted: BTreeSet::new(),
+            groups: BTreeMap::new(),
+            group_ids: BTreeMap::new(),
+            acl: Arc::default(),
+            catalog: MetadataCatalog::default(),
+            cluster_id: 0,
+            is_draining: false,
+            consumer_states: ConsumerStates::default(),
+            queues_by_age: BTreeSet::new(),
+            index_cache: TailIndexCache::default(),
+            next_topic_id: 0,
+            next_group_id: 0,
+            last_lite_id: FIRST_LITE_QUEUE_ID - 1,
+            time_ms: 0,
+            messages_in: MessageCounter::default(),
+            messages_out: MessageCounter::default(),
+            revision: 0,
+            trimmed_before: 0,
+            next_due_ms: u64::MAX,
+            backup: wire::RecordBackup::default(),
+            lost_messages: 0,
+            purged_lite_parents: Vec::new(),
+            pending_drops: Vec::new(),
+        }
+    }
+}
+
+impl State {
+    /// Returns the topic with this name.
+    pub fn topic(&self, name: &str) -> Option<&Topic> {
+        self.topics.get(self.topic_ids.get(name)?)
+    }
+
+    /// Returns the consumer group with this name.
+    pub fn group(&self, name: &str) -> Option<&wire::GroupRecord> {
+        self.groups.get(self.group_ids.get(name)?)
+    }
+
+    /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
+    pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
+        [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
+    }
+
+    /// Returns the delivery that `receipt` refers to, without checking the nonce.
+    pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
+        let consumer_state = self.consumer_states.get(&(receipt.group_id, receipt.topic_id))?;
+        consumer_state.delivery(receipt.queue_id, receipt.offset)
+    }
+
+    /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
+    /// topic, returns the number of messages in it.
+    pub fn unconsumed_count(&self, topic_id: u32) -> u64 {
+        let Some(topic) = self.topics.get(&topic_id) else { return 0 };
+        let mut consumer_states = self.consumer_states.for_topic(topic_id).peekable();
+        if consumer_states.peek().is_none() {
+            return topic.queues_from(0).map(|(_, queue)| queue.max - queue.min).sum();
+        }
+        let mut count = 0;
+        for (_, consumer_state) in consumer_states {
+            for (queue_id, queue) in topic.queues_from(0) {
+                count += match consumer_state.cursor(queue_id) {
+                    Some(cursor) => {
+                        queue.max.saturating_sub(cursor.next_offset) + cursor.unconsumed_count()
+                    }
+                    None => queue.max - queue.min,
+                };
+            }
+        }
+        count
+    }
+
+    /// Iterates over the queues that may contain messages enqueued before `log_index`, oldest
+    /// first, as (log index, topic ID, queue ID). The result may include false positives.
+    ///
+    /// Iteration resumes after `last`; pass `(0, 0, 0)` to start from the beginning.
+    pub fn queues_older_than(
+        &self,
+        log_index: u64,
+        last: (u64, u32, u32),
+    ) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
+        let rest = self.queues_by_age.range((Bound::Excluded(last), Bound::Unbounded)).copied();
+        rest.take_while(move |(first_index, ..)| *first_index < log_index)
+    }
+
+    /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown.
+    pub fn oldest_message_ms(&self) -> u64 {
+        let (_, topic_id, queue_id) = self.queues_by_age.first().copied().unwrap_or_default();
+        let queue = self.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
+        queue.map_or(0, |queue| queue.head.stored_ms)
+    }
+
+    /// Returns the most recently deleted topic that satisfies `predicate`.
+    pub fn last_deleted(
+        &self,
+        predicate: impl Fn(&wire::TopicRecord) -> bool,
+    ) -> Option<Arc<wire::TopicRecord>> {
+        let matching = self.deleted_topics.values().filter(|topic| predicate(&topic.record));
+        matching.max_by_key(|topic| topic.record.deleted_ms).map(|topic| topic.record.clone())
+    }
+
+    /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
+    pub fn topic_including_deleted(&self, topic_id: u32) -> Option<&Topic> {
+        self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
+    }
+
+    /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
+    fn topic_including_deleted_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
+        match self.topics.get_mut(&topic_id) {
+            Some(topic) => Some(topic),
+            None => self.deleted_topics.get_mut(&topic_id),
+        }
+    }
+
+    /// Moves a topic to `deleted_topics`, which hides it from clients and from retention. The
+    /// caller must already have removed its name from `topic_ids`.
+    fn hide_topic(&mut self, topic_id: u32) {
+        let Some(topic) = self.topics.get(&topic_id) else { return };
+        // A topic may have millions of lite topics. Unlist a bounded number now; later trims drop
+        // the rest as they encounter them.
+        let queues = topic.queues_from(0).take(topic.queues.len() + RELEASE_BATCH_MAX);
+        for queue_id in Vec::from_iter(queues.map(|(queue_id, _)| queue_id)) {
+            self.set_queue_head(topic_id, queue_id, None);
+        }
+        self.compacted.remove(&topic_id);
+        self.consumer_states.hide_topic(topic_id);
+        if let Some(topic) = self.topics.remove(&topic_id) {
+            self.deleted_topics.insert(topic_id, topic);
+        }
+    }
+
+    fn insert_topic(&mut self, record: wire::TopicRecord) {
+        if record.deleted_ms == 0 {
+            self.topic_ids.insert(record.name.clone(), record.id);
+        }
+        if record.compacted {
+            self.compacted.insert(record.id);
+        }
+        let queues = vec![Queue::new(&record); record.queue_count as usize];
+        let lite = LiteTopics::default();
+        let topic = Topic { record: Arc::new(record), queues, lite, moved_to: 0 };
+        self.topics.insert(topic.record.id, topic);
+    }
+
+    /// Records the head of a queue and updates the retention indexes. `None` removes the queue from
+    /// those indexes.
+    fn set_queue_head(&mut self, topic_id: u32, queue_id: u32, head: Option<QueueHead>) {
+        let Some(topic) = self.topics.get_mut(&topic_id) else { return };
+        let retention_ms = topic.record.retention_ms;
+        let Some(queue) = topic.queue_mut(queue_id) else { return };
+        self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
+        self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
+        self.overdue.remove(&(topic_id, queue_id));
+        if let Some(head) = head.filter(|_| queue.compacted.is_none()) {
+            queue.head = head;
+            self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
+            // Lite topics expire when they are idle, not by per-topic retention.
+            if retention_ms > 0 && !is_lite(queue_id) {
+                self.expiring.insert((head.expires_ms(retention_ms), topic_id, queue_id));
+            }
+        }
+    }
+
+    /// Changes the retention period of a topic.
+    fn set_retention(&mut self, topic_id: u32, retention_ms: u64) {
+        let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |topic| topic.queues.clone());
+        // The keys in `expiring` depend on the retention period, so remove them before changing it.
+        (0..).zip(&queues).for_each(|(queue_id, _)| self.set_queue_head(topic_id, queue_id, None));
+        if let Some(topic) = self.topics.get_mut(&topic_id) {
+            Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
+        }
+        for (queue_id, queue) in (0..).zip(&queues) {
+            let head = (queue.min < queue.max).then_some(queue.head);
+            self.set_queue_head(topic_id, queue_id, head);
+        }
+    }
+
+    /// Moves the queues that have expired by `time_ms` to `overdue`, so that [`Self::expired_queues`]
+    /// yields them in ID order. Very many queues may stay expired, so each is sorted only once.
+    fn mark_overdue(&mut self, time_ms: u64) {
+        while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
+            && expires_ms < time_ms
+        {
+            self.expiring.pop_first();
+            self.overdue.insert((topic_id, queue_id));
+        }
+    }
+
+    /// Iterates over the queues that may contain a message older than their topic's retention
+    /// period, as (topic ID, queue ID). The result may include false positives.
+    pub fn expired_queues(&self, time_ms: u64) -> impl Iterator<Item = (u32, u32)> + '_ {
+        let newly_expired = self.expiring.range(..(time_ms, 0, 0));
+        let newly_expired = newly_expired.map(|(_, topic_id, queue_id)| (*topic_id, *queue_id));
+        self.overdue.iter().copied().chain(newly_expired)
+    }
+
+    /// Loads the in-memory state from the state store.
+    pub fn load(store: &StateStore) -> Self {
+        let mut state = Self { next_topic_id: 1, next_group_id: 1, ..Self::default() };
+        state.load_counters(store);
+        scan(store, table::TOPIC, |_, value| {
+            state.insert_topic(decode(value));
+        });
+        scan(store, table::LITE, |key, value| {
+            let (topic_id, queue_id) = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let record: wire::LiteTopicRecord = decode(value);
+            let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+            topic.lite.insert(queue_id, &record.name, record.touched_ms);
+        });
+        state.load_queues(store);
+        scan(store, table::GROUP, |_, value| {
+            let record: wire::GroupRecord = decode(value);
+            state.group_ids.insert(record.name.clone(), record.id);
+            state.groups.insert(record.id, record);
+        });
+        let mut acl = AccessControl::default();
+        scan(store, table::USER, |_, value| {
+            acl.put(decode(value));
+        });
+        state.acl = Arc::new(acl);
+        state.load_catalog(store);
+        scan(store, table::MOVED_TOPIC, |key, value| {
+            if let Some(topic) = state.topics.get_mut(&keys::u32_at(key, 1)) {
+                topic.moved_to = keys::u64_at(value, 0);
+            }
+        });
+        let loaded_at = store.applied().position.map_or(0, |position| position.index);
+        scan(store, table::CURSOR, |key, value| {
+            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let queue_id = keys::u32_at(key, 9);
+            let consumer_state = state.consumer_state(ids);
+            consumer_state.last_reset_index = loaded_at;
+            let cursor = consumer_state.cursor_or_insert(queue_id);
+            cursor.next_offset = keys::u64_at(value, 0);
+            if value.len() > 8 {
+                cursor.blocked_count = keys::u64_at(value, 8);
+            }
+        });
+        scan(store, table::INFLIGHT, |key, value| {
+            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let (queue_id, offset) = (keys::u32_at(key, 9), keys::u64_at(key, 13));
+            let record: wire::InflightRecord = decode(value);
+            state.put_delivery(ids, queue_id, offset, record.into());
+        });
+        scan(store, table::SUBSCRIPTIONS, |key, value| {
+            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let record: wire::SubscriptionRecord = decode(value);
+            state.consumer_state(ids).subscriptions = record.subscriptions;
+        });
+        scan(store, table::LOCK, |key, value| {
+            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            state.consumer_state(ids).locks.insert(keys::u32_at(key, 9), decode(value));
+        });
+        scan(store, table::LITE_SUBSCRIPTION, |key, _| {
+            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let client_id = String::from_utf8_lossy(&key[13..]);
+            state.consumer_state(ids);
+            state.consumer_states.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
+        });
+        state.mark_orphaned_states();
+        let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
+        for topic_id in Vec::from_iter(deleted.map(|topic| topic.record.id)) {
+            state.hide_topic(topic_id);
+        }
+        store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {
+            state.next_due_ms = keys::timer_at(key, 1).due_ms;
+            false
+        });
+        state
+    }
+
+    fn load_counters(&mut self, store: &StateStore) {
+        if let Some(value) = store.get(&[table::COUNTERS]) {
+            self.next_topic_id = keys::u32_at(&value, 0);
+            self.next_group_id = keys::u32_at(&value, 4);
+            self.revision = keys::u64_at(&value, 8);
+            self.trimmed_before = keys::u64_at(&value, 16);
+        }
+        if let Some(value) = store.get(&[table::COUNTERS, 1]) {
+            self.time_ms = keys::u64_at(&value, 0);
+            let total = |start| MessageCounter {
+                current: keys::u64_at(&value, start),
+                at_day_start: [keys::u64_at(&value, start + 8), keys::u64_at(&value, start + 16)],
+            };
+            (self.messages_in, self.messages_out) = (total(8), total(32));
+        }
+        if let Some(value) = store.get(&[table::COUNTERS, 2]) {
+            self.last_lite_id = keys::u32_at(&value, 0);
+        }
+        if let Some(value) = store.get(&[table::COUNTERS, 3]) {
+            self.backup = decode(&value);
+        }
+        self.lost_messages =
+            store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
+        self.cluster_id =
+            store.get(&[table::COUNTERS, 6]).map_or(0, |value| keys::u64_at(&value, 0));
+        self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
+    }
+
+    /// Loads the bounds of all queues. Lite topics can create very many short queues, so the index
+    /// entries between two queues that have a queue record are read in one sequential scan.
+    fn load_queues(&mut self, store: &StateStore) {
+        let mut recorded = Vec::new();
+        scan(store, table::QUEUE, |key, value| {
+            recorded.push(((keys::u32_at(key, 1), keys::u32_at(key, 5)), Queue::decode(value)));
+        });
+        let mut from = vec![table::INDEX];
+        for (ids, queue) in recorded {
+            let prefix = keys::key(table::INDEX, &[ids.0, ids.1]);
+            self.load_untrimmed_queues(store, from, &prefix);
+            self.load_queue(store, ids, queue);
+            from = keys::prefix_end(&prefix);
+        }
+        self.load_untrimmed_queues(store, from, &[table::INDEX + 1]);
+    }
+
+    /// Loads the queues in a key range of the index table. These queues have no queue record,
+    /// because no message was ever removed from them.
+    fn load_untrimmed_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
+        while from.as_slice() < to {
+            let (mut last, mut count) = ((0, 0), 0);
+            store.scan(&from, to, |key, value| {
+                let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+                count = if ids == last { count + 1 } else { 1 };
+                last = ids;
+                self.load_index_entry(ids, key, value);
+                count < SEQUENTIAL_READ_MAX
+            });
+            if count < SEQUENTIAL_READ_MAX {
+                return;
+            }
+            let prefix = keys::key(table::INDEX, &[last.0, last.1]);
+            from = keys::prefix_end(&prefix);
+            if let Some((key, value)) = store.last(&prefix, &from) {
+                self.load_index_entry(last, &key, &value);
+            }
+        }
+    }
+
+    /// Loads a queue that has a queue record, because it was trimmed or had messages removed.
+    fn load_queue(&mut self, store: &StateStore, ids: (u32, u32), recorded: Queue) {
+        let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
+        let Some(queue) = queue else { return };
+        let compacted = recorded.compacted.or(queue.compacted);
+        *queue = Queue { max: recorded.min, compacted, ..recorded };
+        // Start at `min`, because all earlier keys have been deleted.
+        let from = keys::offset_key(table::INDEX, &[ids.0, ids.1], recorded.min);
+        let end = keys::prefix_end(&keys::key(table::INDEX, &[ids.0, ids.1]));
+        // Finding the first message of a compacted queue can be slow, because very many deleted
+        // keys may precede it.
+        let mut has_first = compacted.is_some();
+        if !has_first {
+            store.scan(&from, &end, |key, value| {
+                self.load_index_entry(ids, key, value);
+                has_first = true;
+                false
+            });
+        }
+        if has_first && let Some((key, value)) = store.last(&from, &end) {
+            self.load_index_entry(ids, &key, &value);
+        }
+        let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
+        let Some(queue) = queue else { return };
+        queue.max = queue.max.max(recorded.max);
+        if !has_first && queue.min < queue.max {
+            // All messages were removed, but `min < max`, so the next append will not set the head.
+            self.set_queue_head(ids.0, ids.1, Some(QueueHead::default()));
+        }
+    }
+
+    /// Extends a queue that is being loaded with one index entry. Callers must pass the queue's
+    /// first entry first and its last entry last.
+    fn load_index_entry(&mut self, (topic_id, queue_id): (u32, u32), key: &[u8], value: &[u8]) {
+        let Some(topic) = self.topics.get_mut(&topic_id) else { return };
+        let Some(queue) = topic.queue_mut(queue_id) else { return };
+        let (entry, is_first) = (IndexEntry::decode(value), queue.min == queue.max);
+        queue.max = keys::u64_at(key, 9) + 1;
+        topic.lite.touch(queue_id, entry.stored_ms);
+        if is_first {
+            self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
+        }
+    }
+
+    fn put_delivery(&mut self, ids: (u32, u32), queue_id: u32, offset: u64, delivery: Delivery) {
+        self.consumer_state(ids);
+        self.consumer_states.insert_delivery(ids, queue_id, offset, delivery);
+    }
+
+    fn has_queue(&self, topic_id: u32, queue_id: u32) -> bool {
+        self.topic_including_deleted(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
+    }
+
+    /// Returns whether a requeued index entry no longer exists once all messages enqueued before
+    /// log index `before` are trimmed.
+    fn is_trimmed(&self, requeued: &RequeuedEntry, before: u64) -> bool {
+        requeued.enqueued_index < before || !self.has_queue(requeued.topic_id, requeued.queue_id)
+    }
+
+    /// Returns the log index of the oldest record that a queue still references. It precedes
+    /// [`Self::trimmed_before`] only if a requeued index entry points to an older record.
+    ///
+    /// This reads the state store under the state lock. Without the lock, the scan could miss an
+    /// entry that is requeued concurrently, both at its old position and at its new one.
+    pub fn first_needed_index(&self, store: &StateStore) -> u64 {
+        let (mut needed, mut scanned) = (self.trimmed_before, 0);
+        requeued_before(store, needed, |_, requeued| {
+            scanned += 1;
+            // The next trim deletes stale entries. If there are too many to scan, keep their
+            // records in the log until then.
+            let is_needed =
+                scanned >= REQUEUED_SCAN_MAX || !self.is_trimmed(&requeued, self.trimmed_before);
+            if is_needed {
+                needed = requeued.log_index;
+            }
+            !is_needed
+        });
+        needed
+    }
+
+    fn encode_counters(&self) -> Vec<u8> {
+        let mut value = Vec::with_capacity(24);
+        value.extend_from_slice(&self.next_topic_id.to_be_bytes());
+        value.extend_from_slice(&self.next_group_id.to_be_bytes());
+        value.extend_from_slice(&self.revision.to_be_bytes());
+        value.extend_from_slice(&self.trimmed_before.to_be_bytes());
+        value
+    }
+
+    /// Encodes the timestamp and the message counters, which every log entry updates.
+    fn encode_time_and_totals(&self) -> Vec<u8> {
+        let totals = [self.messages_in, self.messages_out];
+        let totals = totals
+            .into_iter()
+            .flat_map(|total| [total.current, total.at_day_start[0], total.at_day_start[1]]);
+        std::iter::once(self.time_ms).chain(totals).flat_map(u64::to_be_bytes).collect()
+    }
+
+    /// Returns the consumer state for (group ID, topic ID), creating it without cursors if absent.
+    fn consumer_state(&mut self, ids: (u32, u32)) -> &mut ConsumerState {
+        self.consumer_states.get_or_insert(ids)
+    }
+}
+
+/// Returns the index entry at `offset` in a queue.
+pub fn index_entry(
+    store: &StateStore,
+    topic_id: u32,
+    queue_id: u32,
+    offset: u64,
+) -> Option<IndexEntry> {
+    let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+    store.get(&key).map(|value| IndexEntry::decode(&value))
+}
+
+/// Calls `visit` for each index entry in `from..to` until it returns `false`.
+pub fn index_entries(
+    store: &StateStore,
+    topic_id: u32,
+    queue_id: u32,
+    from: u64,
+    to: u64,
+    mut visit: impl FnMut(u64, IndexEntry) -> bool,
+) {
+    let start = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
+    let end = keys::offset_key(table::INDEX, &[topic_id, queue_id], to);
+    store.scan(&start, &end, |key, value| visit(keys::u64_at(key, 9), IndexEntry::decode(value)));
+}
+
+/// Returns up to `count` offsets, starting at `from`, of the messages that are blocked behind a
+/// deferred message of the given message group.
+pub fn blocked_offsets(
+    store: &StateStore,
+    ids: (u32, u32),
+    queue_id: u32,
+    message_group_hash: u64,
+    from: u64,
+    count: usize,
+) -> Vec<u64> {
+    let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
+    let mut offsets = Vec::new();
+    store.scan(&key(from), &key(u64::MAX), |key, _| {
+        offsets.push(keys::blocked_key_offset(key));
+        offsets.len() < count
+    });
+    offsets
+}
+
+/// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
+pub fn first_index_entry(
+    store: &StateStore,
+    topic_id: u32,
+    queue_id: u32,
+    from: u64,
+    to: u64,
+) -> Option<(u64, IndexEntry)> {
+    // Try a point lookup first: it usually succeeds, and a scan must seek in every file of the
+    // store.
+    let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
+    if from < to
+        && let Some(value) = store.get(&key)
+    {
+        return Some((from, IndexEntry::decode(&value)));
+    }
+    let mut first = None;
+    index_entries(store, topic_id, queue_id, from, to, |offset, entry| {
+        first = Some((offset, entry));
+        false
+    });
+    first
+}
+
+/// Binary-searches a queue for the first offset whose message satisfies `wanted`, and returns the
+/// end of the queue if there is none.
+///
+/// All non-matching messages must precede all matching ones. `first` returns the first index entry
+/// in an offset range.
+pub fn search_queue(
+    queue: Queue,
+    first_in_range: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,
+    predicate: impl Fn(&IndexEntry) -> bool,
+) -> u64 {
+    let (mut low, mut high) = (queue.min, queue.max);
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match first_in_range(middle, high) {
+            Some((offset, entry)) if !predicate(&entry) => low = offset + 1,
+            // A missing entry was either removed or appended by the log entry being applied, whose
+            // writes are not in the store yet.
+            _ => high = middle,
+        }
+    }
+    low
+}
+
+/// Returns the first offset in a queue whose message was stored at or after `timestamp_ms`.
+pub fn offset_at(
+    store: &StateStore,
+    topic_id: u32,
+    queue_id: u32,
+    queue: Queue,
+    timestamp_ms: u64,
+) -> u64 {
+    let first = |from, to| first_index_entry(store, topic_id, queue_id, from, to);
+    search_queue(queue, first, |entry| entry.stored_ms >= timestamp_ms)
+}
+
+/// Calls `visit` with the topic ID, transaction ID and record of each half message until it returns
+/// `false`. A `topic_id` of `None` selects all topics.
+pub fn half_messages(
+    store: &StateStore,
+    topic_id: Option<u32>,
+    mut visit: impl FnMut(u32, &[u8], wire::HalfMessageRecord) -> bool,
+) {
+    let prefix =
+        topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, &[id]));
+    store.scan(&prefix, &keys::prefix_end(&prefix), |key, value| {
+        visit(keys::u32_at(key, 1), &key[5..], decode(value))
+    });
+}
+
+/// Calls `visit`, in log order, for each timer whose message record is in the log index range
+/// `entries`, until it returns `false`.
+pub fn timers_in_log(
+    store: &StateStore,
+    entries: Range<u64>,
+    mut visit: impl FnMut(wire::Timer) -> bool,
+) {
+    let key = |index| keys::log_index_key(table::TIMER_BY_LOG, index);
+    store.scan(&key(entries.start), &key(entries.end), |key, _| visit(keys::timer_at(key, 13)));
+}
+
+/// Returns the record of a timer and the index entry of its message.
+pub fn timer(store: &StateStore, timer: &wire::Timer) -> Option<(wire::TimerRecord, IndexEntry)> {
+    store.get(&keys::timer_key(timer)).map(|value| decode_timer_record(&value))
+}
+
+/// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
+/// returns `false`. Skips timers that never fire.
+pub fn timers_from(
+    store: &StateStore,
+    from_ms: u64,
+    visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
+) {
+    timers_starting_at(store, &wire::Timer { due_ms: from_ms, ..Default::default() }, visit);
+}
+
+/// Like `timers_from`, but starts at a specific timer, because very many timers may be due in the
+/// same millisecond.
+pub fn timers_starting_at(
+    store: &StateStore,
+    from: &wire::Timer,
+    mut visit: impl FnMut(wire::Timer, wire::TimerRecord, IndexEntry) -> bool,
+) {
+    let from = keys::timer_key(from);
+    let never = keys::timer_key(&wire::Timer { due_ms: u64::MAX, ..Default::default() });
+    store.scan(&from, &never, |key, value| {
+        let (record, entry) = decode_timer_record(value);
+        visit(keys::timer_at(key, 1), record, entry)
+    });
+}
+
+fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
+    let record: wire::TimerRecord = decode(value);
+    let entry = IndexEntry::decode(&record.entry);
+    (record, entry)
+}
+
+/// A requeued index entry: its message record was written by an earlier log entry than the entry
+/// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
+pub(crate) struct RequeuedEntry {
+    pub topic_id: u32,
+    pub queue_id: u32,
+    /// The index of the log entry that contains the message record.
+    pub log_index: u64,
+    /// The index of the log entry that enqueued the message.
+    pub enqueued_index: u64,
+}
+
+impl RequeuedEntry {
+    fn decode(key: &[u8], value: &[u8]) -> Self {
+        Self {
+            log_index: keys::u64_at(key, 1),
+            topic_id: keys::u32_at(key, 9),
+            queue_id: keys::u32_at(key, 13),
+            enqueued_index: keys::u64_at(value, 0),
+        }
+    }
+}
+
+/// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
+/// `false`. Some entries may be stale; see [`State::is_trimmed`].
+pub(crate) fn requeued_before(
+    store: &StateStore,
+    log_index: u64,
+    mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
+) {
+    let end = keys::log_index_key(table::REQUEUED, log_index);
+    store
+        .scan(&[table::REQUEUED], &end, |key, value| visit(key, RequeuedEntry::decode(key, value)));
+}
+
+/// Returns up to `count` records of the data losses that were accepted at or after `log_index`.
+pub fn losses(store: &StateStore, log_index: u64, count: usize) -> Vec<wire::LossRecord> {
+    let mut losses = Vec::new();
+    store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {
+        losses.push(decode(value));
+        losses.len() < count
+    });
+    losses
+}
+
+fn scan(store: &StateStore, table: u8, mut visit: impl FnMut(&[u8], &[u8])) {
+    store.scan(&[table], &[table + 1], |key, value| {
+        visit(key, value);
+        true
+    });
+}
+
+fn decode<M: Message + Default>(value: &[u8]) -> M {
+    match M::decode(value) {
+        Ok(message) => message,
+        Err(error) => panic!("failed to decode a state store record: {error}"),
+    }
+}

@@ -1,0 +1,257 @@
+//! Copies small parts of a consumer group's state, so that the leader's dispatcher can select
+//! messages for a receive request without holding the state lock.
+//!
+//! Each copy takes the lock separately, so two copies may reflect different states. A *position* is
+//! a (queue ID, offset) pair, and a [`Candidate`] describes the message at a position.
+
+use std::iter;
+
+use raftmq_proto::raftmq as wire;
+
+use crate::ConsumerState;
+use crate::Delivery;
+use crate::IndexEntry;
+use crate::QueueCursor;
+use crate::SharedState;
+
+/// The maximum number of candidates to copy per lock acquisition.
+const CANDIDATES_MAX: usize = 256;
+
+/// Reads the state on behalf of one receive request.
+#[derive(Clone, Copy)]
+pub struct PopReader<'a> {
+    pub state: &'a SharedState,
+    /// The group ID and the topic ID.
+    pub ids: (u32, u32),
+    pub now_ms: u64,
+    /// The consumer group's limit on delivery attempts.
+    pub max_attempts: u32,
+    /// The maximum number of messages that the request accepts.
+    pub count: usize,
+    /// Whether the request must preserve the order within message groups.
+    pub fifo: bool,
+}
+
+/// A snapshot of the consumer group's position in the topic.
+#[derive(Default)]
+pub struct CursorSnapshot {
+    /// The available messages of each queue, indexed by queue ID.
+    pub queues: Vec<AvailableRange>,
+    /// The log index of the last cursor reset; see [`ConsumerState::last_reset_index`].
+    pub last_reset_index: u64,
+    pub subscription_count: usize,
+    /// The log index of the last subscription change; see [`ConsumerState::subscriptions_revision`].
+    pub subscriptions_revision: u64,
+}
+
+/// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
+#[derive(Clone, Copy, Default)]
+pub struct AvailableRange {
+    pub next_offset: u64,
+    pub max: u64,
+    /// Whether no message in the queue was replaced by compaction or individually removed.
+    pub is_contiguous: bool,
+}
+
+/// A message in a queue and its delivery status in the consumer group.
+#[derive(Clone, Copy)]
+pub struct Candidate {
+    pub queue_id: u32,
+    pub offset: u64,
+    pub status: DeliveryStatus,
+    /// The message group hash recorded in the delivery, or 0 if there is no delivery.
+    pub message_group_hash: u64,
+    /// The offset of the nearest earlier message in the same message group that is in flight or
+    /// deferred.
+    pub previous: Option<u64>,
+    /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
+    /// state store.
+    pub entry: Option<IndexEntry>,
+}
+
+/// The delivery status of a message, which determines whether it can be delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeliveryStatus {
+    /// The message has no delivery: it is new, blocked behind a deferred message, or consumed.
+    None,
+    /// The cursor has passed the message, but it has not been delivered yet.
+    Deferred,
+    /// A consumer holds the message, or it is about to be dead-lettered.
+    Inflight,
+    /// The invisible time has ended, and the message should be redelivered.
+    Redeliverable,
+}
+
+impl DeliveryStatus {
+    pub fn from_delivery(delivery: &Delivery, now_ms: u64, max_attempts: u32) -> Self {
+        match delivery {
+            Delivery::Deferred { .. } => Self::Deferred,
+            Delivery::Inflight(inflight) if inflight.is_redeliverable(now_ms, max_attempts) => {
+                Self::Redeliverable
+            }
+            Delivery::Inflight(_) => Self::Inflight,
+        }
+    }
+}
+
+impl Candidate {
+    pub fn position(&self) -> (u32, u64) {
+        (self.queue_id, self.offset)
+    }
+}
+
+impl PopReader<'_> {
+    /// Returns the group's cursors, or `None` if the group does not consume the topic or either has
+    /// been deleted.
+    pub fn cursors(self) -> Option<CursorSnapshot> {
+        let state = self.state.read();
+        let (topic, consumer_state) =
+            (state.topics.get(&self.ids.1)?, state.consumer_states.get(&self.ids)?);
+        let queues = (0..).zip(&topic.queues).map(|(queue_id, queue)| {
+            let next_offset =
+                consumer_state.queues.get(&queue_id).map_or(queue.min, |cursor| cursor.next_offset);
+            let waits = self.fifo && topic.waits_for_parent(Some(consumer_state), queue_id);
+            let max = if waits { next_offset } else { queue.max };
+            AvailableRange { next_offset, max, is_contiguous: queue.is_contiguous() }
+        });
+        Some(CursorSnapshot {
+            queues: queues.collect(),
+            last_reset_index: consumer_state.last_reset_index,
+            subscription_count: consumer_state.subscriptions.len(),
+            subscriptions_revision: consumer_state.subscriptions_revision,
+        })
+    }
+
+    pub fn subscriptions(self) -> Vec<wire::Subscription> {
+        self.read(|state| state.subscriptions.clone())
+    }
+
+    /// Returns the result of `read` on the cursor of a queue, or `None` if the group has not
+    /// started to consume the queue.
+    pub fn with_cursor<T>(self, queue_id: u32, read: impl FnOnce(&QueueCursor) -> T) -> Option<T> {
+        self.read(|state| state.cursor(queue_id).map(read))
+    }
+
+    /// Returns the positions of the messages that were delivered to a request with this attempt ID.
+    pub fn positions_for_attempt(self, attempt_hash: u64) -> Vec<(u32, u64)> {
+        if attempt_hash == 0 {
+            return Vec::new();
+        }
+        self.read(|state| {
+            state.by_attempt_id.get(&attempt_hash).into_iter().flatten().copied().collect()
+        })
+    }
+
+    /// Returns up to `count` messages whose invisible time has ended, as (deadline, queue ID,
+    /// offset). The scan starts at `start` and wraps around.
+    pub fn due(self, start: (u64, u32, u64), count: usize) -> Vec<(u64, u32, u64)> {
+        let now = (self.now_ms + 1, 0, 0);
+        let start = start.min(now);
+        self.read(|state| {
+            let parts = [start..now, (0, 0, 0)..start].into_iter();
+            parts.flat_map(|part| state.unowned(..self.max_attempts, part)).take(count).collect()
+        })
+    }
+
+    /// Returns up to `count` positions in the given queues of messages that were received with this
+    /// filter and whose invisible time has ended.
+    pub fn due_for_filter(
+        self,
+        filter_hash: u64,
+        queue_ids: impl Iterator<Item = u32>,
+        count: usize,
+    ) -> Vec<(u32, u64)> {
+        self.read(|state| {
+            let due = queue_ids.flat_map(|queue_id| {
+                let deadlines = state
+                    .cursor(queue_id)
+                    .and_then(|cursor| cursor.deadlines_by_filter.get(&filter_hash));
+                let past = deadlines
+                    .into_iter()
+                    .flat_map(|deadlines| deadlines.range(..(self.now_ms + 1, 0)));
+                past.map(move |(_, offset)| (queue_id, *offset))
+            });
+            due.take(count).collect()
+        })
+    }
+
+    /// Returns up to `count` deferred messages that can now be delivered, as (sequence number,
+    /// position), starting at sequence number `start`.
+    pub fn ready(self, start: u64, count: usize) -> Vec<(u64, (u32, u64))> {
+        self.read(|state| state.ready.since(start).take(count).collect())
+    }
+
+    /// Returns the offsets of the in-flight or deferred messages that follow a message in its
+    /// message group, and whether the queue has blocked messages. Returns `None` if the message
+    /// group has no in-flight or deferred message.
+    pub fn successors(
+        self,
+        (queue_id, offset): (u32, u64),
+        message_group_hash: u64,
+    ) -> Option<(Vec<u64>, bool)> {
+        self.with_cursor(queue_id, |cursor| {
+            let after = cursor.message_groups.get(&message_group_hash)?.range(offset + 1..);
+            Some((after.take(self.count).copied().collect(), cursor.blocked_count > 0))
+        })?
+    }
+
+    /// Returns a candidate for each position. Candidates are copied lazily in growing batches,
+    /// starting at about the size of the request.
+    pub fn candidates(
+        self,
+        positions: impl IntoIterator<Item = (u32, u64)>,
+    ) -> impl Iterator<Item = Candidate> {
+        self.candidates_with_entries(positions.into_iter().map(|position| (position, None)))
+    }
+
+    /// Like `candidates`, but accepts index entries that the caller has already read.
+    pub fn candidates_with_entries(
+        self,
+        positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
+    ) -> impl Iterator<Item = Candidate> {
+        let mut positions = positions.peekable();
+        let counts =
+            iter::successors(Some(self.count + 1), |size| Some(CANDIDATES_MAX.min(2 * size)));
+        let batches = counts.map_while(move |count| {
+            positions.peek()?;
+            Some(self.copy_candidates(positions.by_ref().take(count)))
+        });
+        batches.flatten()
+    }
+
+    fn copy_candidates(
+        self,
+        positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
+    ) -> Vec<Candidate> {
+        let state = self.state.read();
+        let (topic, consumer_state) =
+            (state.topics.get(&self.ids.1), state.consumer_states.get(&self.ids));
+        let candidates = positions.map(|((queue_id, offset), known_entry)| {
+            let cursor = consumer_state.and_then(|state| state.cursor(queue_id));
+            let delivery = cursor.and_then(|cursor| cursor.inflight.get(&offset));
+            let entry = known_entry.or_else(|| state.index_cache.get(topic?, queue_id, offset));
+            let delivery_hash = delivery.map(Delivery::message_group_hash);
+            let hash = delivery_hash.or(entry.map(|entry| entry.message_group_hash)).unwrap_or(0);
+            let before = cursor.map(|cursor| cursor.before_in_message_group(hash, offset));
+            let status = delivery.map(|delivery| {
+                DeliveryStatus::from_delivery(delivery, self.now_ms, self.max_attempts)
+            });
+            Candidate {
+                queue_id,
+                offset,
+                status: status.unwrap_or(DeliveryStatus::None),
+                message_group_hash: delivery_hash.unwrap_or(0),
+                previous: before.and_then(|mut before| before.next_back()),
+                entry,
+            }
+        });
+        candidates.collect()
+    }
+
+    /// Runs a closure on the consumer state under the read lock. Returns the default value if the
+    /// state no longer exists.
+    #[track_caller]
+    fn read<T: Default>(self, read: impl FnOnce(&ConsumerState) -> T) -> T {
+        self.state.read().consumer_states.get(&self.ids).map(read).unwrap_or_default()
+    }
+}

@@ -1,0 +1,254 @@
+//! Read-only dumps of the state, for tests and tools that compare states.
+//!
+//! These methods read whole tables and are too slow for serving clients.
+
+use std::collections::BTreeMap;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::state::StateStore;
+
+use crate::Queue;
+use crate::State;
+use crate::keys;
+use crate::keys::IndexEntry;
+use crate::keys::table;
+
+/// A read-only view of both the in-memory state and the state store.
+#[derive(Clone, Copy)]
+pub struct View<'a> {
+    state: &'a State,
+    store: &'a StateStore,
+}
+
+/// The bounds and messages of a queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueView {
+    /// The first offset that may hold a message.
+    pub min: u64,
+    /// The offset that the next message will get.
+    pub max: u64,
+    /// The offset and index entry of each message, in offset order.
+    pub messages: Vec<(u64, IndexEntry)>,
+}
+
+/// A lite topic and its messages.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiteView {
+    /// The ID of the queue that backs the lite topic.
+    pub queue_id: u32,
+    /// The name of the lite topic.
+    pub name: String,
+    /// The time of its creation or last message, as Unix time in milliseconds.
+    pub touched_ms: u64,
+    /// The contents of the backing queue.
+    pub queue: QueueView,
+}
+
+/// The position of a consumer group in one queue.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QueueCursorView {
+    /// The first offset that has been neither delivered nor deferred.
+    pub next_offset: u64,
+    /// The offset below which all messages are consumed.
+    pub commit_offset: u64,
+    /// The in-flight and deferred messages, in offset order.
+    pub inflight: Vec<(u64, wire::InflightRecord)>,
+}
+
+/// The state of a consumer group in one topic.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ConsumerStateView {
+    /// The cursors of the regular queues that the group has started to consume, by queue ID.
+    pub queues: Vec<(u32, QueueCursorView)>,
+    /// The in-flight messages, as sorted (end of invisible time, queue ID, offset) tuples.
+    pub due: Vec<(u64, u32, u64)>,
+    /// The deferred messages that can now be delivered, as (queue ID, offset).
+    pub ready: Vec<(u32, u64)>,
+    /// The messages that a retried receive request can read again, as (attempt ID hash, queue ID,
+    /// offset).
+    pub attempts: Vec<(u64, u32, u64)>,
+    /// The filters that members of the group use.
+    pub subscriptions: Vec<wire::Subscription>,
+    /// The exclusive queue locks held by clients, by queue ID.
+    pub locks: Vec<(u32, wire::LockRecord)>,
+    /// The group's cursors in lite topics, by queue ID.
+    pub lite: Vec<(u32, QueueCursorView)>,
+    /// The ID of each subscribed client, with the queue IDs of its lite topics.
+    pub lite_members: Vec<(String, Vec<u32>)>,
+}
+
+impl State {
+    /// Returns a view of this state and of `store`, which must be its state store.
+    pub fn view<'a>(&'a self, store: &'a StateStore) -> View<'a> {
+        View { state: self, store }
+    }
+}
+
+impl View<'_> {
+    /// Returns the leader's timestamp in the last applied entry, as Unix time in milliseconds.
+    pub fn time_ms(&self) -> u64 {
+        self.state.time_ms
+    }
+
+    /// Returns the log index before which retention has deleted all enqueued messages.
+    pub fn trimmed_before(&self) -> u64 {
+        self.state.trimmed_before
+    }
+
+    /// Returns the first log index that retention must keep, because a queue may still reference a
+    /// record in it.
+    pub fn first_needed_index(&self) -> u64 {
+        self.state.first_needed_index(self.store)
+    }
+
+    /// Returns a lower bound on the due time of the next timer, or `u64::MAX` if there are no
+    /// timers.
+    pub fn next_due_ms(&self) -> u64 {
+        self.state.next_due_ms
+    }
+
+    /// Returns all topics, ordered by ID.
+    pub fn topics(&self) -> Vec<wire::TopicRecord> {
+        self.state.topics.values().map(|topic| (*topic.record).clone()).collect()
+    }
+
+    /// Returns all consumer groups, ordered by ID.
+    pub fn groups(&self) -> Vec<wire::GroupRecord> {
+        self.state.groups.values().cloned().collect()
+    }
+
+    /// Returns all users with their policies, ordered by name.
+    pub fn users(&self) -> Vec<wire::UserRecord> {
+        self.state.acl.users().map(|user| (**user).clone()).collect()
+    }
+
+    /// Returns the regular queues of a topic, ordered by ID.
+    pub fn queues(&self, topic_id: u32) -> Vec<QueueView> {
+        let queues = self.state.topics.get(&topic_id).map_or(&[][..], |topic| &topic.queues);
+        (0..).zip(queues).map(|(queue_id, queue)| self.queue(topic_id, queue_id, *queue)).collect()
+    }
+
+    /// Returns the lite topics of a topic, ordered by queue ID.
+    pub fn lite_topics(&self, topic_id: u32) -> Vec<LiteView> {
+        let Some(topic) = self.state.topics.get(&topic_id) else { return Vec::new() };
+        let view = |(queue_id, lite): (u32, &crate::lite::LiteTopic)| LiteView {
+            queue_id,
+            name: lite.name.to_string(),
+            touched_ms: lite.touched_ms,
+            queue: self.queue(topic_id, queue_id, lite.queue),
+        };
+        topic.lite.iter_from(0).map(view).collect()
+    }
+
+    fn queue(&self, topic_id: u32, queue_id: u32, Queue { min, max, .. }: Queue) -> QueueView {
+        let mut messages = Vec::new();
+        crate::index_entries(self.store, topic_id, queue_id, 0, u64::MAX, |offset, entry| {
+            messages.push((offset, entry));
+            true
+        });
+        QueueView { min, max, messages }
+    }
+
+    /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
+    /// ID, topic ID).
+    pub fn consumer_states(&self) -> Vec<((u32, u32), ConsumerStateView)> {
+        let view = |ids: (u32, u32), consumer_state: &crate::ConsumerState| ConsumerStateView {
+            queues: self.cursors(ids, &consumer_state.queues),
+            due: {
+                let mut due: Vec<_> =
+                    consumer_state.deadline_indexes().flatten().copied().collect();
+                due.sort_unstable();
+                due
+            },
+            ready: consumer_state.ready.iter().collect(),
+            attempts: consumer_state
+                .by_attempt_id
+                .iter()
+                .flat_map(|(hash, positions)| {
+                    positions.iter().map(|position| (*hash, position.0, position.1))
+                })
+                .collect(),
+            subscriptions: consumer_state.subscriptions.clone(),
+            locks: consumer_state.locks.clone().into_iter().collect(),
+            lite: self.cursors(ids, &consumer_state.lite.cursors),
+            lite_members: consumer_state
+                .lite
+                .members()
+                .map(|(client_id, queue_ids)| {
+                    (client_id.to_string(), queue_ids.iter().copied().collect())
+                })
+                .collect(),
+        };
+        let mut all: Vec<_> =
+            self.state.consumer_states.iter().map(|(ids, state)| (ids, view(ids, state))).collect();
+        all.sort_unstable_by_key(|(ids, _)| *ids);
+        all
+    }
+
+    fn cursors(
+        &self,
+        ids: (u32, u32),
+        queues: &BTreeMap<u32, crate::QueueCursor>,
+    ) -> Vec<(u32, QueueCursorView)> {
+        let view = |(queue_id, cursor): (&u32, &crate::QueueCursor)| {
+            let mut view = QueueCursorView::from_cursor(cursor);
+            let prefix = keys::key(table::BLOCKED, &[ids.0, ids.1, *queue_id]);
+            self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
+                let message_group_hash = keys::u64_at(key, 13);
+                let record = wire::InflightRecord { message_group_hash, ..Default::default() };
+                view.inflight.push((keys::blocked_key_offset(key), record));
+                true
+            });
+            view.inflight.sort_unstable_by_key(|(offset, _)| *offset);
+            (*queue_id, view)
+        };
+        queues.iter().map(view).collect()
+    }
+
+    /// Returns all timers in firing order, each with its record and the index entry of its message.
+    pub fn timers(&self) -> Vec<(wire::Timer, wire::TimerRecord, IndexEntry)> {
+        let mut timers = Vec::new();
+        crate::scan(self.store, table::TIMER, |key, value| {
+            let record: wire::TimerRecord = crate::decode(value);
+            let entry = IndexEntry::decode(&record.entry);
+            timers.push((keys::timer_at(key, 1), record, entry));
+        });
+        timers
+    }
+
+    /// Returns all half messages as (topic ID, transaction ID, record, index entry).
+    pub fn half_messages(&self) -> Vec<(u32, Vec<u8>, wire::HalfMessageRecord, IndexEntry)> {
+        let mut half_messages = Vec::new();
+        crate::half_messages(self.store, None, |topic_id, transaction_id, record| {
+            let entry = IndexEntry::decode(&record.entry);
+            half_messages.push((topic_id, transaction_id.to_vec(), record, entry));
+            true
+        });
+        half_messages
+    }
+
+    /// Returns the timers whose message records precede `log_index`, in the order in which
+    /// retention finds them: oldest record first.
+    pub fn timers_in_log_before(&self, log_index: u64) -> Vec<wire::Timer> {
+        let mut timers = Vec::new();
+        crate::timers_in_log(self.store, 0..log_index, |timer| {
+            timers.push(timer);
+            true
+        });
+        timers
+    }
+}
+
+impl QueueCursorView {
+    fn from_cursor(cursor: &crate::QueueCursor) -> Self {
+        Self {
+            next_offset: cursor.next_offset,
+            commit_offset: cursor.commit_offset(),
+            inflight: cursor
+                .inflight
+                .iter()
+                .map(|(offset, delivery)| (*offset, delivery.to_record()))
+                .collect(),
+        }
+    }
+}

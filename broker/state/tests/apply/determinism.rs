@@ -1,0 +1,327 @@
+//! Determinism and deduplication under random commands: replicas stay identical, whether or not
+//! they restart between log entries.
+
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use proptest::test_runner::FileFailurePersistence;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_state::CommandReply;
+use raftmq_state::FIRST_LITE_QUEUE_ID;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Send;
+use raftmq_state::command::Visibility;
+
+use crate::replica::Replica;
+use crate::replica::commands as simple;
+
+/// Returns a configuration with few cases, because each case opens two databases.
+fn config() -> ProptestConfig {
+    let regressions = FileFailurePersistence::WithSource("regressions");
+    ProptestConfig {
+        cases: 10,
+        failure_persistence: Some(Box::new(regressions)),
+        ..ProptestConfig::default()
+    }
+}
+
+fn receipt() -> impl Strategy<Value = wire::Receipt> {
+    // The ranges are small, so that most receipts refer to something that exists.
+    (1..3u32, 1..4u32, queue_id(), 0..12u64, 0..40u64).prop_map(
+        |(group_id, topic_id, queue_id, offset, entry)| wire::Receipt {
+            group_id,
+            topic_id,
+            queue_id,
+            offset,
+            nonce: entry * command::COMMANDS_MAX as u64,
+        },
+    )
+}
+
+/// Generates the ID of an ordinary queue or of a lite topic.
+fn queue_id() -> impl Strategy<Value = u32> {
+    prop_oneof![3 => 0..2u32, 2 => FIRST_LITE_QUEUE_ID..FIRST_LITE_QUEUE_ID + 3]
+}
+
+fn names() -> impl Strategy<Value = Vec<String>> {
+    prop::collection::vec((0..4).prop_map(|number| format!("lite-{number}")), 0..3)
+}
+
+fn name() -> impl Strategy<Value = String> {
+    (0..3).prop_map(|number| format!("name-{number}"))
+}
+
+pub fn commands() -> impl Strategy<Value = Command> {
+    let message = (queue_id(), 0..30u32).prop_map(|(queue_id, id)| NewMessage {
+        queue_id,
+        tag_hash: u64::from(id % 3),
+        message_group_hash: u64::from(id % 5),
+        key_hashes: (0..u64::from(id % 3)).collect(),
+        visibility: match id % 7 {
+            0 => Visibility::Delayed(1_000_000 + u64::from(id) * 10),
+            1 => Visibility::OnCommit(1_000_000 + u64::from(id) * 10),
+            _ => Visibility::Immediate,
+        },
+        message_id: format!("id-{id}").into(),
+        record: format!("record {id}").into(),
+        record_offset: 0,
+    });
+    let send = (1..4u32, prop::collection::vec(message, 1..4))
+        .prop_map(|(topic_id, messages)| Command::Send(Send { topic_id, messages }));
+    let pop = (1..3u32, 1..4u32, queue_id(), 0..8u64, 0..6u64, 0..50u64).prop_map(
+        |(group_id, topic_id, queue_id, from, count, time)| {
+            Command::Pop(wire::Pop {
+                group_id,
+                topic_id,
+                queues: vec![wire::QueuePop {
+                    queue_id,
+                    from_offset: from,
+                    next_offset: from + count,
+                    taken: (from..from + count).collect(),
+                    again: (0..from).collect(),
+                    taken_message_groups: (from..from + count).map(|offset| offset % 4).collect(),
+                    ..Default::default()
+                }],
+                visible_at_ms: 1_000_000 + time * 10,
+                renew_client_id: if count % 2 == 0 { String::new() } else { "c".to_owned() },
+                attempt_hash: time % 3,
+                client_id: String::new(),
+                filter_hash: time % 2,
+            })
+        },
+    );
+    prop_oneof![
+        8 => send,
+        6 => pop,
+        2 => (name(), any::<bool>()).prop_map(|(name, lite)| match lite {
+            true => simple::lite_parent(&name, 3),
+            false => simple::topic(&name, 2),
+        }),
+        3 => (1..4u32, names()).prop_map(|(topic_id, names)| {
+            Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })
+        }),
+        4 => (1..3u32, 1..4u32, 0..2u32, any::<bool>(), names(), names()).prop_map(
+            |(group_id, topic_id, client, complete, added, removed)| {
+                let client_id = if client == 0 { "c" } else { "d" }.to_owned();
+                let start = complete.then_some(wire::LiteStart {
+                    from: Some(wire::lite_start::From::LastCount(1)),
+                });
+                Command::SubscribeLite(wire::SubscribeLite {
+                    group_id, topic_id, client_id, complete, added, removed, start,
+                })
+            },
+        ),
+        1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
+            Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
+        }),
+        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
+        2 => (name(), any::<bool>()).prop_map(|(name, fifo)| match fifo {
+            true => simple::fifo_group(&name, 2),
+            false => simple::group(&name, 2),
+        }),
+        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
+        4 => receipt().prop_map(|receipt| Command::Ack(wire::Ack { receipt: Some(receipt) })),
+        2 => (receipt(), 0..50u64).prop_map(|(receipt, time)| {
+            Command::ChangeInvisible(wire::ChangeInvisible {
+                receipt: Some(receipt), visible_at_ms: 1_000_000 + time * 10, suspended: time % 2 == 0,
+            })
+        }),
+        2 => (receipt(), any::<bool>()).prop_map(|(receipt, exhausted)| {
+            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted })
+        }),
+        1 => receipt().prop_map(|receipt| Command::Renew(wire::Renew {
+            receipts: vec![receipt], visible_at_ms: 1_000_600, abandoned: vec![receipt], messages_out: 3,
+        })),
+        1 => Just(simple::release_client("c", 1_000_100)),
+        1 => (0..30u64).prop_map(|before_log_index| Command::Trim(wire::Trim {
+            before_log_index, ..Default::default()
+        })),
+        3 => (0..60u64).prop_map(|time| simple::fire_timers(1_000_000 + time * 10)),
+        2 => (0..30u32, any::<bool>()).prop_map(|(id, commit)| {
+            let resolution = if commit {
+                TransactionResolution::Commit
+            } else {
+                TransactionResolution::Rollback
+            };
+            simple::end_transaction(&format!("id-{id}"), resolution)
+        }),
+        1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::redrive(topic_id, &[offset])),
+        1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::discard(topic_id, &[offset])),
+        1 => (0..8u64).prop_map(simple::reset_offset),
+        1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
+        1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
+        // Versioned metadata changes, as received from other broker groups.
+        3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
+            let command = match kind {
+                0 => simple::topic(&name, 2),
+                1 => Command::DeleteTopic(wire::DeleteTopic { name }),
+                2 => simple::group(&name, 3),
+                3 => Command::DeleteGroup(wire::DeleteGroup { name }),
+                _ => simple::user(&name, 0),
+            };
+            // The choices are now, a time before all entries, and two times between entries.
+            let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
+            let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
+            let version = wire::MetadataVersion { created_ms, changed_ms, deleted_ms, ..Default::default() };
+            Command::Versioned(Box::new(command), version)
+        }),
+        1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
+            Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
+        }),
+        1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
+            Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
+        }),
+        1 => (0..20u64).prop_map(|expire_before| {
+            Command::UpdateManifest(wire::UpdateManifest { expire_before, ..Default::default() })
+        }),
+        1 => (0..60u64, 1..4u64, 0..3u32).prop_map(|(first_index, count, limit)| {
+            let ranges = vec![wire::IndexRange { first_index, next_index: first_index + count }];
+            Command::AcceptLoss(wire::AcceptLoss { ranges, limit })
+        }),
+    ]
+}
+
+/// Returns the in-memory state that a restart must reload from the state store.
+fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
+    let state = replica.state.read();
+    let view = state.view(&replica.store);
+    let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id)).collect();
+    let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id)).collect();
+    let totals = state.totals(view.time_ms());
+    let metadata = (view.topics(), view.groups(), view.users());
+    (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite)
+}
+
+/// Returns a replica whose memory still holds in-flight records from before an offset reset.
+fn replica_after_reset() -> Replica {
+    const MANY: u64 = 3_000;
+    let mut replica = Replica::new();
+    let message = |queue_id, number| {
+        let id = format!("old-{queue_id}-{number}");
+        NewMessage { queue_id, ..simple::message(&id) }
+    };
+    let messages = (0..MANY).map(|number| message(0, number));
+    let messages = messages.chain((0..12).map(|number| message(1, number)));
+    let part = |queue_id, count| {
+        let part = simple::new_messages(0, count, &Vec::from_iter(0..count));
+        wire::QueuePop { queue_id, ..part }
+    };
+    let pop = wire::Pop {
+        renew_client_id: "c".to_owned(),
+        attempt_hash: 1,
+        ..simple::pop(1_000_100, vec![part(0, MANY), part(1, 12)])
+    };
+    let queues = [1, 0].map(|queue_id| wire::QueueOffset { queue_id, offset: 0 }).to_vec();
+    let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues };
+    let commands = [
+        simple::topic("name-0", 2),
+        simple::group("name-0", 2),
+        simple::send(messages.collect()),
+        Command::Pop(pop),
+        Command::SetOffsets(reset),
+    ];
+    replica.apply(1, &commands);
+    replica
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    /// A replica that restarts between entries gives the same replies and the same state hash.
+    #[test]
+    fn replicas_agree_whether_they_restart_or_not(
+        entries in prop::collection::vec(
+            (prop::collection::vec(commands(), 1..8), any::<bool>(), 0..30u64), 1..25),
+    ) {
+        let [mut steady, mut restarting] = [(); 2].map(|()| replica_after_reset());
+        restarting.reload();
+        let mut time_ms = 1_000_000;
+        for (commands, restart, passed_ms) in entries {
+            time_ms += passed_ms;
+            let steady_replies = steady.apply(time_ms, &commands);
+            let restarting_replies = restarting.apply(time_ms, &commands);
+            prop_assert_eq!(steady_replies, restarting_replies);
+            prop_assert_eq!(steady.applied, restarting.applied);
+            if restart {
+                restarting.reload();
+            }
+        }
+        for _ in 0..5 {
+            steady.apply(time_ms, &[simple::trim(0)]);
+        }
+        // Once the trims have freed the stale in-flight records, the state equals the state that a
+        // restart loads from the store.
+        let before = observe(&steady);
+        steady.reload();
+        prop_assert_eq!(before, observe(&steady));
+    }
+
+    /// Each message ID is stored once, at a unique offset, in send order.
+    #[test]
+    fn each_message_id_is_stored_at_exactly_one_offset(ids in prop::collection::vec(0..40u32, 1..80)) {
+        let mut replica = Replica::new();
+        replica.apply(1, &[simple::topic("t", 1)]);
+        let mut offsets: BTreeMap<u32, u64> = BTreeMap::new();
+        for (step, chunk) in ids.chunks(3).enumerate() {
+            let messages = chunk.iter().map(|id| simple::message(&format!("id-{id}"))).collect();
+            let replies = replica.apply(2 + step as u64, &[simple::send(messages)]);
+            let CommandReply::Sent(sent) = &replies[0] else { panic!("{replies:?}") };
+            for (id, sent) in chunk.iter().zip(sent) {
+                let existing = offsets.get(id).copied();
+                prop_assert_eq!(sent.is_duplicate, existing.is_some());
+                prop_assert_eq!(sent.offset, existing.unwrap_or(offsets.len() as u64));
+                offsets.insert(*id, sent.offset);
+            }
+        }
+        let distinct: BTreeSet<_> = offsets.values().collect();
+        prop_assert_eq!(distinct.len(), offsets.len());
+    }
+}
+
+#[test]
+fn deduplication_expires_after_window() {
+    let mut replica = Replica::new();
+    replica.apply(0, &[simple::topic("t", 1)]);
+    let mut send = |time_ms: u64| match &replica
+        .apply(time_ms, &[simple::send(vec![simple::message("same")])])[0]
+    {
+        CommandReply::Sent(sent) => sent[0].offset,
+        other => panic!("{other:?}"),
+    };
+    let window = raftmq_state::DEDUP_WINDOW_MS;
+    // The window spans an hour boundary, so the lookup covers two hour buckets.
+    let start = 3_600_000 - window / 2;
+    assert_eq!(send(start), 0);
+    assert_eq!(send(start + window), 0, "still within the window");
+    assert_eq!(send(start + window + 1), 1, "stored again after the window");
+}
+
+/// Regression test: the start offsets of a new consumer group were kept only in memory, so a
+/// replica that restarted before a trim diverged from one that did not.
+#[test]
+fn group_start_offset_survives_restart_before_trim() {
+    let (mut steady, mut restarting) = (Replica::new(), Replica::new());
+    let part = wire::QueuePop { queue_id: 1, ..Default::default() };
+    let entries = [
+        vec![simple::topic("t", 2)],
+        vec![simple::group("g", 1)],
+        vec![simple::send(vec![simple::message("id")])],
+        vec![Command::Pop(wire::Pop {
+            group_id: 1,
+            topic_id: 1,
+            queues: vec![part],
+            ..Default::default()
+        })],
+        vec![simple::trim(9)],
+    ];
+    for commands in entries {
+        steady.apply(1, &commands);
+        restarting.reload();
+        restarting.apply(1, &commands);
+        assert_eq!(steady.applied, restarting.applied);
+    }
+}

@@ -1,0 +1,291 @@
+//! Writes the log for a release's test data, including the command kinds that the random generator
+//! omits or that rarely take effect by chance.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_raft_store::RaftHandle;
+use raftmq_state::CommandReply;
+use raftmq_state::IndexEntry;
+use raftmq_state::SharedState;
+use raftmq_state::command;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Relocate;
+use raftmq_state::command::RelocatedRecord;
+use raftmq_state::command::Visibility;
+
+use crate::replica::commands as simple;
+use crate::setup;
+
+/// The byte offset of the first command's kind in a log entry (see `docs/formats.md`).
+const KIND_OFFSET: usize = 16;
+/// A time later than the timestamp of every log entry.
+const FAR_FUTURE_MS: u64 = 9_000_000;
+
+fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
+    command::encode_entry(time_ms, &Vec::from_iter(commands.iter().map(command::encode)))
+}
+
+/// Returns the command kinds that this version can decode.
+fn known_kinds() -> BTreeSet<u8> {
+    let is_known = |kind: &u8| {
+        let mut body = entry(0, &[Command::DeleteUser(wire::DeleteUser::default())]).to_vec();
+        body[KIND_OFFSET] = *kind;
+        let error = command::decode_entry(&Bytes::from(body)).err();
+        error.is_none_or(|error| !error.to_string().contains("is not known to"))
+    };
+    (0..=u8::MAX).filter(is_known).collect()
+}
+
+/// Proposes commands to a node and tracks which command kinds it has not written yet.
+pub struct Writer {
+    node: RaftHandle,
+    time_ms: u64,
+    /// The command kinds that have not been written yet.
+    pub missing: BTreeSet<u8>,
+}
+
+impl Writer {
+    pub fn new(node: RaftHandle) -> Self {
+        Self { node, time_ms: 1_000_000, missing: known_kinds() }
+    }
+
+    /// Proposes `commands` as one log entry, then advances the clock by 10 ms.
+    pub async fn write(&mut self, commands: &[Command]) -> Vec<CommandReply> {
+        for single in commands.chunks(1) {
+            self.missing.remove(&entry(0, single)[KIND_OFFSET]);
+        }
+        let reply = self.node.propose(entry(self.time_ms, commands)).await.unwrap();
+        self.time_ms += 10;
+        *reply.0.unwrap().downcast().unwrap()
+    }
+
+    /// Proposes one command and asserts that it takes effect.
+    async fn write_one(&mut self, command: Command) -> CommandReply {
+        let commands = [command];
+        let reply = self.write(&commands).await.remove(0);
+        let is_noop =
+            matches!(reply, CommandReply::Rejected(_) | CommandReply::Processed { count: 0 });
+        assert!(!is_noop, "{commands:?}: {reply:?}");
+        reply
+    }
+
+    /// Proposes a create command and returns the ID of the new topic or consumer group.
+    async fn create(&mut self, command: Command) -> u32 {
+        match self.write_one(command).await {
+            CommandReply::Topic(topic) => topic.id,
+            CommandReply::Group(group) => group.id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Writes the remaining command kinds, using dedicated topics and a dedicated consumer group.
+    /// `state` must belong to the writer's node.
+    pub async fn write_remaining_kinds(&mut self, state: &SharedState) {
+        let group_id = self.create(simple::group("rest", 3)).await;
+        let topic_id = self.create(simple::topic("rest", 2)).await;
+        self.write_deliveries(group_id, topic_id).await;
+        self.write_queue_commands(group_id, topic_id).await;
+        self.write_timers(topic_id).await;
+        self.write_compacted().await;
+        self.write_lite_topics(group_id, state).await;
+        self.write_relocation(state).await;
+        self.write_metadata().await;
+    }
+
+    async fn write_deliveries(&mut self, group_id: u32, topic_id: u32) {
+        let messages = ["a", "b", "c", "d", "e"].map(simple::message).to_vec();
+        self.write_one(Command::Send(command::Send { topic_id, messages })).await;
+        let renew_client_id = "member".to_owned();
+        let pop = simple::pop(FAR_FUTURE_MS, vec![simple::new_messages(0, 5, &[0, 1, 2, 3, 4])]);
+        let pop = wire::Pop { group_id, topic_id, renew_client_id, ..pop };
+        let popped = setup::expect_popped(self.write_one(Command::Pop(pop)).await);
+        let receipt_at =
+            |index: usize| wire::Receipt { group_id, topic_id, ..simple::receipt(&popped[index]) };
+        let visible_at_ms = FAR_FUTURE_MS + 1;
+        let change =
+            wire::ChangeInvisible { receipt: Some(receipt_at(1)), visible_at_ms, suspended: true };
+        let renew =
+            wire::Renew { receipts: vec![receipt_at(2)], visible_at_ms, ..Default::default() };
+        let dead_letter = |index: usize, exhausted: bool| {
+            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt_at(index)), exhausted })
+        };
+        // The first dead letter creates the dead-letter topic, which gets the next topic ID.
+        let dead_letter_topic_id = topic_id + 1;
+        let messages = vec![wire::RedrivenMessage { to_topic_id: topic_id, ..Default::default() }];
+        for command in [
+            Command::Ack(wire::Ack { receipt: Some(receipt_at(0)) }),
+            Command::ChangeInvisible(change),
+            Command::Renew(renew),
+            dead_letter(3, false),
+            dead_letter(4, true),
+            simple::release_client("member", FAR_FUTURE_MS),
+            Command::Redrive(wire::Redrive { topic_id: dead_letter_topic_id, messages }),
+            simple::discard(dead_letter_topic_id, &[1]),
+        ] {
+            self.write_one(command).await;
+        }
+    }
+
+    /// Writes the subscription commands, and the lock, offset and trim commands for queue 1.
+    async fn write_queue_commands(&mut self, group_id: u32, topic_id: u32) {
+        let message = |id: &str| NewMessage { queue_id: 1, ..simple::message(id) };
+        let messages = ["f", "g", "h"].map(message).to_vec();
+        let filter = |tag: &str| wire::Subscription {
+            filter_type: wire::FilterType::Tag.into(),
+            expression: tag.to_owned(),
+        };
+        let subscribe = |tag: &str| {
+            let (subscription, from_first) = (Some(filter(tag)), true);
+            Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+        };
+        let subscription = Some(filter("gone"));
+        let queue_offsets = |offset: u64| vec![wire::QueueOffset { queue_id: 1, offset }];
+        let queues = vec![wire::QueueId { topic_id, queue_id: 1 }];
+        let client_id = "member".to_owned();
+        let lock =
+            wire::LockQueues { group_id, client_id, queues: queues.clone(), duration_ms: 60_000 };
+        for command in [
+            Command::Send(command::Send { topic_id, messages }),
+            subscribe("kept"),
+            subscribe("gone"),
+            Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }),
+            Command::LockQueues(lock),
+            Command::CommitOffsets(wire::CommitOffsets {
+                group_id,
+                topic_id,
+                queues: queue_offsets(2),
+            }),
+            Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues: queue_offsets(1) }),
+        ] {
+            self.write_one(command).await;
+        }
+        let before_log_index = self.node.applied().position.unwrap().index;
+        let trim = wire::TrimQueues { before_log_index, held_since_ms: 0, queues };
+        self.write_one(Command::TrimQueues(trim)).await;
+    }
+
+    async fn write_timers(&mut self, topic_id: u32) {
+        let messages = [
+            ("recalled", Visibility::Delayed(FAR_FUTURE_MS)),
+            ("waiting", Visibility::Delayed(FAR_FUTURE_MS)),
+            ("due", Visibility::Delayed(self.time_ms + 1)),
+            ("committed", Visibility::OnCommit(FAR_FUTURE_MS)),
+            ("rolled-back", Visibility::OnCommit(FAR_FUTURE_MS)),
+            ("undecided", Visibility::OnCommit(FAR_FUTURE_MS)),
+        ];
+        let messages =
+            messages.map(|(id, release)| NewMessage { visibility: release, ..simple::message(id) });
+        let send = Command::Send(command::Send { topic_id, messages: messages.to_vec() });
+        let timer = setup::expect_sent(self.write_one(send).await)[0].timer;
+        let end = |id: &str, resolution: TransactionResolution| {
+            Command::EndTransaction(wire::EndTransaction {
+                topic_id,
+                transaction_id: id.to_owned().into(),
+                resolution: resolution.into(),
+            })
+        };
+        for command in [
+            Command::Recall(wire::Recall { topic_id, timer }),
+            end("committed", TransactionResolution::Commit),
+            end("rolled-back", TransactionResolution::Rollback),
+            simple::fire_timers(FAR_FUTURE_MS),
+        ] {
+            self.write_one(command).await;
+        }
+    }
+
+    /// Writes to a compacted topic, overwriting one key and deleting another.
+    async fn write_compacted(&mut self) {
+        let topic = wire::CreateTopic {
+            name: "compacted".to_owned(),
+            queue_count: 1,
+            message_types: vec![MessageType::Normal.into()],
+            compacted: true,
+            ..Default::default()
+        };
+        let topic_id = self.create(Command::CreateTopic(topic)).await;
+        let message = |id: &str| NewMessage {
+            message_group_hash: setup::message_group_hash(id),
+            visibility: Visibility::Compacted { key_hash: 7, is_tombstone: id.ends_with('-') },
+            ..simple::message(id)
+        };
+        for ids in [["a1", "b1"], ["a2", "b-"]] {
+            let messages = ids.map(message).to_vec();
+            self.write_one(Command::Send(command::Send { topic_id, messages })).await;
+        }
+    }
+
+    /// Creates two lite topics, subscribes to one and expires the other.
+    async fn write_lite_topics(&mut self, group_id: u32, state: &SharedState) {
+        let topic_id = self.create(simple::lite_parent("lite", 3)).await;
+        let names = vec!["kept".to_owned(), "idle".to_owned()];
+        self.write_one(Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })).await;
+        let (client_id, added) = ("member".to_owned(), vec!["kept".to_owned()]);
+        let subscribe =
+            wire::SubscribeLite { group_id, topic_id, client_id, added, ..Default::default() };
+        self.write_one(Command::SubscribeLite(subscribe)).await;
+        self.time_ms += 1_000;
+        let lite = state.read().view(self.node.store()).lite_topics(topic_id);
+        let queue_ids = lite.iter().map(|lite_topic| lite_topic.queue_id).collect();
+        self.write_one(Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids }))
+            .await;
+    }
+
+    /// Relocates the records of delayed messages, half messages and compacted messages.
+    async fn write_relocation(&mut self, state: &SharedState) {
+        let timers = state.read().view(self.node.store()).timers();
+        let relocated =
+            |(timer, _, entry): &(wire::Timer, wire::TimerRecord, IndexEntry)| RelocatedRecord {
+                timer: *timer,
+                record: vec![b'c'; entry.length as usize].into(),
+                record_offset: 0,
+            };
+        self.write_one(Command::Relocate(Relocate {
+            records: timers.iter().map(relocated).collect(),
+        }))
+        .await;
+    }
+
+    async fn write_metadata(&mut self) {
+        let topic = wire::UpdateTopic {
+            name: "rest".to_owned(),
+            send_rate_max: Some(100),
+            queue_count: Some(3),
+            retention_ms: Some(3_600_000),
+            ..Default::default()
+        };
+        let group = wire::UpdateGroup {
+            name: "rest".to_owned(),
+            receive_rate_max: Some(100),
+            max_attempts: Some(5),
+            backoff: Some(wire::Backoff { delays_ms: vec![10, 20], ..Default::default() }),
+            lite_subscriptions_max: Some(10),
+        };
+        for update in [Command::UpdateTopic(topic), Command::UpdateGroup(group)] {
+            self.write_one(Command::Versioned(Box::new(update), wire::MetadataVersion::default()))
+                .await;
+        }
+        let backup = wire::RecordBackup { broker_group_id: 7, begun_ms: self.time_ms };
+        self.write_one(Command::RecordBackup(backup)).await;
+        let version = wire::MetadataVersion { id: 7, ..Default::default() };
+        let topic_id = self
+            .create(Command::Versioned(Box::new(simple::topic("gone", 1)), version.clone()))
+            .await;
+        let name = || "gone".to_owned();
+        let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id, name: name() });
+        for command in [
+            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::Versioned(Box::new(undelete), version),
+            Command::DeleteTopic(wire::DeleteTopic { name: name() }),
+            Command::PurgeTopic(wire::PurgeTopic { topic_id }),
+        ] {
+            self.write_one(command).await;
+        }
+        self.write_one(Command::JoinCluster(wire::JoinCluster { cluster_id: 7 })).await;
+    }
+}

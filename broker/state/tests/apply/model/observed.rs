@@ -1,0 +1,278 @@
+//! The observable state of the model and of a replica, in a common form that can be compared.
+
+use std::collections::HashMap;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_state::ConsumerStateView;
+use raftmq_state::IndexEntry;
+
+use super::reference::GroupTopic;
+use super::reference::Inflight;
+use super::reference::Model;
+use super::reference::QueueProgress;
+use super::reference::is_next_in_order;
+use crate::replica::Replica;
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedState {
+    pub time_ms: u64,
+    pub topics: Vec<(wire::TopicRecord, Vec<ObservedQueue>)>,
+    pub groups: Vec<wire::GroupRecord>,
+    pub consumer_states: Vec<(GroupTopic, ObservedConsumerState)>,
+    pub timers: Vec<ObservedTimer>,
+    pub half_messages: Vec<ObservedHalfMessage>,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedQueue {
+    pub min: u64,
+    pub max: u64,
+    pub messages: Vec<ObservedMessage>,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedMessage {
+    pub offset: u64,
+    pub record: String,
+    pub tag: u64,
+    pub message_group: u64,
+    pub stored_ms: u64,
+    pub dead_letter: bool,
+}
+
+/// The queue ID, next offset, commit offset, and the in-flight or deferred messages by offset.
+pub type ObservedCursor = (u32, u64, u64, Vec<(u64, Inflight)>);
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedConsumerState {
+    /// The cursor of each queue that the group has started to consume.
+    pub queues: Vec<ObservedCursor>,
+    pub due: Vec<(u64, u32, u64)>,
+    pub ready: Vec<(u32, u64)>,
+    pub attempts: Vec<(u64, u32, u64)>,
+    pub subscriptions: Vec<wire::Subscription>,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedTimer {
+    pub due_ms: u64,
+    pub topic_id: u32,
+    pub queue_id: u32,
+    pub id: String,
+    pub record: String,
+    pub is_check: bool,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct ObservedHalfMessage {
+    pub topic_id: u32,
+    pub queue_id: u32,
+    pub id: String,
+    pub record: String,
+    pub stored_ms: u64,
+    pub checks: u32,
+}
+
+pub fn from_model(model: &Model) -> ObservedState {
+    let mut timers = model.timers.clone();
+    timers.sort_by_key(|timer| (timer.due_ms, timer.order));
+    ObservedState {
+        time_ms: model.time_ms,
+        topics: model
+            .topics
+            .values()
+            .map(|topic| {
+                let queue = |queue: &super::reference::Queue| ObservedQueue {
+                    min: queue.min,
+                    max: queue.max,
+                    messages: queue
+                        .messages
+                        .iter()
+                        .map(|(offset, message)| ObservedMessage {
+                            offset: *offset,
+                            record: message.record.clone(),
+                            tag: message.tag,
+                            message_group: message.message_group,
+                            stored_ms: message.stored_ms,
+                            dead_letter: message.dead_letter,
+                        })
+                        .collect(),
+                };
+                (topic.record.clone(), topic.queues.iter().map(queue).collect())
+            })
+            .collect(),
+        groups: model.groups.values().cloned().collect(),
+        consumer_states: model
+            .consumer_states
+            .iter()
+            .map(|(ids, consumer)| {
+                (*ids, consumer_state_from_model(&consumer.queues, &consumer.subscriptions))
+            })
+            .collect(),
+        timers: timers
+            .into_iter()
+            .map(|timer| ObservedTimer {
+                due_ms: timer.due_ms,
+                topic_id: timer.topic_id,
+                queue_id: timer.queue_id,
+                id: timer.message.id,
+                record: timer.message.record,
+                is_check: timer.is_check,
+            })
+            .collect(),
+        half_messages: model
+            .half_messages
+            .iter()
+            .map(|((topic_id, id), half)| ObservedHalfMessage {
+                topic_id: *topic_id,
+                queue_id: half.queue_id,
+                id: id.clone(),
+                record: half.message.record.clone(),
+                stored_ms: half.stored_ms,
+                checks: half.checks,
+            })
+            .collect(),
+    }
+}
+
+fn consumer_state_from_model(
+    queues: &[QueueProgress],
+    subscriptions: &[wire::Subscription],
+) -> ObservedConsumerState {
+    let (mut due, mut ready, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
+    for (queue_id, progress) in (0..).zip(queues) {
+        for (offset, inflight) in &progress.inflight {
+            if inflight.attempt > 0 {
+                due.push((inflight.visible_at_ms, queue_id, *offset));
+            } else if is_next_in_order(progress, inflight.message_group, *offset, |_, _| false) {
+                ready.push((queue_id, *offset));
+            }
+            if inflight.attempt_hash != 0 {
+                attempts.push((inflight.attempt_hash, queue_id, *offset));
+            }
+        }
+    }
+    due.sort_unstable();
+    attempts.sort_unstable();
+    let queue = |(queue_id, progress): (u32, &QueueProgress)| {
+        let commit = progress.inflight.keys().next().copied().unwrap_or(progress.cursor);
+        let inflight =
+            progress.inflight.iter().map(|(offset, inflight)| (*offset, inflight.clone()));
+        (queue_id, progress.cursor, commit, inflight.collect())
+    };
+    ObservedConsumerState {
+        queues: (0..).zip(queues).filter(|(_, progress)| progress.started).map(queue).collect(),
+        due,
+        ready,
+        attempts,
+        subscriptions: subscriptions.to_vec(),
+    }
+}
+
+/// Returns the observable state of a replica. `deliveries` maps its nonces to the model's delivery
+/// numbers.
+pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> ObservedState {
+    let state = replica.state.read();
+    let view = state.view(&replica.store);
+    let (first_needed_index, next_due_ms) = (view.first_needed_index(), view.next_due_ms());
+    let read = |entry: &IndexEntry| {
+        assert!(entry.log_index >= first_needed_index, "{entry:?} points into the trimmed log");
+        replica.read(entry)
+    };
+    let queues = |topic_id| {
+        let queues = view.queues(topic_id).into_iter();
+        let queues = queues.map(|queue| ObservedQueue {
+            min: queue.min,
+            max: queue.max,
+            messages: queue
+                .messages
+                .iter()
+                .map(|(offset, entry)| ObservedMessage {
+                    offset: *offset,
+                    record: read(entry),
+                    tag: entry.tag_hash,
+                    message_group: entry.message_group_hash,
+                    stored_ms: entry.stored_ms,
+                    dead_letter: entry.dead_letter,
+                })
+                .collect(),
+        });
+        queues.collect()
+    };
+    let observed = ObservedState {
+        time_ms: view.time_ms(),
+        topics: view.topics().into_iter().map(|topic| (topic.clone(), queues(topic.id))).collect(),
+        groups: view.groups(),
+        consumer_states: view
+            .consumer_states()
+            .into_iter()
+            .map(|(ids, consumer)| (ids, consumer_state_from_replica(consumer, deliveries)))
+            .collect(),
+        timers: view
+            .timers()
+            .into_iter()
+            .map(|(timer, record, entry)| ObservedTimer {
+                due_ms: timer.due_ms,
+                topic_id: record.topic_id,
+                queue_id: record.queue_id,
+                id: super::reference::text(&record.message_id),
+                record: read(&entry),
+                is_check: record.check,
+            })
+            .collect(),
+        half_messages: view
+            .half_messages()
+            .into_iter()
+            .map(|(topic_id, id, half, entry)| ObservedHalfMessage {
+                topic_id,
+                queue_id: half.queue_id,
+                id: super::reference::text(&id),
+                record: read(&entry),
+                stored_ms: half.stored_ms,
+                checks: half.checks,
+            })
+            .collect(),
+    };
+    for (_, _, half, _) in view.half_messages() {
+        let timer = half.timer.unwrap();
+        assert!(
+            view.timers().iter().any(|candidate| candidate.0 == timer && candidate.1.check),
+            "half message has no check timer: {half:?}"
+        );
+    }
+    let first_due_ms = observed.timers.first().map_or(u64::MAX, |timer| timer.due_ms);
+    assert!(
+        next_due_ms <= first_due_ms,
+        "next due time is too late: {next_due_ms} > {first_due_ms}"
+    );
+    observed
+}
+
+fn consumer_state_from_replica(
+    view: ConsumerStateView,
+    deliveries: &HashMap<u64, u64>,
+) -> ObservedConsumerState {
+    let delivery = |nonce: u64| if nonce == 0 { 0 } else { deliveries[&nonce] };
+    let to_model = |record: wire::InflightRecord| Inflight {
+        attempt: record.attempt,
+        visible_at_ms: record.visible_at_ms,
+        delivery: delivery(record.nonce),
+        delivered_ms: record.delivered_ms,
+        owner: record.renew_client_id,
+        message_group: record.message_group_hash,
+        attempt_hash: record.attempt_hash,
+        changed_from: delivery(record.changed_from),
+    };
+    let queues = view.queues.into_iter().map(|(queue_id, progress)| {
+        let inflight =
+            progress.inflight.into_iter().map(|(offset, record)| (offset, to_model(record)));
+        (queue_id, progress.next_offset, progress.commit_offset, inflight.collect())
+    });
+    ObservedConsumerState {
+        queues: queues.collect(),
+        due: view.due,
+        ready: view.ready,
+        attempts: view.attempts,
+        subscriptions: view.subscriptions,
+    }
+}

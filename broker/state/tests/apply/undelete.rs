@@ -1,0 +1,115 @@
+//! A deleted topic can be restored until it is purged. It keeps the messages that retention has not
+//! trimmed.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::command::Command;
+use raftmq_state::command::Relocate;
+use raftmq_state::command::RelocatedRecord;
+
+use crate::replica::Replica;
+use crate::replica::commands;
+use crate::setup;
+
+const TOPIC_TABLE: u8 = 1;
+const INDEX_TABLE: u8 = 3;
+const CURSOR_TABLE: u8 = 5;
+
+/// Attaches a topic's random ID to `command`, as the leader does before it proposes the command.
+fn with_id(id: u64, command: Command) -> Command {
+    Command::Versioned(Box::new(command), wire::MetadataVersion { id, ..Default::default() })
+}
+
+fn delete(name: &str) -> Command {
+    Command::DeleteTopic(wire::DeleteTopic { name: name.to_owned() })
+}
+
+/// Returns a command that restores topic 1 under `name`.
+fn undelete(name: &str) -> Command {
+    with_id(7, Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 1, name: name.to_owned() }))
+}
+
+/// Returns a replica with topic 1, named `t`, and consumer group 1.
+fn new_replica() -> Replica {
+    let mut replica = Replica::new();
+    replica.apply(1, &[with_id(7, commands::topic("t", 1)), commands::group("g", 3)]);
+    replica
+}
+
+#[test]
+fn undelete_under_new_name_restores_retained_messages_and_offsets() {
+    let [running, restarted] = [false, true].map(|restarts| {
+        let mut replica = new_replica();
+        setup::send(&mut replica, 10, &["a"]);
+        let kept_from = replica.next_index();
+        setup::send(&mut replica, 11, &["b", "c"]);
+        setup::apply_one(&mut replica, 12, commands::commit_offset(2));
+        replica.apply(13, &[delete("t"), with_id(8, commands::topic("t", 1))]);
+        setup::apply_one(&mut replica, 14, commands::trim(kept_from));
+        if restarts {
+            replica.reload();
+        }
+        assert_eq!(replica.state.read().view(&replica.store).trimmed_before(), kept_from);
+        assert!(setup::consumer_states(&replica).is_empty());
+        let sent = setup::apply_one(&mut replica, 15, commands::send_many(1));
+        assert_eq!(sent, CommandReply::Rejected(ApplyError::TopicNotFound));
+
+        let conflict = setup::apply_one(&mut replica, 16, undelete("t"));
+        assert!(matches!(conflict, CommandReply::Rejected(ApplyError::Exists(_))), "{conflict:?}");
+        setup::apply_one(&mut replica, 17, undelete("old"));
+        assert!(replica.state.read().topic("old").is_some());
+        assert_eq!(setup::bounds(&replica, 1), (1, 3));
+        assert_eq!(setup::cursor(&replica).next_offset, 2);
+
+        // Retention applies to the restored topic again.
+        let end = replica.next_index();
+        setup::apply_one(&mut replica, 18, commands::trim(end));
+        assert_eq!(setup::bounds(&replica, 1), (3, 3));
+        replica.applied.state_hash
+    });
+    assert_eq!(running, restarted);
+}
+
+#[test]
+fn delayed_message_due_while_deleted_is_restored_unless_dropped() {
+    let mut replica = new_replica();
+    setup::apply_one(&mut replica, 10, commands::send_at("kept", 100));
+    let dropped =
+        setup::expect_sent(setup::apply_one(&mut replica, 11, commands::send_at("dropped", 100)));
+    setup::apply_one(&mut replica, 12, delete("t"));
+    let timer = dropped[0].timer.unwrap();
+    let records = vec![RelocatedRecord { timer, record: Default::default(), record_offset: 0 }];
+    setup::apply_one(&mut replica, 13, Command::Relocate(Relocate { records }));
+    setup::apply_one(&mut replica, 200, commands::fire_timers(200));
+    setup::apply_one(&mut replica, 201, undelete("t"));
+    assert_eq!(setup::bounds(&replica, 1), (0, 1));
+}
+
+#[test]
+fn purged_topic_leaves_no_keys_and_cannot_be_restored() {
+    let mut replica = new_replica();
+    setup::send(&mut replica, 10, &["a"]);
+    setup::apply_one(&mut replica, 11, commands::commit_offset(1));
+    setup::apply_one(&mut replica, 12, delete("t"));
+    replica.reload();
+    setup::apply_one(&mut replica, 13, Command::PurgeTopic(wire::PurgeTopic { topic_id: 1 }));
+    let restored = setup::apply_one(&mut replica, 14, undelete("t"));
+    assert_eq!(restored, CommandReply::Rejected(ApplyError::TopicNotFound));
+    for table in [TOPIC_TABLE, INDEX_TABLE, CURSOR_TABLE] {
+        assert!(replica.keys(table).is_empty(), "table {table}");
+    }
+}
+
+#[test]
+fn deleted_topic_limit_evicts_unused_topics_first() {
+    let mut replica = new_replica();
+    setup::send(&mut replica, 10, &["a"]);
+    setup::apply_one(&mut replica, 11, delete("t"));
+    for id in 100..1200 {
+        replica.apply(12, &[with_id(id, commands::topic("churn", 1)), delete("churn")]);
+    }
+    assert_eq!(replica.keys(TOPIC_TABLE).len(), 1000);
+    setup::apply_one(&mut replica, 13, undelete("t"));
+    assert_eq!(setup::bounds(&replica, 1), (0, 1));
+}

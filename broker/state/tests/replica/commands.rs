@@ -1,0 +1,205 @@
+//! Builders for the commands that a leader proposes, with defaults for the fields that tests do not
+//! care about.
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_state::Popped;
+use raftmq_state::command::Command;
+use raftmq_state::command::NewMessage;
+use raftmq_state::command::Send;
+use raftmq_state::command::Visibility;
+
+/// Creates a topic that accepts all message types except lite messages.
+pub fn topic(name: &str, queue_count: u32) -> Command {
+    let types = [
+        MessageType::Normal,
+        MessageType::Fifo,
+        MessageType::Delay,
+        MessageType::Transaction,
+        MessageType::Priority,
+    ];
+    Command::CreateTopic(wire::CreateTopic {
+        name: name.to_owned(),
+        queue_count,
+        message_types: types.map(i32::from).to_vec(),
+        ..Default::default()
+    })
+}
+
+/// Creates a parent topic whose lite topics expire 100 ms after their last send.
+pub fn lite_parent(name: &str, lite_topics_max: u32) -> Command {
+    Command::CreateTopic(wire::CreateTopic {
+        name: name.to_owned(),
+        queue_count: 1,
+        message_types: vec![MessageType::Lite.into()],
+        lite_topics_max,
+        lite_expiration_ms: 100,
+        ..Default::default()
+    })
+}
+
+pub fn group(name: &str, max_attempts: u32) -> Command {
+    let name = name.to_owned();
+    Command::CreateGroup(wire::CreateGroup { name, max_attempts, ..Default::default() })
+}
+
+/// Creates or replaces a user who may send to topics that start with the user's name. `replaces` is
+/// the revision of the existing record, or 0 if there is none.
+pub fn user(name: &str, replaces: u64) -> Command {
+    let policy = wire::Policy {
+        resource: format!("Topic:{name}*"),
+        actions: vec!["Pub".to_owned()],
+        ..Default::default()
+    };
+    let user = wire::UserRecord {
+        name: name.to_owned(),
+        secret: Some(wire::Secret { key: "secret".to_owned() }),
+        policies: vec![policy],
+        ..Default::default()
+    };
+    Command::PutUser(wire::PutUser { user: Some(user), replaces })
+}
+
+pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
+    let (name, fifo) = (name.to_owned(), true);
+    Command::CreateGroup(wire::CreateGroup { name, max_attempts, fifo, ..Default::default() })
+}
+
+/// Returns a message for queue 0 whose record is its ID.
+pub fn message(id: &str) -> NewMessage {
+    NewMessage {
+        queue_id: 0,
+        tag_hash: 0,
+        message_group_hash: 0,
+        key_hashes: Vec::new(),
+        visibility: Visibility::Immediate,
+        message_id: id.to_owned().into(),
+        record: id.to_owned().into(),
+        record_offset: 0,
+    }
+}
+
+/// Sends `messages` to topic 1.
+pub fn send(messages: Vec<NewMessage>) -> Command {
+    Command::Send(Send { topic_id: 1, messages })
+}
+
+/// Sends `count` messages whose IDs are consecutive numbers from 0.
+pub fn send_many(count: u64) -> Command {
+    send((0..count).map(|number| message(&number.to_string())).collect())
+}
+
+pub fn send_at(id: &str, due_ms: u64) -> Command {
+    send(vec![NewMessage { visibility: Visibility::Delayed(due_ms), ..message(id) }])
+}
+
+pub fn send_half(id: &str, check_ms: u64) -> Command {
+    send(vec![NewMessage { visibility: Visibility::OnCommit(check_ms), ..message(id) }])
+}
+
+/// Pops the messages selected by `queues` from topic 1 for group 1.
+pub fn pop(visible_at_ms: u64, queues: Vec<wire::QueuePop>) -> wire::Pop {
+    wire::Pop { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
+}
+
+/// Selects new messages of queue 0: advances the cursor over `from..to` and delivers the offsets in
+/// `taken`.
+pub fn new_messages(from: u64, to: u64, taken: &[u64]) -> wire::QueuePop {
+    let taken = taken.to_vec();
+    wire::QueuePop { from_offset: from, next_offset: to, taken, ..Default::default() }
+}
+
+/// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred messages.
+pub fn redeliveries(offsets: &[u64]) -> wire::QueuePop {
+    wire::QueuePop { again: offsets.to_vec(), ..Default::default() }
+}
+
+/// Returns the receipt for a message that group 1 popped from topic 1.
+pub fn receipt(popped: &Popped) -> wire::Receipt {
+    wire::Receipt {
+        group_id: 1,
+        topic_id: 1,
+        queue_id: popped.queue_id,
+        offset: popped.offset,
+        nonce: popped.nonce,
+    }
+}
+
+pub fn ack(popped: &Popped) -> Command {
+    Command::Ack(wire::Ack { receipt: Some(receipt(popped)) })
+}
+
+pub fn change_invisible(popped: &Popped, visible_at_ms: u64) -> Command {
+    let receipt = Some(receipt(popped));
+    Command::ChangeInvisible(wire::ChangeInvisible { receipt, visible_at_ms, suspended: false })
+}
+
+pub fn dead_letter(popped: &Popped, exhausted: bool) -> Command {
+    let receipt = Some(receipt(popped));
+    Command::DeadLetter(wire::DeadLetter { receipt, exhausted })
+}
+
+/// Releases the messages of a client that has left. They become visible at `visible_at_ms`.
+pub fn release_client(client_id: &str, visible_at_ms: u64) -> Command {
+    let client_id = client_id.to_owned();
+    Command::ReleaseClient(wire::ReleaseClient { client_id, visible_at_ms })
+}
+
+/// Fires the timers that are due by `until_ms`. A half message is checked every 100 ms, at most
+/// twice.
+pub fn fire_timers(until_ms: u64) -> Command {
+    Command::FireTimers(wire::FireTimers {
+        until_ms,
+        count: 1000,
+        check_interval_ms: 100,
+        check_max: 2,
+    })
+}
+
+pub fn recall(timer: &wire::Timer) -> Command {
+    Command::Recall(wire::Recall { topic_id: 1, timer: Some(*timer) })
+}
+
+pub fn end_transaction(id: &str, resolution: TransactionResolution) -> Command {
+    Command::EndTransaction(wire::EndTransaction {
+        topic_id: 1,
+        transaction_id: id.to_owned().into(),
+        resolution: resolution.into(),
+    })
+}
+
+/// Moves messages of queue 0 of `topic_id` to queue 0 of topic 1.
+pub fn redrive(topic_id: u32, offsets: &[u64]) -> Command {
+    let redriven = |offset: &u64| wire::RedrivenMessage {
+        queue_id: 0,
+        offset: *offset,
+        to_topic_id: 1,
+        to_queue_id: 0,
+    };
+    let messages = offsets.iter().map(redriven).collect();
+    Command::Redrive(wire::Redrive { topic_id, messages })
+}
+
+/// Removes the messages at `offsets` from queue 0.
+pub fn discard(topic_id: u32, offsets: &[u64]) -> Command {
+    let position = |offset: &u64| wire::QueueOffset { queue_id: 0, offset: *offset };
+    let messages = offsets.iter().map(position).collect();
+    Command::Discard(wire::Discard { topic_id, messages })
+}
+
+pub fn trim(before_log_index: u64) -> Command {
+    Command::Trim(wire::Trim { before_log_index, ..Default::default() })
+}
+
+/// Resets the cursor of group 1 in queue 0 of topic 1.
+pub fn reset_offset(offset: u64) -> Command {
+    let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
+    Command::SetOffsets(wire::SetOffsets { group_id: 1, topic_id: 1, queues })
+}
+
+/// Commits a consumer offset for group 1 in queue 0 of topic 1.
+pub fn commit_offset(offset: u64) -> Command {
+    let queues = vec![wire::QueueOffset { queue_id: 0, offset }];
+    Command::CommitOffsets(wire::CommitOffsets { group_id: 1, topic_id: 1, queues })
+}
