@@ -29,6 +29,10 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Duplicate);
     let stored = check_stored_once(view, &mut report);
     let (mut delivered, mut redelivered) = (0, 0);
+    let dead_letters: HashSet<(&str, &str)> = view
+        .sightings()
+        .filter_map(|seen| Some((dead_letter_group(seen.position.topic)?, seen.value)))
+        .collect();
     for (key, chain) in &view.chains {
         // A deleted group or topic loses its consumption state when it is re-created.
         if view.is_group_deleted(key.0) || view.is_topic_deleted(key.1) {
@@ -36,7 +40,12 @@ pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
         }
         delivered += chain.deliveries.len();
         redelivered += chain.deliveries.len().saturating_sub(1);
-        chain.report(key, expect.clock_slack_ms.saturating_mul(1_000_000), &mut report);
+        chain.report(
+            key,
+            dead_letters.contains(&(key.0, key.2)),
+            expect.clock_slack_ms.saturating_mul(1_000_000),
+            &mut report,
+        );
     }
     if stored == 0 && delivered == 0 {
         report.unknown("nothing was stored or received");
@@ -97,7 +106,13 @@ fn duplicates<'a>(
 }
 
 impl<'a> DeliveryChain<'a> {
-    fn report(&self, key: &ChainKey<'_>, slack_ns: u64, report: &mut FindingBuilder) {
+    fn report(
+        &self,
+        key: &ChainKey<'_>,
+        is_dead_lettered: bool,
+        slack_ns: u64,
+        report: &mut FindingBuilder,
+    ) {
         let (group, topic, value) = key;
         let subject = format!("{value} of topic {topic} in group {group}");
         let mut latest = self.deliveries.first();
@@ -119,7 +134,7 @@ impl<'a> DeliveryChain<'a> {
                 [previous.event_index, delivery.event_index],
             );
         }
-        for (delivery, ack) in self.accepted_stale_acks() {
+        for (delivery, ack) in self.accepted_stale_acks(is_dead_lettered) {
             let (attempt, acked) = (delivery.attempt, ack.attempt);
             let text = format!(
                 "{subject}: the receipt handle of attempt {acked} was accepted for attempt {attempt}"
@@ -183,8 +198,8 @@ impl<'a> DeliveryChain<'a> {
 
     /// Returns the acknowledgements that succeeded although a later delivery was in flight, each
     /// with that delivery. An acknowledgement is exempt if a later attempt may already have been
-    /// acknowledged, because acknowledging a consumed message is idempotent.
-    fn accepted_stale_acks(&self) -> Vec<(&TimedDelivery<'a>, &Ack<'a>)> {
+    /// acknowledged or dead-lettered, because acknowledging a consumed message is idempotent.
+    fn accepted_stale_acks(&self, is_dead_lettered: bool) -> Vec<(&TimedDelivery<'a>, &Ack<'a>)> {
         let later_delivery_in_flight = |ack: &Ack<'_>| {
             let invoke_ns = ack.operation.invoke_ns();
             let completed =
@@ -199,7 +214,14 @@ impl<'a> DeliveryChain<'a> {
                 .acks
                 .iter()
                 .any(|other| other.attempt > ack.attempt && other.operation.invoke_ns() < ok_ns);
-            (!consumed).then_some((delivery, ack))
+            let has_expired = |(visible_ns, _)| visible_ns <= ok_ns;
+            let dead_lettered = is_dead_lettered
+                && self
+                    .deliveries
+                    .last()
+                    .and_then(|last| self.earliest_visible(last))
+                    .is_some_and(has_expired);
+            (!consumed && !dead_lettered).then_some((delivery, ack))
         });
         accepted.collect()
     }
@@ -238,6 +260,13 @@ mod tests {
         let text =
             "a of topic t in group g: the receipt handle of attempt 1 was accepted for attempt 2";
         assert_eq!(texts, [text]);
+        // The last attempt has expired, and the message has moved to the dead-letter topic.
+        let mut history = History::new();
+        history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 1);
+        history.at(9000).acked("g", "a", 1);
+        assert_eq!(history.violation_texts(Duplicate), [text]);
+        history.dead_lettered("g", "a", 1);
+        assert_eq!(history.violation_texts(Duplicate), [""; 0]);
         // The message is already consumed, so the stale acknowledgement may succeed.
         let mut history = History::new();
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 60_000);
