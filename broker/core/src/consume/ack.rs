@@ -26,8 +26,11 @@ use raftmq_state::command::Command;
 /// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ack {
+    /// The topic from which the messages were received.
     pub topic: String,
+    /// The consumer group that received the messages.
     pub group: String,
+    /// The handles of the deliveries. The response has one result for each, in the same order.
     pub receipt_handles: Vec<String>,
 }
 
@@ -75,9 +78,13 @@ impl BrokerRequest for Ack {
 /// A request to change the time at which an in-flight message becomes visible again.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeInvisible {
+    /// The topic from which the message was received.
     pub topic: String,
+    /// The consumer group that received the message.
     pub group: String,
+    /// The handle of the delivery. The response contains the handle that replaces it.
     pub receipt_handle: String,
+    /// The new invisible time, counted from when the leader handles the request.
     pub invisible: Duration,
     /// Whether the consumer did not process the message, so that the next delivery does not count
     /// as another attempt.
@@ -119,8 +126,11 @@ impl BrokerRequest for ChangeInvisible {
 /// A request to move an in-flight message to its group's dead-letter topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ForwardToDeadLetter {
+    /// The topic from which the message was received.
     pub topic: String,
+    /// The consumer group that received the message.
     pub group: String,
+    /// The handle of the delivery, which must belong to this group and topic.
     pub receipt_handle: String,
 }
 

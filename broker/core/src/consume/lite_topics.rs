@@ -58,8 +58,8 @@ const NEW_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// Returns `HandleError::Rejected` if the parent topic's quota would be exceeded. Returns
-/// `HandleError::RetryOnLeader` if a proposal fails; some lite topics may have been created by then, which
-/// is harmless.
+/// `HandleError::RetryOnLeader` if a proposal fails; some lite topics may have been created by
+/// then, which is harmless.
 pub async fn queue_ids(
     node: &Node,
     topic_id: u32,
@@ -109,11 +109,15 @@ fn partition_existing(
 /// A request to update the caller's subscriptions to the lite topics of one parent topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SubscribeLite {
+    /// The consumer group that the caller belongs to.
     pub group: String,
+    /// The parent topic, which must have type `LITE`.
     pub topic: String,
     /// Whether `added` is the client's complete subscription set.
     pub complete: bool,
+    /// The names of the lite topics to subscribe to. Missing ones are created.
     pub added: Vec<String>,
+    /// The names of the lite topics to unsubscribe from.
     pub removed: Vec<String>,
     /// The group's start position in the added lite topics. `None` keeps its current position.
     pub start: Option<Start>,
@@ -122,8 +126,11 @@ pub struct SubscribeLite {
 /// A position in a lite topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Start {
+    /// The oldest retained message.
     Begin,
+    /// The end of the lite topic, so that only later messages are delivered.
     End,
+    /// The message at this queue offset.
     Offset(u64),
     /// The given number of messages before the end.
     Last(u64),

@@ -26,11 +26,13 @@ const QUEUES_MAX: usize = 256;
 /// A request to acquire, renew or release a client's exclusive locks on queues.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LockQueues {
+    /// The consumer group. A lock excludes only other clients of the same group.
     pub group: String,
     /// The id that the client reports for itself.
     pub client_id: String,
     /// The topic name and queue id of each queue.
     pub queues: Vec<(String, u32)>,
+    /// Whether to release the locks instead of acquiring or renewing them.
     pub release: bool,
 }
 

@@ -8,11 +8,12 @@
 //!   ([`CommitOffset`]), locks queues for ordered consumption ([`LockQueues`]), and sends failed
 //!   messages back for a retry ([`SendBack`]).
 //!
-//! Each request type implements `Call` and is handled asynchronously on the leader; only pulls of a
-//! backlog can be read on a follower. Changes to consumer state are replicated through the Raft
-//! log. A request may be retried after a leader change, so every handler must tolerate duplicates.
+//! Each request type implements `BrokerRequest` and is handled asynchronously on the leader; only
+//! pulls of a backlog can be read on a follower. Changes to consumer state are replicated through
+//! the Raft log. A request may be retried after a leader change, so every handler must tolerate
+//! duplicates.
 //!
-//! The dispatchers (`Lane`) decide which messages a receive request gets.
+//! The `dispatch` module decides which messages a receive request gets.
 
 pub(crate) mod ack;
 pub mod lite_topics;
@@ -66,8 +67,11 @@ pub const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
 /// A message together with its position in a queue.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QueuedMessage {
+    /// The message as it is stored in the log.
     pub message: Record,
+    /// The ID of the regular queue or lite topic queue that holds the message.
     pub queue_id: u32,
+    /// The offset of the message in that queue.
     pub offset: u64,
     /// The time at which the message entered the queue, as Unix time in milliseconds.
     pub stored_ms: u64,
@@ -77,6 +81,7 @@ pub struct QueuedMessage {
 }
 
 impl QueuedMessage {
+    /// Combines a message with the index entry that is stored at `offset` of the queue.
     pub fn new(message: Record, queue_id: u32, offset: u64, entry: &IndexEntry) -> Self {
         let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
         Self { message, queue_id, offset, stored_ms, is_dead_letter }

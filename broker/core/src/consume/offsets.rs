@@ -59,8 +59,11 @@ async fn confirm_leadership(node: &Node) -> Result<(), HandleError> {
 /// A request for the offset at which a consumer group resumes in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetOffset {
+    /// The topic that contains the queue.
     pub topic: String,
+    /// The consumer group whose offset is returned.
     pub group: String,
+    /// The queue ID from the client. An unknown ID fails with [`RequestError::NoQueue`].
     pub queue_id: i64,
     /// Whether a group without an offset starts at 0 if the topic is not older than the group,
     /// regardless of its start position. Such a topic has no messages that predate the group.
@@ -164,9 +167,13 @@ impl GetOffset {
 /// in-flight deliveries in that queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CommitOffset {
+    /// The topic that contains the queue.
     pub topic: String,
+    /// The consumer group whose offset is set.
     pub group: String,
+    /// The queue ID from the client. An unknown ID fails with [`RequestError::NoQueue`].
     pub queue_id: i64,
+    /// The offset of the next message to consume.
     pub offset: i64,
     /// Whether the caller is a remoting client that is or was a member of the group, as opposed to
     /// an admin tool.
@@ -253,8 +260,8 @@ fn advance_command((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffs
     Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
 }
 
-/// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log entry
-/// per pull would cost more than the pull itself.
+/// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log
+/// entry per pull would cost more than the pull itself.
 ///
 /// The group's first offset in a queue is stored immediately. Without it, a member that takes over
 /// the queue would start at the end.
@@ -314,7 +321,9 @@ async fn commit_buffered(
 /// A position in a queue.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub enum Position {
+    /// The oldest retained message.
     Begin,
+    /// The offset that the next message will get.
     End,
     /// The first message stored at or after this Unix time in milliseconds.
     Time(u64),
@@ -323,8 +332,11 @@ pub enum Position {
 /// A request for the offset that corresponds to a position in a queue.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct QueryOffset {
+    /// The topic that contains the queue.
     pub topic: String,
+    /// The queue ID from the client. An unknown ID fails with [`RequestError::NoQueue`].
     pub queue_id: i64,
+    /// The position to convert to an offset.
     pub position: Position,
 }
 

@@ -55,10 +55,15 @@ const FOLLOWER_READ_BACKOFF: Duration = Duration::from_secs(30);
 /// A request to read messages starting at an offset. It long-polls if there are none.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Pull {
+    /// The topic that contains the queue.
     pub topic: String,
+    /// The consumer group on whose behalf the messages are read.
     pub group: String,
+    /// The queue ID from the client. An unknown ID fails with [`RequestError::NoQueue`].
     pub queue_id: i64,
+    /// The first offset to read. One outside the queue fails with [`RequestError::OffsetOutside`].
     pub offset: i64,
+    /// The filter that messages must match. The pull skips other messages.
     pub filter: Filter,
     /// The maximum number of messages, from 1 to 32.
     pub count: usize,
@@ -75,9 +80,11 @@ pub struct Pull {
 /// The response to a pull request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Pulled {
+    /// The matching messages in offset order. May be empty even if `next_offset` has advanced.
     pub messages: Vec<QueuedMessage>,
     /// The offset at which the next pull starts.
     pub next_offset: u64,
+    /// The topic's ID, from which the remoting protocol derives physical offsets.
     pub topic_id: u32,
     /// The first offset of the queue.
     pub min_offset: u64,

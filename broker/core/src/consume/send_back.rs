@@ -64,10 +64,13 @@ const FIRST_LEVEL: usize = 3;
 /// attempts.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendBack {
+    /// The consumer group that failed to process the message.
     pub group: String,
     /// The topic from which the message was consumed.
     pub topic: String,
+    /// The ID of the queue in `topic` that holds the message.
     pub queue_id: u32,
+    /// The offset of the message in that queue.
     pub offset: u64,
     /// The retry delay as a level in [`DELAY_LEVELS`]. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
@@ -166,8 +169,8 @@ impl SendBack {
 /// topic, and creates the topic if necessary. Must run on the leader.
 ///
 /// # Errors
-/// Returns `HandleError::Rejected` if the creation is rejected, or `HandleError::RetryOnLeader` if the proposal
-/// fails, in which case the topic may have been created.
+/// Returns `HandleError::Rejected` if the creation is rejected, or `HandleError::RetryOnLeader` if
+/// the proposal fails, in which case the topic may have been created.
 pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<u32, HandleError> {
     if let Ok(topic_id) = node.topic_id(name) {
         return Ok(topic_id);

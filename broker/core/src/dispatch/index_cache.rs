@@ -12,12 +12,15 @@ use std::ops::Range;
 
 use raftmq_raft_store::state::StateStore;
 
-use super::select::SCANNED_MAX;
 use raftmq_filter::Filter;
 use raftmq_state as state;
 use raftmq_state::Candidate;
 use raftmq_state::IndexEntry;
 use raftmq_state::PopReader;
+
+/// The maximum number of index entries that one selection scans, so that a rarely matching filter
+/// yields to other requests.
+pub(super) const SCANNED_MAX: usize = 2048;
 
 /// Data that a selection needs from the state store.
 pub(crate) enum CacheMiss {
@@ -180,8 +183,8 @@ impl IndexCache {
 }
 
 /// Returns the new messages of a queue in offset order, using the entries from
-/// [`IndexCache::new_entries`]. Selection must stop at the first candidate without an index entry, and
-/// read the entries from there on.
+/// [`IndexCache::new_entries`]. Selection must stop at the first candidate without an index entry,
+/// and read the entries from there on.
 pub(super) fn new_candidates<'a>(
     state: PopReader<'a>,
     queue_id: u32,

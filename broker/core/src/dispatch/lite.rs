@@ -13,7 +13,7 @@
 //! - A shared lite topic is marked as ready for every subscriber that is not in
 //!   [`SharedLiteTopic::unnotified`].
 //!
-//! Lock order: the dispatcher's member table first, then the state.
+//! Lock order: the member table first, then the state.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -27,13 +27,11 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::Notify;
 
-use super::dispatcher::Dispatcher;
-use super::dispatcher::SelectOutcome;
-use super::dispatcher::submit;
 use super::index_cache::CacheMiss;
 use super::index_cache::new_candidates;
-use super::select::SelectQuery;
-use super::select::Selection;
+use super::selection::SelectOutcome;
+use super::selection::SelectQuery;
+use super::selection::Selection;
 use crate::log::proposer::Slot;
 use raftmq_env::sync::Mutex;
 use raftmq_state::Candidate;
@@ -54,7 +52,7 @@ const EXPIRED_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A dispatcher's state for the lite topics of its parent topic.
 #[derive(Default)]
-pub(super) struct LiteDispatcher(Mutex<Members>);
+pub(crate) struct LiteSelector(Mutex<Members>);
 
 #[derive(Default)]
 struct Members {
@@ -113,7 +111,7 @@ impl Member {
     }
 }
 
-impl LiteDispatcher {
+impl LiteSelector {
     /// Returns the notifier that wakes this client's receive requests.
     pub(super) fn notifier(&self, client_id: &str) -> Arc<Notify> {
         let mut members = self.0.lock();
@@ -143,6 +141,45 @@ impl LiteDispatcher {
         if subscriber_count <= 1 {
             members.shared.remove(&queue_id);
         }
+    }
+
+    /// Selects messages from the client's lite topics and submits their pop to `slot`.
+    pub(super) fn select_and_pop(
+        &self,
+        state: &SharedState,
+        request: &SelectQuery<'_>,
+        slot: Slot,
+    ) -> SelectOutcome {
+        // A lite topic is delivered in order even if the consumer group is not FIFO.
+        let request = &SelectQuery { fifo: true, ..*request };
+        let mut members = self.0.lock();
+        let mut selection = Selection::default();
+        members.select_reread(request.receivable(state), request, &mut selection);
+        if !selection.misses.is_empty() {
+            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
+        }
+        if selection.queues.is_empty() {
+            members.select(state, request, &mut selection);
+        }
+        if selection.queues.is_empty() && !selection.misses.is_empty() {
+            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
+        }
+        members.forward_wakeups(request.client_id);
+        if selection.queues.is_empty() {
+            return SelectOutcome::Empty;
+        }
+        // Submit under the lock, so that a lite topic is busy exactly while its pop is pending.
+        let pending = selection.submit(request, slot);
+        let requester = || HashSet::from([request.client_id.to_owned()]);
+        let queue_ids = pending.reservation.queue_ids.iter();
+        members.busy.extend(queue_ids.map(|queue_id| (*queue_id, requester())));
+        SelectOutcome::Submitted(pending)
+    }
+
+    /// Wakes another subscriber of each lite topic that this client was woken for but cannot
+    /// receive from now.
+    pub(super) fn forward_wakeups(&self, client_id: &str) {
+        self.0.lock().forward_wakeups(client_id);
     }
 
     /// Releases these lite topics after their pop has completed, and wakes the clients that waited
@@ -182,45 +219,6 @@ impl LiteDispatcher {
                 by_client.remove(&client_id);
             }
         }
-    }
-}
-
-impl Dispatcher {
-    /// Selects messages from the client's lite topics and submits their pop, like [`Dispatcher::select_and_pop`].
-    pub(crate) fn select_and_pop_lite(
-        &self,
-        state: &SharedState,
-        request: &SelectQuery<'_>,
-        slot: Slot,
-    ) -> SelectOutcome {
-        let mut members = self.lite.0.lock();
-        let mut selection = Selection::default();
-        members.select_reread(request.receivable(state), request, &mut selection);
-        if !selection.misses.is_empty() {
-            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
-        }
-        if selection.queues.is_empty() {
-            members.select(state, request, &mut selection);
-        }
-        if selection.queues.is_empty() && !selection.misses.is_empty() {
-            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
-        }
-        members.forward_wakeups(request.client_id);
-        if selection.queues.is_empty() {
-            return SelectOutcome::Empty;
-        }
-        // Submit under the lock, so that a lite topic is busy exactly while its pop is pending.
-        let pending = submit(selection, request, slot);
-        let requester = || HashSet::from([request.client_id.to_owned()]);
-        let queue_ids = pending.reservation.queue_ids.iter();
-        members.busy.extend(queue_ids.map(|queue_id| (*queue_id, requester())));
-        SelectOutcome::Submitted(pending)
-    }
-
-    /// Wakes another subscriber of each lite topic that this client was woken for but cannot
-    /// receive from now.
-    pub(crate) fn forward_lite_wakeups(&self, client_id: &str) {
-        self.lite.0.lock().forward_wakeups(client_id);
     }
 }
 
@@ -522,7 +520,7 @@ mod tests {
 
     #[test]
     fn message_wakes_one_subscriber_which_can_forward_the_wakeup() {
-        let (dispatcher, ids, state) = (LiteDispatcher::default(), (1, 2), SharedState::default());
+        let (selector, ids, state) = (LiteSelector::default(), (1, 2), SharedState::default());
         let client_ids = ["a", "b", "c"];
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
@@ -530,39 +528,39 @@ mod tests {
             changed.consumer_states.subscribe_lite(ids, client_id, 9);
         }
         drop(changed);
-        let notifiers = client_ids.map(|client_id| dispatcher.notifier(client_id));
+        let notifiers = client_ids.map(|client_id| selector.notifier(client_id));
         let woken =
             || notifiers.each_ref().map(|notifier| notifier.notified().now_or_never().is_some());
         let waiting = notifiers.each_ref().map(Arc::downgrade);
-        dispatcher.notify_ready(&state, ids, 9);
+        selector.notify_ready(&state, ids, 9);
         assert_eq!(woken(), [true, false, false]);
-        dispatcher.0.lock().forward_wakeups("a");
+        selector.forward_wakeups("a");
         assert_eq!(woken(), [false, true, false]);
         drop(waiting);
-        dispatcher.notify_ready(&state, ids, 9);
+        selector.notify_ready(&state, ids, 9);
         assert_eq!(woken(), [false, false, true], "the other subscribers were already notified");
     }
 
     #[test]
     fn subscribers_are_woken_and_inactive_clients_are_removed() {
-        let dispatcher = LiteDispatcher::default();
+        let selector = LiteSelector::default();
         let (ids, state) = ((1, 2), SharedState::default());
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
         changed.consumer_states.subscribe_lite(ids, "a", 9);
         drop(changed);
-        drop(dispatcher.notifier("a"));
-        drop(dispatcher.notifier("b"));
-        let waiting = dispatcher.notifier("c");
-        dispatcher.notify_ready(&state, ids, 9);
-        assert!(dispatcher.0.lock().by_client["a"].ready.contains(&9));
-        assert!(dispatcher.0.lock().by_client["b"].ready.is_empty());
-        dispatcher.remove_inactive(&state, ids);
-        let mut remaining: Vec<_> = dispatcher.0.lock().by_client.keys().cloned().collect();
+        drop(selector.notifier("a"));
+        drop(selector.notifier("b"));
+        let waiting = selector.notifier("c");
+        selector.notify_ready(&state, ids, 9);
+        assert!(selector.0.lock().by_client["a"].ready.contains(&9));
+        assert!(selector.0.lock().by_client["b"].ready.is_empty());
+        selector.remove_inactive(&state, ids);
+        let mut remaining: Vec<_> = selector.0.lock().by_client.keys().cloned().collect();
         remaining.sort();
         assert_eq!(remaining, ["a", "c"]);
         drop(waiting);
-        dispatcher.remove_inactive(&SharedState::default(), ids);
-        assert!(dispatcher.0.lock().by_client.is_empty());
+        selector.remove_inactive(&SharedState::default(), ids);
+        assert!(selector.0.lock().by_client.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! The algorithm that selects messages for one receive request.
+//! The algorithm that selects messages from regular queues for one receive request.
 //!
 //! Expired deliveries (whose invisible time has run out) come first, then deferred messages, then
 //! new messages. A message is *deferred* when the cursor passes it but the requesting member may
@@ -9,26 +9,23 @@
 //! concurrently; the state machine validates every pop. Selection does no I/O: it records the index
 //! entries that are not in memory, and the caller reads them and selects again. Reservations change
 //! only when a selection is used ([`Reservations::advance`]).
-//!
-//! Lite topics have a separate algorithm in `lite`. The dispatcher manages waiting requests and
-//! pending pops.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::collections::HashMap;
 use std::collections::HashSet;
+use std::ops::Range;
 
 use raftmq_proto::raftmq as wire;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::filter_eval::FilterMatch;
-use super::filter_eval::FilterResults;
-use super::filter_eval::ROUND_BYTES_MAX;
-use super::filter_eval::ROUND_MESSAGES_MAX;
-use super::index_cache::CacheMiss;
-use super::index_cache::IndexCache;
-use super::index_cache::NewEntries;
-use super::index_cache::new_candidates;
+use crate::dispatch::filter_eval::FilterMatch;
+use crate::dispatch::index_cache::CacheMiss;
+use crate::dispatch::index_cache::NewEntries;
+use crate::dispatch::index_cache::SCANNED_MAX;
+use crate::dispatch::index_cache::new_candidates;
+use crate::dispatch::selection::Reservation;
+use crate::dispatch::selection::SelectQuery;
+use crate::dispatch::selection::Selection;
 use raftmq_filter::Filter;
 use raftmq_state::Candidate;
 use raftmq_state::CursorSnapshot;
@@ -36,13 +33,9 @@ use raftmq_state::DeliveryStatus;
 use raftmq_state::IndexEntry;
 use raftmq_state::PopReader;
 use raftmq_state::QueueCursor;
-use raftmq_state::SharedState;
 
-/// The maximum number of index entries that one selection scans, so that a rarely matching filter
-/// yields to other requests.
-pub(super) const SCANNED_MAX: usize = 2048;
 /// The maximum number of in-flight messages per queue, consumer group and filter.
-pub const INFLIGHT_MAX: usize = 20_000;
+const INFLIGHT_MAX: usize = 20_000;
 /// The maximum number of in-flight messages per queue and consumer group across all filters,
 /// including expired deliveries that await redelivery. Each takes about 300 bytes of memory on
 /// every node.
@@ -50,9 +43,6 @@ const TOTAL_INFLIGHT_MAX: usize = 100_000;
 /// The maximum number of deferred messages per queue and consumer group. Only the first message of
 /// each message group counts. Each takes about 100 bytes of memory on every node.
 const DEFERRED_MAX: usize = 500_000;
-/// The size in bytes at which no more messages are added to a response. Clients buffer the whole
-/// response, and some accept little more than 4 MiB.
-const RESPONSE_BYTES_MAX: u64 = 2 << 20;
 /// The maximum number of expired deliveries that one selection scans.
 const EXPIRED_SCANNED_MAX: usize = 512;
 /// The minimum pause between two passes over all expired deliveries. Within a pass, selections
@@ -62,47 +52,6 @@ const EXPIRED_SCANNED_MAX: usize = 512;
 const PASS_PAUSE_MIN_MS: u64 = 1_000;
 const PASS_PAUSE_MAX_MS: u64 = 5_000;
 const PASS_PAUSE_PER_SELECTION_MS: u64 = 10;
-
-/// Index entries by queue id and offset.
-pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
-
-/// The parameters of one selection.
-pub(crate) struct SelectQuery<'a> {
-    /// The group id and the topic id.
-    pub ids: (u32, u32),
-    pub filter: &'a Filter,
-    /// The hash of `filter`, as stored with the group's deliveries.
-    pub(crate) filter_hash: u64,
-    pub count: usize,
-    pub now_ms: u64,
-    pub(crate) visible_at_ms: u64,
-    pub client_id: &'a str,
-    /// Whether the broker keeps the messages invisible while the client is alive.
-    pub renew: bool,
-    pub max_attempts: u32,
-    /// Whether the messages of a message group must be delivered in order.
-    pub fifo: bool,
-    /// The hash of the attempt id, or 0 if the request has none.
-    pub attempt_hash: u64,
-    /// Whether queues with a higher id are served first.
-    pub(crate) by_priority: bool,
-    /// Whether the response may contain messages of only one lite topic.
-    pub(crate) one_lite_topic: bool,
-    /// Whether the response may contain only one message per message group.
-    pub one_per_message_group: bool,
-    /// The results of the SQL92 filters that were evaluated for this request.
-    pub(crate) filter_results: &'a FilterResults,
-    /// The index entries that were read for this request.
-    pub(crate) index_cache: &'a IndexCache,
-}
-
-impl SelectQuery<'_> {
-    /// Returns a view of the messages that this request may receive.
-    pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> PopReader<'a> {
-        let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
-        PopReader { state, ids, now_ms, max_attempts, count, fifo }
-    }
-}
 
 /// The read-only inputs of one selection.
 pub(super) struct SelectContext<'a> {
@@ -124,17 +73,6 @@ pub(super) struct QueueReservation {
     /// Whether the next offset is invalid after a mismatched pop or a reset. Selection restarts at
     /// the replicated cursor once no pending pop advances it.
     stale: bool,
-}
-
-/// The resources that one pop reserves until its outcome is known.
-pub(super) struct Reservation {
-    pub(super) queue_ids: Vec<u32>,
-    /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
-    pub(super) advanced_queue_ids: Vec<u32>,
-    /// The (queue id, offset) of each expired or deferred message in the pop.
-    pub(super) redeliveries: Vec<(u32, u64)>,
-    /// The hash of the request's attempt id, or 0 if it has none.
-    pub(super) attempt_hash: u64,
 }
 
 /// The reservations of a dispatcher's pending pops, and the positions at which its scans resume.
@@ -247,78 +185,6 @@ impl InflightCounts {
         self.filter_inflight - self.expired >= INFLIGHT_MAX
             || self.total_inflight >= TOTAL_INFLIGHT_MAX
             || self.deferred >= DEFERRED_MAX
-    }
-}
-
-/// The result of one selection.
-#[derive(Default)]
-pub(super) struct Selection {
-    pub(super) queues: HashMap<u32, wire::QueuePop>,
-    pub(super) entries: IndexEntries,
-    /// The (queue id, hash) of each message group from which no further new message may be
-    /// selected.
-    blocked: HashSet<(u32, u64)>,
-    bytes: u64,
-    pub(super) has_more: bool,
-    /// Whether the scan of expired or deferred messages stopped early and the next selection will
-    /// get further.
-    pub(super) scan_incomplete: bool,
-    pub(super) pending_filter: Vec<((u32, u64), IndexEntry)>,
-    pending_filter_bytes: u64,
-    pub(super) misses: Vec<CacheMiss>,
-    /// The new value for [`Reservations::expired_from`].
-    expired_from: Option<(u64, u32, u64)>,
-    /// The new value of the request's filter in [`Reservations::ready_from`].
-    ready_from: Option<u64>,
-}
-
-impl Selection {
-    /// Returns whether the selection has reached the requested count or the response size limit.
-    pub(super) fn is_full(&self, request: &SelectQuery<'_>) -> bool {
-        self.entries.len() >= request.count || self.bytes >= RESPONSE_BYTES_MAX
-    }
-
-    /// Returns whether the batch of messages to evaluate is full. Each must be read, so the first
-    /// batch holds only the requested count, and each later batch doubles the total.
-    fn is_filter_batch_full(&self, request: &SelectQuery<'_>) -> bool {
-        let count = request.filter_results.matches.len().max(request.count).min(ROUND_MESSAGES_MAX);
-        self.pending_filter.len() >= count || self.pending_filter_bytes >= ROUND_BYTES_MAX
-    }
-
-    /// Returns whether scanning should stop because the selection, the evaluation batch or the list
-    /// of cache misses is full. That list starts at the requested count and grows with the number
-    /// of entries already read.
-    fn should_stop(&self, request: &SelectQuery<'_>) -> bool {
-        self.is_full(request)
-            || self.is_filter_batch_full(request)
-            || self.misses.len() > request.count.max(request.index_cache.count())
-    }
-
-    /// Returns whether index entries must be read before the selection can be used. Otherwise a
-    /// steady supply of newer messages, which are in memory, would starve the older ones.
-    pub(super) fn has_misses(&self) -> bool {
-        !self.misses.is_empty()
-    }
-
-    pub(super) fn add(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
-        self.bytes += u64::from(entry.length);
-        self.entries.insert((queue_id, offset), entry);
-    }
-
-    pub(super) fn add_reread(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
-        self.queue(queue_id).reread.push(offset);
-        self.add(queue_id, offset, entry);
-    }
-
-    pub(super) fn add_redelivery(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
-        self.queue(queue_id).again.push(offset);
-        self.add(queue_id, offset, entry);
-    }
-
-    fn queue(&mut self, queue_id: u32) -> &mut wire::QueuePop {
-        self.queues
-            .entry(queue_id)
-            .or_insert_with(|| wire::QueuePop { queue_id, ..Default::default() })
     }
 }
 
@@ -592,60 +458,65 @@ impl Reservations {
         let ready = view.state.ready(from, SCANNED_MAX + 1);
         let candidates = view.state.candidates(ready.iter().map(|(_, position)| *position));
         for (index, candidate) in candidates.enumerate() {
-            let (sequence, (queue_id, offset)) = ready[index];
+            let (sequence, _) = ready[index];
             if selection.should_stop(view.request) || index >= SCANNED_MAX {
                 selection.has_more = true;
                 selection.scan_incomplete |= next > from;
                 break;
             }
-            if candidate.status == DeliveryStatus::None {
-                // An offset reset left this stale entry in the ready list, possibly with many
-                // others.
-                if only_others {
-                    next = sequence + 1;
-                }
-                continue;
-            }
-            let reserved = self.is_reserved(view.request, &candidate);
-            // With a single filter, the request that reserved the message will take it.
-            let entry = match reserved && view.other_filters.is_empty() {
-                true => None,
-                false => view.request.index_cache.entry(&mut selection.misses, &candidate),
-            };
-            let Some(entry) = entry else {
-                only_others = false;
-                continue;
-            };
-            let Some(entry) = entry else {
-                if !reserved {
-                    // Compaction replaced the message.
-                    selection.queue(queue_id).dropped.push(offset);
-                }
-                only_others = false;
-                continue;
-            };
-            let filter_match = view.match_filters(selection, (queue_id, offset), &entry);
-            only_others &= filter_match == Some(FilterMatch::OtherMember);
+            only_others &= self.select_ready_candidate(view, &candidate, selection);
             if only_others {
                 next = sequence + 1;
             }
-            match filter_match {
-                Some(FilterMatch::Requester)
-                    if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
-                {
-                    let message_group_hash =
-                        if view.request.fifo { entry.message_group_hash } else { 0 };
-                    selection.add_redelivery(queue_id, offset, entry);
-                    self.select_successors(view, queue_id, offset, message_group_hash, selection);
-                }
-                // The message was deferred for a filter that no longer exists.
-                Some(FilterMatch::Unmatched) if !reserved => {
-                    selection.queue(queue_id).dropped.push(offset);
-                }
-                _ => (),
-            }
         }
         selection.ready_from = Some(next);
+    }
+
+    /// Selects one ready deferred message if it is eligible. Returns whether later scans with the
+    /// request's filter may skip the message.
+    fn select_ready_candidate(
+        &self,
+        view: &SelectContext<'_>,
+        candidate: &Candidate,
+        selection: &mut Selection,
+    ) -> bool {
+        let Candidate { queue_id, offset, status, .. } = *candidate;
+        if status == DeliveryStatus::None {
+            // An offset reset left this stale entry in the ready list, possibly with many others.
+            return true;
+        }
+        let reserved = self.is_reserved(view.request, candidate);
+        if reserved && view.other_filters.is_empty() {
+            // With a single filter, the request that reserved the message will take it.
+            return false;
+        }
+        let Some(entry) = view.request.index_cache.entry(&mut selection.misses, candidate) else {
+            return false;
+        };
+        let Some(entry) = entry else {
+            if !reserved {
+                // Compaction replaced the message.
+                selection.queue(queue_id).dropped.push(offset);
+            }
+            return false;
+        };
+        let filter_match = view.match_filters(selection, (queue_id, offset), &entry);
+        match filter_match {
+            Some(FilterMatch::Requester)
+                if !reserved && !selection.entries.contains_key(&(queue_id, offset)) =>
+            {
+                let message_group_hash =
+                    if view.request.fifo { entry.message_group_hash } else { 0 };
+                selection.add_redelivery(queue_id, offset, entry);
+                self.select_successors(view, queue_id, offset, message_group_hash, selection);
+            }
+            // The message was deferred for a filter that no longer exists.
+            Some(FilterMatch::Unmatched) if !reserved => {
+                selection.queue(queue_id).dropped.push(offset);
+            }
+            _ => (),
+        }
+        filter_match == Some(FilterMatch::OtherMember)
     }
 
     fn select_new(&self, view: &SelectContext<'_>, selection: &mut Selection) {
@@ -679,83 +550,17 @@ impl Reservations {
         let compute_counts = |cursor: &QueueCursor| {
             InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
         };
-        let mut counts = view.state.with_cursor(id, compute_counts).unwrap_or_default();
+        let counts = view.state.with_cursor(id, compute_counts).unwrap_or_default();
         if counts.is_full() {
             metrics::counter!("raftmq_inflight_limit_reached_total").increment(1);
             return;
         }
-        // Set at the first message that awaits filter evaluation. Later messages cannot be selected
-        // before it, so they are only queued for evaluation.
-        let mut awaits_filter = false;
-        let mut queue_pop =
-            wire::QueuePop { queue_id: id, from_offset: from, ..Default::default() };
-        // Advance to the end unless the loop stops early. Offsets without a candidate were removed
-        // from the queue.
-        queue_pop.next_offset = max;
         // Read-ahead entries may be stale in a queue whose messages can be replaced or removed.
         let read_ahead = self.read_ahead.get(&id).filter(|_| queue.is_contiguous);
         let cached =
             request.index_cache.new_entries(id, from, read_ahead.map(|(read_ahead, _)| read_ahead));
-        for candidate in new_candidates(view.state, id, from..max, cached) {
-            let Candidate { offset, entry, .. } = candidate;
-            let should_stop =
-                selection.is_full(request) || *scanned >= SCANNED_MAX || counts.is_full();
-            let Some(entry) = entry else {
-                if !awaits_filter {
-                    queue_pop.next_offset = offset;
-                }
-                if !should_stop && !selection.is_filter_batch_full(request) {
-                    let last_count = cached.map_or(0, NewEntries::count);
-                    selection.misses.push(CacheMiss::New(id, from..max, last_count));
-                }
-                break;
-            };
-            *scanned += 1;
-            let filter_match = match awaits_filter || !should_stop {
-                true => view.match_filters(selection, (id, offset), &entry),
-                false => None,
-            };
-            if awaits_filter {
-                if should_stop || selection.is_filter_batch_full(request) {
-                    break;
-                }
-                continue;
-            }
-            let Some(filter_match) = filter_match else {
-                queue_pop.next_offset = offset;
-                if should_stop {
-                    break;
-                }
-                awaits_filter = true;
-                continue;
-            };
-            if filter_match == FilterMatch::Unmatched {
-                continue;
-            }
-            let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
-            let in_order = !selection.blocked.contains(&(id, message_group_hash))
-                && view.is_next_in_order(selection, &candidate);
-            if in_order && filter_match == FilterMatch::Requester {
-                counts.total_inflight += 1;
-                counts.filter_inflight += 1;
-                queue_pop.taken.push(offset);
-                if request.fifo {
-                    queue_pop.taken_message_groups.push(message_group_hash);
-                }
-                selection.add(id, offset, entry);
-                if request.one_per_message_group && message_group_hash != 0 {
-                    selection.blocked.insert((id, message_group_hash));
-                }
-            } else {
-                let is_first =
-                    message_group_hash == 0 || selection.blocked.insert((id, message_group_hash));
-                counts.deferred += usize::from(is_first);
-                queue_pop.held.push(offset);
-                if request.fifo {
-                    queue_pop.held_message_groups.push(message_group_hash);
-                }
-            }
-        }
+        let pop = wire::QueuePop { queue_id: id, from_offset: from, ..Default::default() };
+        let queue_pop = QueueScan { pop, counts }.run(view, from..max, cached, scanned, selection);
         selection.has_more |= queue_pop.next_offset < max;
         // Another member's filter may match the deferred messages.
         selection.has_more |= !queue_pop.held.is_empty() && !view.other_filters.is_empty();
@@ -766,6 +571,101 @@ impl Reservations {
                 dropped: std::mem::take(&mut queue.dropped),
                 ..queue_pop
             };
+        }
+    }
+}
+
+/// A scan of the new messages in one queue.
+struct QueueScan {
+    /// The messages that the scan has taken or deferred so far.
+    pop: wire::QueuePop,
+    /// The queue's counts, including the messages in `pop`.
+    counts: InflightCounts,
+}
+
+impl QueueScan {
+    /// Scans `offsets` in order, and returns the queue's part of the pop. `scanned` counts the
+    /// index entries that the selection has scanned in all queues.
+    fn run(
+        mut self,
+        view: &SelectContext<'_>,
+        offsets: Range<u64>,
+        cached: Option<&NewEntries>,
+        scanned: &mut usize,
+        selection: &mut Selection,
+    ) -> wire::QueuePop {
+        let (request, queue_id) = (view.request, self.pop.queue_id);
+        // The offset of the first message that the cursor cannot pass yet.
+        let mut stopped_at = None;
+        for candidate in new_candidates(view.state, queue_id, offsets.clone(), cached) {
+            let Candidate { offset, entry, .. } = candidate;
+            let should_stop =
+                selection.is_full(request) || *scanned >= SCANNED_MAX || self.counts.is_full();
+            let Some(entry) = entry else {
+                stopped_at.get_or_insert(offset);
+                if !should_stop && !selection.is_filter_batch_full(request) {
+                    let last_count = cached.map_or(0, NewEntries::count);
+                    selection.misses.push(CacheMiss::New(queue_id, offsets.clone(), last_count));
+                }
+                break;
+            };
+            *scanned += 1;
+            if stopped_at.is_some() {
+                // An earlier message awaits filter evaluation. Later messages cannot be selected
+                // before it, so they are only queued for evaluation.
+                view.match_filters(selection, (queue_id, offset), &entry);
+                if should_stop || selection.is_filter_batch_full(request) {
+                    break;
+                }
+                continue;
+            }
+            if should_stop {
+                stopped_at = Some(offset);
+                break;
+            }
+            match view.match_filters(selection, (queue_id, offset), &entry) {
+                None => stopped_at = Some(offset),
+                Some(FilterMatch::Unmatched) => (),
+                Some(matched) => self.take_or_defer(view, &candidate, entry, matched, selection),
+            }
+        }
+        // Offsets without a candidate were removed from the queue, so the cursor passes them.
+        self.pop.next_offset = stopped_at.unwrap_or(offsets.end);
+        self.pop
+    }
+
+    /// Takes a message that the requester may receive now, and defers any other.
+    fn take_or_defer(
+        &mut self,
+        view: &SelectContext<'_>,
+        candidate: &Candidate,
+        entry: IndexEntry,
+        filter_match: FilterMatch,
+        selection: &mut Selection,
+    ) {
+        let (request, (queue_id, offset)) = (view.request, candidate.position());
+        let message_group_hash = if request.fifo { entry.message_group_hash } else { 0 };
+        let in_order = !selection.blocked.contains(&(queue_id, message_group_hash))
+            && view.is_next_in_order(selection, candidate);
+        if in_order && filter_match == FilterMatch::Requester {
+            self.counts.total_inflight += 1;
+            self.counts.filter_inflight += 1;
+            self.pop.taken.push(offset);
+            if request.fifo {
+                self.pop.taken_message_groups.push(message_group_hash);
+            }
+            selection.add(queue_id, offset, entry);
+            if request.one_per_message_group && message_group_hash != 0 {
+                selection.blocked.insert((queue_id, message_group_hash));
+            }
+        } else {
+            let is_first =
+                message_group_hash == 0 || selection.blocked.insert((queue_id, message_group_hash));
+            self.counts.deferred += usize::from(is_first);
+            self.pop.held.push(offset);
+            if request.fifo {
+                self.pop.held_message_groups.push(message_group_hash);
+            }
         }
     }
 }

@@ -1,0 +1,251 @@
+//! Reads the bodies of popped messages and builds the response to a receive request.
+//!
+//! The pop is already committed, so a message that cannot be delivered is acknowledged or scheduled
+//! for redelivery.
+
+use std::time::Duration;
+
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::raftmq::Encoding;
+use raftmq_raft_store::commit_log::ReadError;
+
+use super::Delivered;
+use super::PopAttempt;
+use crate::clients::ClientKind;
+use crate::consume::QueuedMessage;
+use crate::consume::map_read_error;
+use crate::consume::record_delivery_metrics;
+use crate::dispatch::FilterResults;
+use crate::dispatch::IndexEntries;
+use crate::log::Record;
+use crate::log::clock;
+use crate::request::RequestError;
+use crate::request::compression;
+use crate::request::handle;
+use raftmq_state::IndexEntry;
+use raftmq_state::Popped;
+use raftmq_state::command::Command;
+
+/// The delay before a message that could not be read or filtered is delivered again.
+const POSTPONE_DELAY: Duration = Duration::from_secs(2);
+/// The time before the deadline at which a request stops waiting for message bodies, so that it can
+/// still postpone the deliveries.
+const POSTPONE_MARGIN: Duration = Duration::from_millis(165);
+/// The time above which reading the messages of one response counts as slow. A healthy disk may
+/// need up to this long.
+const SLOW_READ_THRESHOLD: Duration = Duration::from_secs(1);
+/// The client languages that accept at most 4 MiB per message, the default of gRPC libraries.
+const LIMITED_LANGUAGES: [&str; 4] = ["DOTNET", "HTTP", "NODE_JS", "RUST"];
+/// The maximum uncompressed record size for clients with the 4 MiB limit. A response adds at least
+/// 100 bytes to the record.
+const LIMITED_MESSAGE_BYTES_MAX: usize = (4 << 20) - 100;
+/// The error text for messages that the object store or a slow disk did not return in time.
+const READ_TIMEOUT_ERROR: &str = "timed out reading messages; retry the receive";
+/// The error text for messages that are readable now but were unreadable during filter evaluation.
+const FILTER_READ_ERROR: &str =
+    "failed to read messages for filter evaluation; retry the receive in a few seconds";
+
+impl PopAttempt<'_> {
+    /// Reads the bodies of the popped messages and builds the response. Messages that cannot be
+    /// read are redelivered later.
+    ///
+    /// # Errors
+    /// Returns `RequestError::Unavailable` if nothing can be delivered because the read timed out
+    /// or the object store is unavailable, now or during filter evaluation.
+    pub(super) async fn deliver(
+        &self,
+        popped: &[Popped],
+        entries: &IndexEntries,
+        filter_results: &FilterResults,
+    ) -> Result<Vec<Delivered>, RequestError> {
+        let Self { node, receive, .. } = *self;
+        let entry = |grant: &Popped| entries.get(&(grant.queue_id, grant.offset));
+        let found: Vec<_> =
+            popped.iter().filter_map(|grant| Some((grant, entry(grant)?))).collect();
+        let (read, is_wait_over) = self.read_messages(&found).await;
+        let issuer = node.raft.broker_group_id();
+        let mut messages = Vec::with_capacity(found.len());
+        let (mut undelivered, mut postponed, mut unavailable) = (Vec::new(), Vec::new(), None);
+        for ((grant, entry), message) in found.into_iter().zip(read) {
+            match self.check_message(message, grant, entry, filter_results).await {
+                Ok(Some(message)) => messages.push(Delivered {
+                    placed: QueuedMessage::new(message, grant.queue_id, grant.offset, entry),
+                    receipt_handle: handle::encode(&self.receipt(grant), issuer),
+                    attempt: grant.attempt,
+                }),
+                // The message does not match the filter, so it counts as consumed.
+                Ok(None) => self.ack(grant).await,
+                Err(request_error) => {
+                    undelivered.push((self.receipt(grant), entry.message_group_hash));
+                    if matches!(request_error, RequestError::Unavailable(_)) {
+                        postponed.push(self.receipt(grant));
+                        unavailable = Some(request_error);
+                    } else {
+                        // Count this as an attempt, so that a permanently unreadable message is
+                        // eventually dead-lettered and stops blocking later ones. Changing the
+                        // invisible time makes a retry with the same attempt id get other messages.
+                        self.change_invisible(self.receipt(grant), receive.invisible, false).await;
+                    }
+                }
+            }
+        }
+        if !undelivered.is_empty() {
+            self.postpone(postponed, &undelivered, &mut messages, entries).await;
+        }
+        for is_retry in [false, true] {
+            let matching = messages.iter().filter(|delivered| (delivered.attempt > 1) == is_retry);
+            let bytes = matching.map(|delivered| delivered.placed.message.bytes().len() as u64);
+            record_delivery_metrics(node, self.target.ids, is_retry, bytes);
+        }
+        match unavailable {
+            Some(request_error) if messages.is_empty() && !is_wait_over => Err(request_error),
+            _ => Ok(messages),
+        }
+    }
+
+    /// Reads the messages, leaving enough time to postpone them if the read times out. Also returns
+    /// whether only the end of the long poll cut the read short.
+    async fn read_messages(
+        &self,
+        found: &[(&Popped, &IndexEntry)],
+    ) -> (Vec<Result<Record, ReadError>>, bool) {
+        let Self { node, receive, .. } = *self;
+        let read = node.read_all(found.iter().map(|(_, entry)| *entry));
+        // A request that is woken near the end of its wait has about `POSTPONE_MARGIN` left, or
+        // less.
+        let remaining = self.caller.remaining();
+        let read_timeout = remaining.saturating_sub(POSTPONE_MARGIN).max(remaining / 2);
+        // Give the read less than the invisible time. An expired delivery cannot be postponed, and
+        // would count as an attempt although no consumer got the message.
+        let read = tokio::time::timeout(read_timeout.min(receive.invisible * 3 / 4), read).await;
+        // A local read that is cut short by the end of the long poll is not a failure. Respond as
+        // if the messages had arrived slightly too late.
+        let is_wait_over = read.is_err()
+            && !receive.wait.is_zero()
+            && read_timeout < SLOW_READ_THRESHOLD
+            && found.iter().all(|(_, entry)| entry.log_index >= node.raft.log().log_start_index());
+        let read = read.unwrap_or_else(|_| {
+            found.iter().map(|_| Err(ReadError::Remote(READ_TIMEOUT_ERROR.to_owned()))).collect()
+        });
+        (read, is_wait_over)
+    }
+
+    /// Returns the message if it can be delivered, or `None` if it was selected only because its
+    /// tag hash collides with the filter.
+    ///
+    /// # Errors
+    /// Returns `RequestError::Unavailable` for a temporary read failure, and
+    /// `RequestError::Unreadable` if the message is corrupt or too large for the client.
+    async fn check_message(
+        &self,
+        message: Result<Record, ReadError>,
+        grant: &Popped,
+        entry: &IndexEntry,
+        filter_results: &FilterResults,
+    ) -> Result<Option<Record>, RequestError> {
+        let receive = self.receive;
+        let message = message.map_err(|error| map_read_error(&error, grant.offset))?;
+        if filter_results.unreadable.contains(&(grant.queue_id, grant.offset)) {
+            // The message was not evaluated, so it may match another member's filter or none.
+            return Err(RequestError::Unavailable(FILTER_READ_ERROR.to_owned()));
+        }
+        // SQL92 filters were already evaluated before selection, on a blocking thread.
+        let is_evaluated = receive.filter.needs_properties();
+        if !is_evaluated && !receive.filter.matches_message(&message, entry.dead_letter) {
+            return Ok(None);
+        }
+        if self.is_too_large(&message).await {
+            tracing::warn!(
+                topic = receive.topic,
+                group = receive.group,
+                offset = grant.offset,
+                language = self.caller.language,
+                "message exceeds the size limit for this client language; it will be dead-lettered"
+            );
+            return Err(RequestError::Unreadable(grant.offset));
+        }
+        Ok(Some(message))
+    }
+
+    /// Returns whether this message exceeds the client's size limit, which would make the client
+    /// drop the whole response.
+    async fn is_too_large(&self, message: &Record) -> bool {
+        // The remoting protocol has no such limit.
+        if !LIMITED_LANGUAGES.contains(&self.caller.language.as_str())
+            || self.node.clients.kind(&self.caller.client_id) == Some(ClientKind::Classic)
+        {
+            return false;
+        }
+        let mut bytes = message.bytes().len();
+        if !matches!(message.body_encoding(), Encoding::Identity | Encoding::Gzip) {
+            // These clients support only gzip, so they get the body uncompressed.
+            let compressed = message.clone();
+            let plain = raftmq_env::task::spawn_blocking(move || {
+                compression::decompressed_body(&compressed)
+            });
+            if let Ok(Ok(plain)) = plain.await {
+                bytes = bytes - message.body.len() + plain.len();
+            }
+        }
+        bytes > LIMITED_MESSAGE_BYTES_MAX
+    }
+
+    fn receipt(&self, grant: &Popped) -> wire::Receipt {
+        let (group_id, topic_id) = self.target.ids;
+        let Popped { queue_id, offset, nonce, .. } = *grant;
+        wire::Receipt { group_id, topic_id, queue_id, offset, nonce }
+    }
+
+    async fn ack(&self, grant: &Popped) {
+        self.submit(&Command::Ack(wire::Ack { receipt: Some(self.receipt(grant)) })).await;
+    }
+
+    /// Postpones the deliveries in `postponed`, and removes and postpones each of `messages` that
+    /// follows an unreadable message in its message group. The consumer never got them, so this
+    /// does not count as an attempt.
+    ///
+    /// `undelivered` holds the receipt and message group hash of each unreadable message.
+    async fn postpone(
+        &self,
+        mut postponed: Vec<wire::Receipt>,
+        undelivered: &[(wire::Receipt, u64)],
+        messages: &mut Vec<Delivered>,
+        entries: &IndexEntries,
+    ) {
+        messages.retain(|message| {
+            let Some(receipt) = handle::decode(&message.receipt_handle) else { return true };
+            let position = (receipt.queue_id, receipt.offset);
+            let message_group_hash =
+                entries.get(&position).map_or(0, |entry| entry.message_group_hash);
+            let comes_after = |(before, hash): &(wire::Receipt, u64)| {
+                (before.queue_id, *hash) == (position.0, message_group_hash)
+                    && before.offset < position.1
+            };
+            let stays = message_group_hash == 0 || !undelivered.iter().any(comes_after);
+            if !stays {
+                postponed.push(receipt);
+            }
+            stays
+        });
+        for receipt in postponed {
+            self.change_invisible(receipt, POSTPONE_DELAY, true).await;
+        }
+    }
+
+    /// Makes an undelivered message invisible for `time`. If `suspended` is set, the delivery does
+    /// not count as an attempt.
+    async fn change_invisible(&self, receipt: wire::Receipt, time: Duration, suspended: bool) {
+        let now_ms = clock::not_before(self.node.state.read().time_ms);
+        let visible_at_ms = now_ms + time.as_millis() as u64;
+        let change = wire::ChangeInvisible { receipt: Some(receipt), visible_at_ms, suspended };
+        self.submit(&Command::ChangeInvisible(change)).await;
+    }
+
+    /// Submits a command without awaiting its outcome. If it fails, the message is redelivered when
+    /// its invisible time expires.
+    async fn submit(&self, command: &Command) {
+        if let Ok(slot) = self.node.proposer.slot().await {
+            drop(slot.submit(command));
+        }
+    }
+}

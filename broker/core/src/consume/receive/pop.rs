@@ -1,0 +1,210 @@
+//! Selects the messages for a receive request and commits their pop.
+//!
+//! Selection never blocks. When it needs index entries or SQL92 filter results, the request
+//! obtains them on a blocking thread and selects again.
+
+use raftmq_raft_store::state::StateStore;
+
+use super::Delivered;
+use super::PopAttempt;
+use crate::dispatch::CacheMiss;
+use crate::dispatch::FilterResults;
+use crate::dispatch::IndexCache;
+use crate::dispatch::PendingFilter;
+use crate::dispatch::PendingPop;
+use crate::dispatch::SelectOutcome;
+use crate::dispatch::SelectQuery;
+use crate::dispatch::is_quick;
+use crate::log::clock;
+use crate::node::Node;
+use crate::request::HandleError;
+use crate::request::RequestError;
+use raftmq_state::ApplyError;
+use raftmq_state::CommandReply;
+use raftmq_state::IndexEntry;
+use raftmq_state::Topic;
+
+impl PopAttempt<'_> {
+    /// Pops up to `count` messages that are available now, without waiting for new ones.
+    pub(super) async fn try_pop(
+        &self,
+        count: usize,
+        filter_results: &mut FilterResults,
+    ) -> Result<Vec<Delivered>, HandleError> {
+        let Self { caller, selector, .. } = *self;
+        let count = if self.target.one_message { 1 } else { count };
+        let Some(pending) = self.select(count, filter_results).await? else {
+            return Ok(Vec::new());
+        };
+        let bytes = pending.entries.values().map(|entry| entry.length as usize).sum();
+        caller.response_permit.resize(bytes);
+        let PendingPop { has_more, fifo, by_priority, .. } = pending;
+        if has_more && fifo {
+            selector.wake_concurrent();
+        }
+        let (entries, outcome) = selector.wait_for_outcome(pending).await;
+        let mut popped = match outcome? {
+            CommandReply::Popped(popped) => popped,
+            CommandReply::Rejected(rejection) => return Err(self.map_rejection(rejection)),
+            other => panic!("unexpected reply to a pop: {other:?}"),
+        };
+        if has_more || fifo {
+            selector.wake_next(&caller.client_id);
+        }
+        if by_priority {
+            popped.sort_by_key(|grant| std::cmp::Reverse(grant.queue_id));
+        }
+        Ok(self.deliver(&popped, &entries, filter_results).await?)
+    }
+
+    /// Selects up to `count` messages and submits their pop. Returns `None` if no message is
+    /// available or the memory budget is exhausted.
+    async fn select(
+        &self,
+        count: usize,
+        filter_results: &mut FilterResults,
+    ) -> Result<Option<PendingPop>, HandleError> {
+        let Self { node, caller, receive, dispatcher, selector, .. } = *self;
+        let mut slot = node.proposer.slot().await?;
+        let filter_hash = receive.filter.hash();
+        let (mut index_cache, mut read_permit) = (IndexCache::default(), None);
+        loop {
+            if !caller.response_permit.has_capacity() {
+                // Other requests exhausted the memory budget while this request was waiting.
+                selector.abandon_selection(&caller.client_id);
+                return Ok(None);
+            }
+            let selected = match self.query(count, filter_hash, filter_results, &index_cache) {
+                Some(query) => selector.select_and_pop(&node.state, &query, slot),
+                None => return Ok(None),
+            };
+            match selected {
+                SelectOutcome::Submitted(pending) => {
+                    selector.store_read_ahead(index_cache, &node.dispatchers.read_ahead_budget);
+                    // Release the permit last, so that the next request finds the read-ahead.
+                    drop(read_permit);
+                    return Ok(Some(pending));
+                }
+                SelectOutcome::Empty => return Ok(None),
+                SelectOutcome::NeedsFilterResults(unused_slot, pending_filter) => {
+                    // Filter evaluation is slow, so release the slot and the read permit for other
+                    // requests.
+                    drop((unused_slot, read_permit.take()));
+                    self.evaluate_filters(filter_results, pending_filter).await;
+                }
+                SelectOutcome::NeedsIndexEntries(unused_slot, misses) => {
+                    drop(unused_slot);
+                    read_permit =
+                        read_permit.or_else(|| dispatcher.index_read_permit.try_acquire().ok());
+                    if read_permit.is_some() {
+                        let read =
+                            self.read_index_entries(misses, count, index_cache.count()).await;
+                        index_cache.extend(read);
+                    } else {
+                        // Another request is reading, possibly the same entries. Wait for it and
+                        // select again. Acquiring fails only if the semaphore is closed, which
+                        // never happens.
+                        read_permit = dispatcher.index_read_permit.acquire().await.ok();
+                    }
+                }
+            }
+            slot = node.proposer.slot().await?;
+        }
+    }
+
+    /// Builds the query for one selection from the current state. Returns `None` if the consumer
+    /// group was deleted.
+    fn query<'a>(
+        &'a self,
+        count: usize,
+        filter_hash: u64,
+        filter_results: &'a FilterResults,
+        index_cache: &'a IndexCache,
+    ) -> Option<SelectQuery<'a>> {
+        let Self { node, caller, receive, target, .. } = *self;
+        let state = node.state.read();
+        let now_ms = clock::not_before(state.time_ms);
+        let group = state.groups.get(&target.ids.0)?;
+        Some(SelectQuery {
+            ids: target.ids,
+            filter: &receive.filter,
+            filter_hash,
+            count,
+            now_ms,
+            visible_at_ms: now_ms + receive.invisible.as_millis() as u64,
+            client_id: &caller.client_id,
+            renew: receive.renew,
+            max_attempts: group.max_attempts,
+            fifo: group.fifo,
+            attempt_hash: receive.attempt_hash,
+            by_priority: state.topics.get(&target.ids.1).is_some_and(Topic::is_priority_topic),
+            one_lite_topic: target.one_lite_topic,
+            one_per_message_group: receive.one_per_message_group,
+            filter_results,
+            index_cache,
+        })
+    }
+
+    /// Reads the cache misses of a selection of `count` messages. The read size grows with the
+    /// number of entries already cached.
+    async fn read_index_entries(
+        &self,
+        misses: Vec<CacheMiss>,
+        count: usize,
+        cached_count: usize,
+    ) -> IndexCache {
+        let (ids, filter) = (self.target.ids, self.receive.filter.clone());
+        // Read one extra entry, at which the next selection resumes.
+        let matches_max = cached_count.max(count + 1);
+        let read = move |store: &StateStore| {
+            IndexCache::read(store, ids, misses, &filter, count, matches_max)
+        };
+        self.node.raft.query_state(read).await
+    }
+
+    /// Reads the pending messages and evaluates the filters on a blocking thread.
+    async fn evaluate_filters(
+        &self,
+        filter_results: &mut FilterResults,
+        pending_filter: PendingFilter,
+    ) {
+        let Node { config, raft, dispatchers, .. } = self.node;
+        let bytes = pending_filter.entries.iter().map(|(_, entry)| entry.length as usize).sum();
+        if !self.caller.response_permit.try_reserve(bytes) {
+            // Other requests exhausted the memory budget during the selection.
+            return;
+        }
+        let is_remote = |entry: &IndexEntry| entry.log_index < raft.log().log_start_index();
+        let reads_remote = config.tier_to.is_some()
+            && pending_filter.entries.iter().any(|(_, entry)| is_remote(entry));
+        // Hold only this dispatcher's permit during a disk read. Other dispatchers keep running,
+        // while requests of the same dispatcher wait and then find the messages in memory. Hold no
+        // permit during an object store read.
+        let dispatcher_permit = match reads_remote {
+            true => None,
+            false => self.dispatcher.filter_permit.clone().acquire_owned().await.ok(),
+        };
+        let read = self.node.read_all(pending_filter.entries.iter().map(|(_, entry)| entry)).await;
+        let messages: Vec<_> = read.into_iter().map(Result::ok).collect();
+        let filters = pending_filter.other_filters.iter().chain([&self.receive.filter]);
+        let is_quick = is_quick(filters, messages.iter().flatten());
+        let permits =
+            dispatchers.acquire_filter_permits(self.dispatcher, dispatcher_permit, is_quick).await;
+        let (filter, mut results) = (self.receive.filter.clone(), std::mem::take(filter_results));
+        let task = raftmq_env::task::spawn_blocking(move || {
+            let _permits = permits;
+            results.evaluate(&filter, pending_filter, &messages);
+            results
+        });
+        // Joining fails if the node is shutting down.
+        *filter_results = task.await.unwrap_or_default();
+    }
+
+    fn map_rejection(&self, rejection: ApplyError) -> HandleError {
+        HandleError::Rejected(match rejection {
+            ApplyError::TopicNotFound => RequestError::TopicNotFound(self.receive.topic.clone()),
+            ApplyError::GroupNotFound => RequestError::GroupNotFound(self.receive.group.clone()),
+            other => other.into(),
+        })
+    }
+}

@@ -1,0 +1,752 @@
+//! Dispatch from the queues of a regular topic: pending pops, waiting requests, and the filters of
+//! the group's subscriptions. The selection algorithm is in `select`.
+//!
+//! Lock order: `reservations` first, then the state.
+//!
+//! Invariants:
+//!
+//! - Pops are submitted in the order in which their offsets were reserved.
+//! - If the outcome of a pop differs from its selection, no new messages are reserved in the queues
+//!   whose cursors the pop was to advance. Selection restarts at the replicated cursor once all
+//!   pops that advance that cursor have completed.
+//! - A FIFO group has at most one pending pop per queue. This preserves order because a message
+//!   group is stored in a single queue.
+
+mod select;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use tokio::sync::Notify;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+
+use self::select::Reservations;
+use self::select::SelectContext;
+use super::filter_eval::PendingFilter;
+use super::index_cache::IndexCache;
+use super::selection::Reservation;
+use super::selection::SelectOutcome;
+use super::selection::SelectQuery;
+use crate::error::Limit;
+use crate::error::RequestError;
+use crate::log::proposer::Slot;
+use raftmq_filter::Filter;
+use raftmq_state::CursorSnapshot;
+use raftmq_state::PopReader;
+use raftmq_state::SharedState;
+
+/// The maximum number of long-polling receive requests per consumer group and topic. More consumers
+/// would add no throughput, and each waiting request costs a periodic poll.
+const WAITING_MAX: usize = 1024;
+
+/// A dispatcher's state for the queues of a regular topic.
+pub(crate) struct QueueSelector {
+    reservations: Mutex<Reservations>,
+    waiters: Mutex<Vec<Waiters>>,
+    waiter_permits: Arc<Semaphore>,
+    filters: Mutex<SubscriptionFilters>,
+}
+
+impl Default for QueueSelector {
+    fn default() -> Self {
+        Self {
+            reservations: Mutex::default(),
+            waiters: Mutex::default(),
+            waiter_permits: Arc::new(Semaphore::new(WAITING_MAX)),
+            filters: Mutex::default(),
+        }
+    }
+}
+
+/// The long-polling receive requests that share a subscription.
+struct Waiters {
+    subscription: wire::Subscription,
+    /// Wakes one waiting request.
+    notifier: Arc<Notify>,
+    /// The last time that a waiting request polled without being woken.
+    last_poll: Option<Instant>,
+}
+
+impl Waiters {
+    fn is_used(&self) -> bool {
+        Arc::strong_count(&self.notifier) > 1
+    }
+}
+
+/// The parsed filters of a group's subscriptions.
+#[derive(Default)]
+struct SubscriptionFilters {
+    entries: Vec<SubscriptionFilter>,
+    /// The log index of the subscription change that this cache reflects.
+    changed_at: Option<u64>,
+}
+
+impl SubscriptionFilters {
+    /// Synchronizes the cache with the group's subscriptions, which last changed at log index
+    /// `changed_at`.
+    fn update(&mut self, changed_at: u64, subscriptions: impl FnOnce() -> Vec<wire::Subscription>) {
+        if self.changed_at.replace(changed_at) == Some(changed_at) {
+            return;
+        }
+        let subscriptions = subscriptions();
+        self.entries.retain(|entry| subscriptions.contains(&entry.subscription));
+        for subscription in subscriptions {
+            if !self.entries.iter().any(|entry| entry.subscription == subscription) {
+                let filter = Filter::from_subscription(&subscription);
+                self.entries.push(SubscriptionFilter {
+                    subscription,
+                    filter,
+                    last_used: Instant::now(),
+                });
+            }
+        }
+    }
+}
+
+/// One subscription of the group and its parsed filter.
+struct SubscriptionFilter {
+    subscription: wire::Subscription,
+    /// `None` if the expression no longer parses, in which case it matches nothing.
+    filter: Option<Filter>,
+    /// The last time that a consumer received with this subscription or had messages in flight with
+    /// it.
+    last_used: Instant,
+}
+
+impl QueueSelector {
+    /// Selects up to `request.count` messages and submits their pop to `slot`.
+    pub(super) fn select_and_pop(
+        &self,
+        state: &SharedState,
+        request: &SelectQuery<'_>,
+        slot: Slot,
+    ) -> SelectOutcome {
+        let mut reservations = self.reservations.lock();
+        let state = request.receivable(state);
+        let Some(cursors) = state.cursors() else { return SelectOutcome::Empty };
+        let other_filters = self.other_filters(state, &cursors, request.filter);
+        reservations.sync_cursors(&cursors);
+        let view =
+            SelectContext { state, cursors: &cursors, request, other_filters: &other_filters };
+        let selection = reservations.select(&view);
+        if selection.has_misses() {
+            return SelectOutcome::NeedsIndexEntries(slot, selection.misses);
+        }
+        if selection.queues.is_empty() && !selection.pending_filter.is_empty() {
+            // Leave the scan positions unchanged, so that the retry starts with the messages that
+            // the caller evaluates now.
+            let entries = selection.pending_filter;
+            return SelectOutcome::NeedsFilterResults(
+                slot,
+                PendingFilter { entries, other_filters },
+            );
+        }
+        reservations.advance(&selection, request);
+        if selection.queues.is_empty() {
+            if selection.scan_incomplete {
+                self.notifier(&request.filter.subscription()).notify_one();
+            }
+            return SelectOutcome::Empty;
+        }
+        // Submit under the lock, so that pops enter the log in reservation order.
+        let pending = selection.submit(request, slot);
+        reservations.begin(&pending.reservation);
+        SelectOutcome::Submitted(pending)
+    }
+
+    /// Releases the reservation of a completed pop. `matched` is whether the outcome equals the
+    /// selection.
+    pub(super) fn complete_pop(&self, reservation: &Reservation, matched: bool) {
+        self.reservations.lock().end(reservation, matched);
+        if !matched {
+            // Other requests may have skipped the reserved messages and started to wait.
+            self.wake();
+        }
+    }
+
+    /// Keeps the index entries of new messages in `cache` for later requests, if `budget` allows.
+    pub(super) fn store_read_ahead(&self, cache: IndexCache, budget: &Arc<Semaphore>) {
+        if cache.new.is_empty() {
+            return;
+        }
+        let read_ahead = &mut self.reservations.lock().read_ahead;
+        for (queue_id, new) in cache.new {
+            // Release the previous entries' share of the budget first.
+            read_ahead.remove(&queue_id);
+            if let Ok(permit) = budget.clone().try_acquire_many_owned(new.count() as u32) {
+                read_ahead.insert(queue_id, (new, permit));
+            }
+        }
+    }
+
+    /// Returns the notifier that wakes a receive request with this subscription.
+    pub(super) fn notifier(&self, subscription: &wire::Subscription) -> Arc<Notify> {
+        let mut waiters = self.waiters.lock();
+        if let Some(entry) = waiters.iter().find(|entry| entry.subscription == *subscription) {
+            return entry.notifier.clone();
+        }
+        let (subscription, notifier) = (subscription.clone(), Arc::<Notify>::default());
+        waiters.push(Waiters { subscription, notifier: notifier.clone(), last_poll: None });
+        notifier
+    }
+
+    /// Returns whether a receive request that was not woken should poll for messages. A poll visits
+    /// every queue, so one poll per `interval` serves all requests that wait on `notifier`.
+    pub(super) fn should_poll(&self, notifier: &Arc<Notify>, interval: Duration) -> bool {
+        let mut waiters = self.waiters.lock();
+        let matching = waiters.iter_mut().find(|entry| Arc::ptr_eq(&entry.notifier, notifier));
+        let Some(matching) = matching else { return true };
+        let is_due = matching.last_poll.is_none_or(|at| at.elapsed() >= interval);
+        if is_due {
+            matching.last_poll = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Wakes one waiting receive request per subscription, because a message may match only some of
+    /// the filters.
+    pub(super) fn wake(&self) {
+        let mut waiters = self.waiters.lock();
+        waiters.retain(Waiters::is_used);
+        waiters.iter().for_each(|entry| entry.notifier.notify_one());
+    }
+
+    /// Acquires the permit that a receive request holds while it long-polls.
+    ///
+    /// # Errors
+    /// Returns `Limit::WaitingReceives` if [`WAITING_MAX`] requests are already waiting.
+    pub(super) fn acquire_waiter_permit(
+        &self,
+        group: &str,
+        topic: &str,
+    ) -> Result<OwnedSemaphorePermit, RequestError> {
+        self.waiter_permits.clone().try_acquire_owned().map_err(|_| {
+            let (group, topic) = (group.to_owned(), topic.to_owned());
+            RequestError::over_limit(Limit::WaitingReceives { group, topic, max: WAITING_MAX })
+        })
+    }
+
+    /// Returns the filters of the group's other subscriptions.
+    fn other_filters(
+        &self,
+        state: PopReader<'_>,
+        cursors: &CursorSnapshot,
+        own_filter: &Filter,
+    ) -> Vec<Filter> {
+        if cursors.subscription_count <= 1 {
+            return Vec::new();
+        }
+        let mut filters = self.filters.lock();
+        filters.update(cursors.subscriptions_revision, || state.subscriptions());
+        let filters = filters.entries.iter().filter_map(|entry| entry.filter.as_ref());
+        filters.filter(|filter| *filter != own_filter).cloned().collect()
+    }
+
+    /// Starts tracking the group's subscriptions, so that they expire even if no receive request
+    /// reaches selection.
+    pub(crate) fn refresh_filters(&self, state: &SharedState, ids: (u32, u32)) {
+        let mut filters = self.filters.lock();
+        let Some(changed_at) =
+            state.read().consumer_states.get(&ids).map(|consumer| consumer.subscriptions_revision)
+        else {
+            return;
+        };
+        filters.update(changed_at, || {
+            let state = state.read();
+            state
+                .consumer_states
+                .get(&ids)
+                .map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
+        });
+    }
+
+    /// Marks the subscription as in use, which postpones its expiry.
+    pub(super) fn touch_subscription(&self, subscription: &wire::Subscription) {
+        let entries = &mut self.filters.lock().entries;
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.subscription == *subscription) {
+            entry.last_used = Instant::now();
+        }
+    }
+
+    /// Returns the group's subscriptions that no receive request has used for `duration`. A
+    /// subscription with messages in flight counts as in use, because its consumer will receive
+    /// again.
+    pub(crate) fn idle_subscriptions(
+        &self,
+        duration: Duration,
+        state: &SharedState,
+        ids: (u32, u32),
+    ) -> Vec<wire::Subscription> {
+        let idle: Vec<_> = {
+            let entries = &self.filters.lock().entries;
+            let idle = entries.iter().filter(|entry| entry.last_used.elapsed() > duration);
+            let with_hash = |entry: &SubscriptionFilter| {
+                (entry.subscription.clone(), entry.filter.as_ref().map(Filter::hash))
+            };
+            idle.map(with_hash).collect()
+        };
+        // Check against the state, because the cache may still hold subscriptions that were removed
+        // since the last receive request.
+        let idle = state.flat_map_in_steps(&idle, |state, (subscription, hash)| {
+            let consumer = state.consumer_states.get(&ids)?;
+            let has_inflight =
+                hash.is_some_and(|hash| consumer.has_inflight_for_filter(hash, state.time_ms));
+            let is_subscribed = consumer.subscriptions.contains(subscription);
+            is_subscribed.then(|| (subscription.clone(), has_inflight))
+        });
+        let (used, unused): (Vec<_>, Vec<_>) =
+            idle.into_iter().partition(|(_, has_inflight)| *has_inflight);
+        used.iter().for_each(|(subscription, _)| self.touch_subscription(subscription));
+        unused.into_iter().map(|(subscription, _)| subscription).collect()
+    }
+
+    /// Drops the read-ahead entries, unused notifiers and the cached filters of removed
+    /// subscriptions. Selection also drops such filters, but an idle group runs no selection.
+    pub(super) fn prune(&self, state: &SharedState, ids: (u32, u32)) {
+        self.reservations.lock().read_ahead.clear();
+        self.waiters.lock().retain(Waiters::is_used);
+        let mut reservations = self.reservations.lock();
+        let mut filters = self.filters.lock();
+        let state = state.read();
+        let Some(consumer) = state.consumer_states.get(&ids) else { return };
+        if reservations.ready_as_of != consumer.subscriptions_revision {
+            reservations.ready_from.clear();
+        }
+        if filters.changed_at != Some(consumer.subscriptions_revision) {
+            filters.entries.retain(|known| consumer.subscriptions.contains(&known.subscription));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::dispatch::FilterResults;
+    use crate::dispatch::PendingPop;
+    use crate::dispatch::Selector;
+    use crate::log::clock;
+    use crate::node::Node;
+    use crate::node::test_util::single_node_fixture;
+    use raftmq_state::CommandReply;
+    use raftmq_state::TailIndexCache;
+    use raftmq_state::command::Command;
+    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::Send;
+
+    /// Creates topic 1 and subscribes group 1 to it. Queues 0 and 1 get three messages each, and
+    /// queue 2 stays empty.
+    async fn fill(node: &Node) {
+        node.wait_for_leadership().await;
+        let message = |id: u32| NewMessage {
+            queue_id: id % 2,
+            message_group_hash: u64::from(id % 2 + 1),
+            message_id: id.to_string().into(),
+            ..NewMessage::default()
+        };
+        let messages = (0..6).map(message).collect();
+        let topic =
+            wire::CreateTopic { name: "t".to_owned(), queue_count: 3, ..Default::default() };
+        let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
+        for command in [
+            Command::CreateTopic(topic),
+            Command::CreateGroup(group),
+            subscribe(&Filter::All),
+            Command::Send(Send { topic_id: 1, messages }),
+        ] {
+            let reply = node.proposer.propose(&command).await.unwrap();
+            assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
+        }
+    }
+
+    fn subscribe(filter: &Filter) -> Command {
+        let subscription = Some(filter.subscription());
+        let (group_id, topic_id, from_first) = (1, 1, false);
+        Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+    }
+
+    fn new_selector() -> Arc<QueueSelector> {
+        Arc::default()
+    }
+
+    async fn complete(selector: &Arc<QueueSelector>, pending: PendingPop) {
+        Selector::Queues(selector.clone()).wait_for_outcome(pending).await.1.unwrap();
+    }
+
+    async fn select_and_pop(
+        node: &Node,
+        selector: &QueueSelector,
+        index_cache: &IndexCache,
+        count: usize,
+        fifo: bool,
+    ) -> SelectOutcome {
+        select_and_pop_with(
+            node,
+            selector,
+            index_cache,
+            count,
+            fifo,
+            &Filter::All,
+            &FilterResults::default(),
+        )
+        .await
+    }
+
+    async fn select_and_pop_with(
+        node: &Node,
+        selector: &QueueSelector,
+        index_cache: &IndexCache,
+        count: usize,
+        fifo: bool,
+        filter: &Filter,
+        filter_results: &FilterResults,
+    ) -> SelectOutcome {
+        let slot = node.proposer.slot().await.unwrap();
+        let now_ms = clock::now_ms();
+        let request = SelectQuery {
+            ids: (1, 1),
+            filter,
+            filter_hash: filter.hash(),
+            count,
+            now_ms,
+            visible_at_ms: now_ms + 30_000,
+            client_id: "c",
+            renew: false,
+            max_attempts: 16,
+            fifo,
+            attempt_hash: 0,
+            by_priority: false,
+            one_lite_topic: false,
+            one_per_message_group: false,
+            filter_results,
+            index_cache,
+        };
+        selector.select_and_pop(&node.state, &request, slot)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn selection_does_not_read_from_disk() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        // Empty the in-memory index, as after a restart.
+        node.state.write().index_cache = TailIndexCache::default();
+        let newer = NewMessage { queue_id: 2, message_id: "newer".into(), ..NewMessage::default() };
+        let send = Command::Send(Send { topic_id: 1, messages: vec![newer] });
+        node.proposer.propose(&send).await.unwrap();
+        let (selector, mut index_cache) = (new_selector(), IndexCache::default());
+        let SelectOutcome::NeedsIndexEntries(_, misses) =
+            select_and_pop(&node, &selector, &index_cache, 1, false).await
+        else {
+            panic!("the selection read from disk, or a newer message overtook older ones")
+        };
+        index_cache.extend(IndexCache::read(
+            node.raft.store(),
+            (1, 1),
+            misses,
+            &Filter::All,
+            32,
+            33,
+        ));
+        let SelectOutcome::Submitted(pending) =
+            select_and_pop(&node, &selector, &index_cache, 32, false).await
+        else {
+            panic!("no message was selected after the index entries were read")
+        };
+        assert_eq!(pending.entries.len(), 7);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn redelivery_is_not_blocked_by_expired_messages_of_another_filter() {
+        const MANY: u64 = 1000;
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        let [own, other] = ["own", "other"].map(|tag| {
+            let filter = Filter::parse(wire::FilterType::Tag, tag).unwrap();
+            (filter, raftmq_filter::tag_hash(Some(tag)))
+        });
+        let message = |number: u64| NewMessage {
+            queue_id: 2,
+            tag_hash: if number < MANY { other.1 } else { own.1 },
+            message_id: format!("tagged-{number}").into(),
+            ..NewMessage::default()
+        };
+        let messages = (0..=MANY).map(message).collect();
+        node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        for (filter, offsets) in [(&other.0, 0..MANY), (&own.0, MANY..MANY + 1)] {
+            node.proposer.propose(&subscribe(filter)).await.unwrap();
+            let part = wire::QueuePop {
+                queue_id: 2,
+                from_offset: offsets.start,
+                next_offset: offsets.end,
+                taken: offsets.collect(),
+                ..Default::default()
+            };
+            let pop = wire::Pop {
+                group_id: 1,
+                topic_id: 1,
+                queues: vec![part],
+                visible_at_ms: 1,
+                filter_hash: filter.hash(),
+                ..Default::default()
+            };
+            node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+        }
+        let (selector, index_cache, filter_results) =
+            (new_selector(), IndexCache::default(), FilterResults::default());
+        let outcome =
+            select_and_pop_with(&node, &selector, &index_cache, 1, false, &own.0, &filter_results)
+                .await;
+        let SelectOutcome::Submitted(pending) = outcome else { panic!("no message was selected") };
+        assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
+
+        // A member whose filter has changed also scans all expired deliveries without a pause, and
+        // only then waits.
+        let changed = Filter::parse(wire::FilterType::Tag, "another").unwrap();
+        node.proposer.propose(&subscribe(&Filter::All)).await.unwrap();
+        let (selector, mut polls) = (new_selector(), 0);
+        let notifier = selector.notifier(&changed.subscription());
+        while polls == 0 || notifier.notified().now_or_never().is_some() {
+            let outcome = select_and_pop_with(
+                &node,
+                &selector,
+                &index_cache,
+                1,
+                false,
+                &changed,
+                &filter_results,
+            )
+            .await;
+            if let SelectOutcome::Submitted(pending) = outcome {
+                // The selection skipped new messages.
+                complete(&selector, pending).await;
+                notifier.notify_one();
+            }
+            polls += 1;
+            assert!(polls < 9, "the receive never starts to wait");
+        }
+        assert!(polls >= 3, "{polls}");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn owned_deliveries_are_not_redelivered_until_the_owner_is_released() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        // In a group with several filters, a member first scans the expired deliveries of its own
+        // filter.
+        let other = Filter::parse(wire::FilterType::Tag, "other").unwrap();
+        node.proposer.propose(&subscribe(&other)).await.unwrap();
+        let part = |queue_id| wire::QueuePop {
+            queue_id,
+            next_offset: 3,
+            taken: vec![0, 1, 2],
+            ..Default::default()
+        };
+        let pop = wire::Pop {
+            group_id: 1,
+            topic_id: 1,
+            queues: vec![part(0), part(1)],
+            // The invisible time expired long ago, as after a restart.
+            visible_at_ms: 1,
+            renew_client_id: "owner".to_owned(),
+            filter_hash: Filter::All.hash(),
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+        let (selector, index_cache) = (new_selector(), IndexCache::default());
+        let outcome = select_and_pop(&node, &selector, &index_cache, 1, false).await;
+        assert!(matches!(outcome, SelectOutcome::Empty), "the owner may still be alive");
+        let release = wire::ReleaseClient { client_id: "owner".to_owned(), visible_at_ms: 1 };
+        node.proposer.propose(&Command::ReleaseClient(release)).await.unwrap();
+        let outcome = select_and_pop(&node, &selector, &index_cache, 1, false).await;
+        assert!(matches!(outcome, SelectOutcome::Submitted(_)));
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sql_filter_reads_no_more_messages_than_requested() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        // Create three expired deliveries.
+        let part = wire::QueuePop { next_offset: 3, taken: vec![0, 1, 2], ..Default::default() };
+        let pop = wire::Pop {
+            group_id: 1,
+            topic_id: 1,
+            queues: vec![part],
+            visible_at_ms: 1,
+            ..Default::default()
+        };
+        node.proposer.propose(&Command::Pop(pop)).await.unwrap();
+        let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+        let (selector, index_cache, mut filter_results) =
+            (new_selector(), IndexCache::default(), FilterResults::default());
+        let outcome = select_and_pop_with(
+            &node,
+            &selector,
+            &index_cache,
+            1,
+            false,
+            &condition,
+            &filter_results,
+        )
+        .await;
+        let SelectOutcome::NeedsFilterResults(_, pending) = outcome else {
+            panic!("no evaluation was requested")
+        };
+        assert_eq!(pending.entries.len(), 1);
+        // An unreadable message counts as a match.
+        filter_results.evaluate(&condition, pending, &[None]);
+        let outcome = select_and_pop_with(
+            &node,
+            &selector,
+            &index_cache,
+            1,
+            false,
+            &condition,
+            &filter_results,
+        )
+        .await;
+        assert!(
+            matches!(outcome, SelectOutcome::Submitted(_)),
+            "the evaluated message was not selected"
+        );
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn match_all_filter_does_not_wait_for_another_members_sql_filter() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
+        node.proposer.propose(&subscribe(&condition)).await.unwrap();
+        let selector = new_selector();
+        let outcome = select_and_pop(&node, &selector, &IndexCache::default(), 1, false).await;
+        let SelectOutcome::Submitted(pending) = outcome else {
+            panic!("the selection needed an evaluation")
+        };
+        complete(&selector, pending).await;
+
+        let idle = || selector.idle_subscriptions(Duration::ZERO, &node.state, (1, 1));
+        assert_eq!(
+            idle(),
+            [condition.subscription()],
+            "the other subscription has a message in flight and must not expire"
+        );
+        let subscription = Some(condition.subscription());
+        let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
+        node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();
+        assert!(idle().is_empty(), "a removed subscription must not expire again");
+        selector.prune(&node.state, (1, 1));
+        assert_eq!(selector.filters.lock().entries.len(), 1, "the removed filter is still cached");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn mismatched_pop_outcome_wakes_waiting_receives() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        let selector = new_selector();
+        let outcome = select_and_pop(&node, &selector, &IndexCache::default(), 32, false).await;
+        let SelectOutcome::Submitted(mut pending) = outcome else {
+            panic!("no message was selected")
+        };
+        // Make the outcome differ from the selection, as after a concurrent offset reset.
+        pending.entries.clear();
+        let notifier = selector.notifier(&Filter::All.subscription());
+        complete(&selector, pending).await;
+        assert!(notifier.notified().now_or_never().is_some());
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn one_waiting_receive_polls_for_all_with_the_same_filter() {
+        const INTERVAL: Duration = Duration::from_secs(60);
+        let selector = new_selector();
+        let other = Filter::parse(wire::FilterType::Tag, "a").unwrap();
+        let [one, same, other] = [Filter::All, Filter::All, other]
+            .map(|filter| selector.notifier(&filter.subscription()));
+        let polls = [one, same, other].map(|notifier| selector.should_poll(&notifier, INTERVAL));
+        assert_eq!(polls, [true, false, true]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn redelivery_is_not_blocked_by_a_stuck_message_group() {
+        const MANY: u64 = 1100;
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        let hash = |offset: u64| if offset < MANY { 7 } else { 8 };
+        let message = |offset: u64| NewMessage {
+            queue_id: 2,
+            message_group_hash: hash(offset),
+            message_id: format!("grouped-{offset}").into(),
+            ..NewMessage::default()
+        };
+        let messages = (0..=MANY).map(message).collect();
+        node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        let pop = |part: wire::QueuePop, visible_at_ms| {
+            let (queues, (group_id, topic_id)) = (vec![part], (1, 1));
+            let pop = wire::Pop { group_id, topic_id, queues, visible_at_ms, ..Default::default() };
+            Command::Pop(pop)
+        };
+        // All deliveries expire, and then the first message is redelivered.
+        let all = wire::QueuePop {
+            queue_id: 2,
+            next_offset: MANY + 1,
+            taken: (0..=MANY).collect(),
+            taken_message_groups: (0..=MANY).map(hash).collect(),
+            ..Default::default()
+        };
+        let first = wire::QueuePop { queue_id: 2, again: vec![0], ..Default::default() };
+        let skip_all = |queue_id| wire::QueuePop { queue_id, next_offset: 3, ..Default::default() };
+        let later_ms = clock::now_ms() + 600_000;
+        for (part, visible_at_ms) in
+            [(skip_all(0), 1), (skip_all(1), 1), (all, 1), (first, later_ms)]
+        {
+            node.proposer.propose(&pop(part, visible_at_ms)).await.unwrap();
+        }
+        let (selector, index_cache) = (new_selector(), IndexCache::default());
+        let notifier = selector.notifier(&Filter::All.subscription());
+        let pending = loop {
+            match select_and_pop(&node, &selector, &index_cache, 1, true).await {
+                SelectOutcome::Submitted(pending) => break pending,
+                _ => notifier.notified().now_or_never().expect("the receive would wait"),
+            }
+        };
+        assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn fifo_group_has_one_pending_pop_per_queue() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        fill(&node).await;
+        let (selector, mut queue_ids) = (new_selector(), Vec::new());
+        while let SelectOutcome::Submitted(pending) =
+            select_and_pop(&node, &selector, &IndexCache::default(), 2, true).await
+        {
+            queue_ids.extend(pending.reservation.queue_ids);
+        }
+        // The rest of a queue is not selected while the pop of its first part is pending.
+        assert_eq!(queue_ids, [0, 1]);
+        raft.shutdown().await;
+    }
+
+    #[test]
+    fn waiting_receives_are_bounded_and_release_their_permits() {
+        let selector = new_selector();
+        let mut waiting: Vec<_> =
+            (0..WAITING_MAX).map(|_| selector.acquire_waiter_permit("g", "t").unwrap()).collect();
+        let error = selector.acquire_waiter_permit("g", "t").unwrap_err();
+        assert!(matches!(error, RequestError::OverLimit(_)));
+        let expected = "limit reached for consumer group g on topic t (1024)";
+        assert!(error.to_string().contains(expected), "{error}");
+        waiting.pop();
+        assert!(selector.acquire_waiter_permit("g", "t").is_ok());
+    }
+}

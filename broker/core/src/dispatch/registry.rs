@@ -1,0 +1,306 @@
+//! The dispatchers of the current leader term, and the budgets that they share.
+
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use raftmq_env::sync::Mutex;
+use raftmq_env::time::Instant;
+use raftmq_proto::raftmq as wire;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+
+use super::dispatcher::Dispatcher;
+use super::filter_eval::SLOW_EVALUATIONS_MAX;
+use crate::error::Limit;
+use crate::error::RequestError;
+use raftmq_filter::SHORT_BYTES_MAX;
+use raftmq_state::Delivery;
+use raftmq_state::Inflight;
+use raftmq_state::SharedState;
+
+/// The maximum number of read-ahead index entries across all dispatchers, at about 100 bytes each.
+const READ_AHEAD_MAX: usize = 131_072;
+/// The maximum number of tracked deliveries that await their first renewal, at 48 bytes each. The
+/// oldest are evicted first, and are then renewed shortly before their invisible time expires.
+const AWAITING_RENEWAL_MAX: usize = 65_536;
+/// The byte budget for the long filters of all dispatchers. Every node stores these filters, and
+/// the leader stores several copies.
+const FILTER_BYTES_MAX: usize = 64 << 20;
+
+/// Returns the bytes that a subscription counts against [`FILTER_BYTES_MAX`], or 0 for a short
+/// filter.
+pub(crate) fn long_filter_bytes(subscription: &wire::Subscription) -> usize {
+    Some(subscription.expression.len()).filter(|bytes| *bytes > SHORT_BYTES_MAX).unwrap_or(0)
+}
+
+/// All dispatchers of the current leader term, and the budgets that they share.
+pub struct Dispatchers {
+    registry: Mutex<Registry>,
+    /// Limits concurrent slow filter evaluations across dispatchers. See
+    /// [`Self::acquire_filter_permits`].
+    filter_permits: Arc<Semaphore>,
+    /// One permit per read-ahead index entry. See `Selector::store_read_ahead`.
+    pub(crate) read_ahead_budget: Arc<Semaphore>,
+    /// Deliveries that were sent to their client and await their first renewal, with the time,
+    /// oldest first. See [`Self::take_unrenewed`]. A follower records the deliveries that it
+    /// forwarded, because the next leader may not know about them.
+    awaiting_renewal: Mutex<VecDeque<(Instant, wire::Receipt)>>,
+    /// The sum of [`long_filter_bytes`] over all subscriptions, maintained while this node is the
+    /// leader. Each cleanup recomputes it.
+    pub(crate) filter_bytes: AtomicUsize,
+}
+
+impl Default for Dispatchers {
+    fn default() -> Self {
+        let [filter_permits, read_ahead_budget] =
+            [SLOW_EVALUATIONS_MAX, READ_AHEAD_MAX].map(|count| Arc::new(Semaphore::new(count)));
+        let (registry, awaiting_renewal, filter_bytes) = Default::default();
+        Self { registry, filter_permits, read_ahead_budget, awaiting_renewal, filter_bytes }
+    }
+}
+
+#[derive(Default)]
+struct Registry {
+    term: u64,
+    /// The dispatchers, by topic id and then by group id.
+    by_topic: HashMap<u32, HashMap<u32, Arc<Dispatcher>>>,
+}
+
+impl Dispatchers {
+    /// Returns the dispatcher for `ids` (group id, topic id), creating it if necessary. A newer
+    /// `term` discards all existing dispatchers. A caller with a stale term gets the current
+    /// dispatcher, because its request is about to end anyway.
+    pub(crate) fn get_or_create(&self, term: u64, ids: (u32, u32)) -> Arc<Dispatcher> {
+        let mut registry = self.registry.lock();
+        if registry.term < term {
+            *registry = Registry { term, by_topic: HashMap::new() };
+        }
+        let by_group = registry.by_topic.entry(ids.1).or_default();
+        by_group.entry(ids.0).or_insert_with(|| Arc::new(Dispatcher::new())).clone()
+    }
+
+    /// Checks that the filter budget can hold another subscription.
+    ///
+    /// # Errors
+    /// Returns `Limit::FilterBytes` if the filter is long and would exceed [`FILTER_BYTES_MAX`].
+    pub(crate) fn check_filter_budget(
+        &self,
+        subscription: &wire::Subscription,
+    ) -> Result<(), RequestError> {
+        let bytes = long_filter_bytes(subscription);
+        if bytes > 0 && self.filter_bytes.load(Ordering::Relaxed) + bytes > FILTER_BYTES_MAX {
+            let (max_bytes, short_bytes) = (FILTER_BYTES_MAX, SHORT_BYTES_MAX);
+            return Err(RequestError::over_limit(Limit::FilterBytes { max_bytes, short_bytes }));
+        }
+        Ok(())
+    }
+
+    /// Returns the dispatchers that were used in `term`, each with its (group id, topic id).
+    pub(crate) fn active(&self, term: u64) -> Vec<((u32, u32), Arc<Dispatcher>)> {
+        let topic_ids = Vec::from_iter(self.registry.lock().by_topic.keys().copied());
+        // Lock once per topic, because sends, receives and the state machine all contend for this
+        // lock.
+        let for_topic = |topic_id: u32| {
+            let registry = self.registry.lock();
+            let dispatchers = registry.by_topic.get(&topic_id).filter(|_| registry.term == term);
+            let dispatchers = dispatchers.into_iter().flatten();
+            Vec::from_iter(
+                dispatchers
+                    .map(|(group_id, dispatcher)| ((*group_id, topic_id), dispatcher.clone())),
+            )
+        };
+        topic_ids.into_iter().flat_map(for_topic).collect()
+    }
+
+    /// Waits until a receive or pull request of this dispatcher may evaluate SQL92 filters.
+    ///
+    /// The request first acquires [`Dispatcher::filter_permit`], unless it passes that permit in
+    /// `dispatcher_permit`. Only one request per dispatcher then queues for the global permit, so a
+    /// consumer group with many requests cannot starve other groups. A quick evaluation needs no
+    /// global permit.
+    ///
+    /// The evaluation task must own the returned permits, because it keeps running after the client
+    /// disconnects.
+    pub(crate) async fn acquire_filter_permits(
+        &self,
+        dispatcher: &Dispatcher,
+        dispatcher_permit: Option<OwnedSemaphorePermit>,
+        is_quick: bool,
+    ) -> Vec<OwnedSemaphorePermit> {
+        // Acquiring fails only if the semaphore is closed, which never happens.
+        let mut permits = Vec::from_iter(dispatcher_permit);
+        if permits.is_empty() {
+            permits.extend(dispatcher.filter_permit.clone().acquire_owned().await);
+        }
+        if !is_quick {
+            permits.extend(self.filter_permits.clone().acquire_owned().await);
+        }
+        permits
+    }
+
+    /// Records that a delivery was sent to its client. `term` is `None` unless this node is the
+    /// leader.
+    pub(crate) fn confirm(&self, term: Option<u64>, receipt: wire::Receipt) {
+        if let Some(term) = term {
+            self.get_or_create(term, (receipt.group_id, receipt.topic_id)).confirm(&receipt);
+        }
+        let mut awaiting_renewal = self.awaiting_renewal.lock();
+        if awaiting_renewal.len() >= AWAITING_RENEWAL_MAX {
+            awaiting_renewal.pop_front();
+        }
+        awaiting_renewal.push_back((Instant::now(), receipt));
+    }
+
+    /// Returns the deliveries that this node recorded as sent within the last `age` and that await
+    /// their first renewal.
+    pub(crate) fn confirmed_within(&self, age: Duration) -> Vec<wire::Receipt> {
+        let awaiting_renewal = self.awaiting_renewal.lock();
+        let recent = awaiting_renewal.iter().rev().take_while(|(at, _)| at.elapsed() < age);
+        recent.map(|(_, receipt)| *receipt).collect()
+    }
+
+    /// Returns about `count` deliveries that were confirmed at least `age` ago, are still owned by
+    /// their client and were never renewed. Scans at most `16 * count` deliveries.
+    ///
+    /// The returned deliveries stay tracked until they are renewed, so that this node can report
+    /// them to the next leader if it loses leadership first.
+    pub(crate) fn take_unrenewed(
+        &self,
+        state: &SharedState,
+        age: Duration,
+        count: usize,
+    ) -> Vec<wire::Receipt> {
+        let mut unrenewed = Vec::new();
+        for _ in 0..16 {
+            let next: Vec<_> = {
+                let mut awaiting_renewal = self.awaiting_renewal.lock();
+                let is_due = |(at, _): &&(Instant, wire::Receipt)| at.elapsed() >= age;
+                let end = awaiting_renewal.iter().take(count).take_while(is_due).count();
+                awaiting_renewal.drain(..end).map(|(_, receipt)| receipt).collect()
+            };
+            unrenewed.extend(state.flat_map_in_steps(&next, |state, receipt| {
+                let record = state.delivery(receipt).and_then(Delivery::inflight);
+                let needs_renewal = |inflight: &&Inflight| {
+                    inflight.nonce == receipt.nonce
+                        && inflight.client_id().is_some()
+                        && !inflight.is_renewed()
+                };
+                record.filter(needs_renewal).map(|_| *receipt)
+            }));
+            if unrenewed.len() >= count || next.len() < count {
+                break;
+            }
+        }
+        let now = Instant::now();
+        self.awaiting_renewal.lock().extend(unrenewed.iter().map(|receipt| (now, *receipt)));
+        unrenewed
+    }
+
+    /// Removes the dispatcher for `ids` (group id, topic id), for example after the group or topic
+    /// was deleted.
+    pub fn remove(&self, ids: (u32, u32)) {
+        let mut registry = self.registry.lock();
+        if let Some(by_group) = registry.by_topic.get_mut(&ids.1) {
+            by_group.remove(&ids.0);
+            if by_group.is_empty() {
+                registry.by_topic.remove(&ids.1);
+            }
+        }
+    }
+
+    /// Wakes receive requests of every group that consumes one of the given topics. `queues` holds
+    /// (topic id, queue id) pairs, grouped by topic.
+    pub(crate) fn wake(&self, queues: &[(u32, u32)]) {
+        let registry = self.registry.lock();
+        for same_topic in queues.chunk_by(|one, other| one.0 == other.0) {
+            let dispatchers =
+                registry.by_topic.get(&same_topic[0].0).into_iter().flat_map(HashMap::values);
+            dispatchers.for_each(|dispatcher| dispatcher.queues.wake());
+        }
+    }
+
+    /// Wakes receive requests of the subscribers of `lite_topics`, which holds (topic id, queue id)
+    /// pairs, grouped by topic.
+    pub(crate) fn wake_lite(&self, state: &SharedState, lite_topics: &[(u32, u32)]) {
+        for same_topic in lite_topics.chunk_by(|one, other| one.0 == other.0) {
+            let topic_id = same_topic[0].0;
+            let dispatchers =
+                self.registry.lock().by_topic.get(&topic_id).cloned().unwrap_or_default();
+            for (group_id, dispatcher) in dispatchers {
+                let ids = (group_id, topic_id);
+                // There may be many groups, but each lite topic has subscribers in only a few.
+                let subscribed = state.read().consumer_states.get(&ids).map(|consumer| {
+                    let has_subscribers =
+                        |(_, queue_id): &&(u32, u32)| consumer.lite.subscriber_count(*queue_id) > 0;
+                    Vec::from_iter(same_topic.iter().filter(has_subscribers))
+                });
+                for (_, queue_id) in subscribed.unwrap_or_default() {
+                    dispatcher.lite.notify_ready(state, ids, *queue_id);
+                }
+            }
+        }
+    }
+
+    /// Wakes receive requests of the dispatcher for `ids` (group id, topic id), if it exists.
+    pub(crate) fn wake_dispatcher(&self, ids: (u32, u32)) {
+        let registry = self.registry.lock();
+        if let Some(dispatcher) =
+            registry.by_topic.get(&ids.1).and_then(|dispatchers| dispatchers.get(&ids.0))
+        {
+            dispatcher.queues.wake();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn filter_budget_limits_only_long_filters() {
+        let dispatchers = Dispatchers::default();
+        let check = |bytes: usize| {
+            let expression = "a".repeat(bytes);
+            dispatchers
+                .check_filter_budget(&wire::Subscription { expression, ..Default::default() })
+        };
+        dispatchers.filter_bytes.store(FILTER_BYTES_MAX - 1000, Ordering::Relaxed);
+        assert_eq!(check(1000), Ok(()));
+        assert!(check(1001).unwrap_err().to_string().contains("64 MiB"));
+        dispatchers.filter_bytes.store(2 * FILTER_BYTES_MAX, Ordering::Relaxed);
+        assert_eq!(check(SHORT_BYTES_MAX), Ok(()));
+    }
+
+    #[test]
+    fn stale_term_does_not_discard_current_dispatchers() {
+        let dispatchers = Dispatchers::default();
+        let dispatcher = dispatchers.get_or_create(3, (1, 1));
+        dispatchers.get_or_create(2, (1, 2));
+        assert!(Arc::ptr_eq(&dispatcher, &dispatchers.get_or_create(3, (1, 1))));
+        assert!(!Arc::ptr_eq(&dispatcher, &dispatchers.get_or_create(4, (1, 1))));
+    }
+
+    #[tokio::test]
+    async fn filter_evaluation_of_a_busy_group_does_not_starve_others() {
+        let dispatchers = Dispatchers::default();
+        let (busy, other) =
+            (dispatchers.get_or_create(1, (1, 1)), dispatchers.get_or_create(1, (2, 1)));
+        let permits = dispatchers.acquire_filter_permits(&busy, None, false).await;
+        let mut waiting = Vec::from_iter(
+            (0..3).map(|_| Box::pin(dispatchers.acquire_filter_permits(&busy, None, false))),
+        );
+        assert!(waiting.iter_mut().all(|acquire| acquire.as_mut().now_or_never().is_none()));
+        let mut neighbour = Box::pin(dispatchers.acquire_filter_permits(&other, None, false));
+        assert!(neighbour.as_mut().now_or_never().is_none());
+        let third = dispatchers.get_or_create(1, (3, 1));
+        assert!(dispatchers.acquire_filter_permits(&third, None, true).now_or_never().is_some());
+        drop(permits);
+        assert!(neighbour.as_mut().now_or_never().is_some());
+    }
+}

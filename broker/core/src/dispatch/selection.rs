@@ -1,0 +1,219 @@
+//! The types that both selection algorithms share: the query, the selected messages, and the pop
+//! that is submitted for them.
+
+use std::collections::HashMap;
+use std::collections::HashSet;
+
+use raftmq_proto::raftmq as wire;
+
+use super::filter_eval::FilterResults;
+use super::filter_eval::PendingFilter;
+use super::filter_eval::ROUND_BYTES_MAX;
+use super::filter_eval::ROUND_MESSAGES_MAX;
+use super::index_cache::CacheMiss;
+use super::index_cache::IndexCache;
+use crate::log::proposer::Slot;
+use crate::log::proposer::Submitted;
+use raftmq_filter::Filter;
+use raftmq_state::IndexEntry;
+use raftmq_state::PopReader;
+use raftmq_state::SharedState;
+use raftmq_state::command::Command;
+
+/// The size in bytes at which no more messages are added to a response. Clients buffer the whole
+/// response, and some accept little more than 4 MiB.
+const RESPONSE_BYTES_MAX: u64 = 2 << 20;
+
+/// Index entries by queue id and offset.
+pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
+
+/// The parameters of one selection.
+pub(crate) struct SelectQuery<'a> {
+    /// The group id and the topic id.
+    pub ids: (u32, u32),
+    pub filter: &'a Filter,
+    /// The hash of `filter`, as stored with the group's deliveries.
+    pub(crate) filter_hash: u64,
+    pub count: usize,
+    pub now_ms: u64,
+    pub(crate) visible_at_ms: u64,
+    pub client_id: &'a str,
+    /// Whether the broker keeps the messages invisible while the client is alive.
+    pub renew: bool,
+    pub max_attempts: u32,
+    /// Whether the messages of a message group must be delivered in order.
+    pub fifo: bool,
+    /// The hash of the attempt id, or 0 if the request has none.
+    pub attempt_hash: u64,
+    /// Whether queues with a higher id are served first.
+    pub(crate) by_priority: bool,
+    /// Whether the response may contain messages of only one lite topic.
+    pub(crate) one_lite_topic: bool,
+    /// Whether the response may contain only one message per message group.
+    pub one_per_message_group: bool,
+    /// The results of the SQL92 filters that were evaluated for this request.
+    pub(crate) filter_results: &'a FilterResults,
+    /// The index entries that were read for this request.
+    pub(crate) index_cache: &'a IndexCache,
+}
+
+impl SelectQuery<'_> {
+    /// Returns a view of the messages that this request may receive.
+    pub(super) fn receivable<'a>(&self, state: &'a SharedState) -> PopReader<'a> {
+        let Self { ids, now_ms, max_attempts, count, fifo, .. } = *self;
+        PopReader { state, ids, now_ms, max_attempts, count, fifo }
+    }
+}
+
+/// The outcome of one selection. The variants that require a retry return the unused proposal slot.
+pub(crate) enum SelectOutcome {
+    /// Messages were selected, and their pop was submitted.
+    Submitted(PendingPop),
+    /// No message is available.
+    Empty,
+    /// The caller must evaluate filters on these messages and select again.
+    NeedsFilterResults(Slot, PendingFilter),
+    /// The caller must read these index entries and select again.
+    NeedsIndexEntries(Slot, Vec<CacheMiss>),
+}
+
+/// A submitted pop whose outcome is not yet known, with the index entries of its messages.
+pub(crate) struct PendingPop {
+    pub(super) submitted: Submitted,
+    pub entries: IndexEntries,
+    pub(super) reservation: Reservation,
+    /// Whether more messages could have been selected.
+    pub(crate) has_more: bool,
+    /// Whether the messages were selected in FIFO order.
+    pub(crate) fifo: bool,
+    /// Whether the messages were selected by queue priority.
+    pub(crate) by_priority: bool,
+}
+
+/// The resources that one pop reserves until its outcome is known.
+pub(super) struct Reservation {
+    pub(super) queue_ids: Vec<u32>,
+    /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
+    pub(super) advanced_queue_ids: Vec<u32>,
+    /// The (queue id, offset) of each expired or deferred message in the pop.
+    pub(super) redeliveries: Vec<(u32, u64)>,
+    /// The hash of the request's attempt id, or 0 if it has none.
+    pub(super) attempt_hash: u64,
+}
+
+/// The result of one selection.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) queues: HashMap<u32, wire::QueuePop>,
+    pub(super) entries: IndexEntries,
+    /// The (queue id, hash) of each message group from which no further new message may be
+    /// selected.
+    pub(super) blocked: HashSet<(u32, u64)>,
+    bytes: u64,
+    pub(super) has_more: bool,
+    /// Whether the scan of expired or deferred messages stopped early and the next selection will
+    /// get further.
+    pub(super) scan_incomplete: bool,
+    pub(super) pending_filter: Vec<((u32, u64), IndexEntry)>,
+    pub(super) pending_filter_bytes: u64,
+    pub(super) misses: Vec<CacheMiss>,
+    /// The new value for `Reservations::expired_from`.
+    pub(super) expired_from: Option<(u64, u32, u64)>,
+    /// The new value of the request's filter in `Reservations::ready_from`.
+    pub(super) ready_from: Option<u64>,
+}
+
+impl Selection {
+    /// Returns whether the selection has reached the requested count or the response size limit.
+    pub(super) fn is_full(&self, request: &SelectQuery<'_>) -> bool {
+        self.entries.len() >= request.count || self.bytes >= RESPONSE_BYTES_MAX
+    }
+
+    /// Returns whether the batch of messages to evaluate is full. Each must be read, so the first
+    /// batch holds only the requested count, and each later batch doubles the total.
+    pub(super) fn is_filter_batch_full(&self, request: &SelectQuery<'_>) -> bool {
+        let count = request.filter_results.matches.len().max(request.count).min(ROUND_MESSAGES_MAX);
+        self.pending_filter.len() >= count || self.pending_filter_bytes >= ROUND_BYTES_MAX
+    }
+
+    /// Returns whether scanning should stop because the selection, the evaluation batch or the list
+    /// of cache misses is full. That list starts at the requested count and grows with the number
+    /// of entries already read.
+    pub(super) fn should_stop(&self, request: &SelectQuery<'_>) -> bool {
+        self.is_full(request)
+            || self.is_filter_batch_full(request)
+            || self.misses.len() > request.count.max(request.index_cache.count())
+    }
+
+    /// Returns whether index entries must be read before the selection can be used. Otherwise a
+    /// steady supply of newer messages, which are in memory, would starve the older ones.
+    pub(super) fn has_misses(&self) -> bool {
+        !self.misses.is_empty()
+    }
+
+    pub(super) fn add(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.bytes += u64::from(entry.length);
+        self.entries.insert((queue_id, offset), entry);
+    }
+
+    pub(super) fn add_reread(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.queue(queue_id).reread.push(offset);
+        self.add(queue_id, offset, entry);
+    }
+
+    pub(super) fn add_redelivery(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+        self.queue(queue_id).again.push(offset);
+        self.add(queue_id, offset, entry);
+    }
+
+    pub(super) fn queue(&mut self, queue_id: u32) -> &mut wire::QueuePop {
+        self.queues
+            .entry(queue_id)
+            .or_insert_with(|| wire::QueuePop { queue_id, ..Default::default() })
+    }
+
+    /// Submits the pop command for this selection.
+    pub(super) fn submit(self, request: &SelectQuery<'_>, slot: Slot) -> PendingPop {
+        let mut queues: Vec<_> = self.queues.into_values().collect();
+        queues.sort_by_key(|queue| queue.queue_id);
+        // A message group must be delivered in queue order.
+        queues.iter_mut().for_each(|queue| queue.again.sort_unstable());
+        let redeliveries = queues
+            .iter()
+            .flat_map(|queue| queue.again.iter().map(|offset| (queue.queue_id, *offset)));
+        let advanced = queues.iter().filter(|queue| queue.next_offset > queue.from_offset);
+        // Only FIFO and auto-renewed deliveries need the attempt id. Otherwise the messages of a
+        // lost response soon become visible again and block no others.
+        let needs_attempt_id = request.fifo || request.renew;
+        let attempt_hash = if needs_attempt_id { request.attempt_hash } else { 0 };
+        let reservation = Reservation {
+            queue_ids: queues.iter().map(|queue| queue.queue_id).collect(),
+            advanced_queue_ids: advanced.map(|queue| queue.queue_id).collect(),
+            redeliveries: redeliveries.collect(),
+            attempt_hash,
+        };
+        let command = Command::Pop(wire::Pop {
+            group_id: request.ids.0,
+            topic_id: request.ids.1,
+            queues,
+            visible_at_ms: request.visible_at_ms,
+            renew_client_id: if request.renew {
+                request.client_id.to_owned()
+            } else {
+                String::new()
+            },
+            client_id: request.client_id.to_owned(),
+            attempt_hash,
+            filter_hash: request.filter_hash,
+        });
+        let submitted = slot.submit(&command);
+        PendingPop {
+            submitted,
+            entries: self.entries,
+            reservation,
+            has_more: self.has_more,
+            fifo: request.fifo,
+            by_priority: request.by_priority,
+        }
+    }
+}
