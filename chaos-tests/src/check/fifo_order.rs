@@ -33,6 +33,8 @@ const BLOCKED_NS_MIN: u64 = 4_000_000_000;
 const RECEIVE_NS_MAX: u64 = 10_000_000_000;
 /// The time that a consumer needs to retry a receive whose response was lost.
 const RECEIVE_RETRY_NS: u64 = 1_000_000_000;
+/// The smallest number of messages that can be a full batch. FIFO workloads request at least this many.
+const FULL_BATCH_MIN: usize = 4;
 /// The maximum time that an eligible message may wait. It is shorter than any invisible time that
 /// the workloads use. A typical wait is 100 ms.
 const ELIGIBLE_WAIT_MS_MAX: u64 = 6000;
@@ -154,11 +156,11 @@ struct ConsumptionTimes<'a> {
 }
 
 impl<'a> ConsumptionTimes<'a> {
-    fn for_group(view: &HistoryView<'a>, for_group: &str) -> Self {
+    fn for_group(view: &HistoryView<'a>, consumer_group: &str) -> Self {
         let (begun_ns, ok_ns, received_ns) = (HashMap::new(), HashMap::new(), HashMap::new());
         let mut consumed = Self { begun_ns, ok_ns, received_ns };
         for ((_, topic, value), chain) in
-            view.chains.iter().filter(|((group, ..), _)| *group == for_group)
+            view.chains.iter().filter(|((group, ..), _)| *group == consumer_group)
         {
             let key = (*topic, *value);
             let completions =
@@ -174,8 +176,10 @@ impl<'a> ConsumptionTimes<'a> {
         }
         // The leader dead-lettered these messages at a time that the history does not record.
         let dead_letters = &view.dead_letters;
-        for send in
-            view.sends.iter().filter(|send| dead_letters.contains_key(&(for_group, send.value)))
+        for send in view
+            .sends
+            .iter()
+            .filter(|send| dead_letters.contains_key(&(consumer_group, send.value)))
         {
             consumed.begun_ns.entry((send.topic, send.value)).or_insert(0);
         }
@@ -261,7 +265,11 @@ fn check_wait_times(
     let receives = || view.receives.iter().filter(|receive| receive.group == group);
     let lost = receives().filter(|receive| receive.operation.outcome() == Outcome::Unknown);
     let lost: Vec<(u64, u64)> = lost.map(lost_response_interval).collect();
-    let polling = PollingIntervals::new(receives());
+    // A full batch shows that the consumers have a backlog, not that the broker withholds a message.
+    let full_batch =
+        receives().map(|receive| receive.deliveries.len()).fold(FULL_BATCH_MIN, usize::max);
+    let polling =
+        PollingIntervals::new(receives().filter(|receive| receive.deliveries.len() < full_batch));
     let blocked = blocked_intervals(view, group, sequences, positions);
     let subscribed = subscription_times(view, group);
     let max_ns = ELIGIBLE_WAIT_MS_MAX * 1_000_000;
