@@ -8,7 +8,6 @@ The exit code is 1 if a check fails. Measurements never fail the run, and are on
 import contextlib
 import hashlib
 import hmac
-import http.client
 import json
 import os
 import queue
@@ -24,6 +23,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+from launcher import Timeout, broker_arguments, eventually, kill, request, stderr_without_audit, wait_until_ready
 
 MIB = 1 << 20
 # The bandwidth and delay in each direction. All connections share the bandwidth.
@@ -90,15 +91,6 @@ def free_ports():
             yield port
 
 
-def request(port, path, method="GET", body=None, headers=None):
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
-        connection.request(method, path, body, headers or {})
-        answer = connection.getresponse()
-        if answer.status != 200:
-            raise OSError(f"{method} {path}: {answer.status} {answer.read()}")
-        return answer.read()
-
-
 def s3(method, path, query="", body=None):
     """Sends a signed S3 request through the throttled link."""
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
@@ -115,12 +107,8 @@ def s3(method, path, query="", body=None):
 
 def until(is_so, seconds=30):
     """Polls the condition, and returns whether it became true before the timeout."""
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        with contextlib.suppress(OSError):
-            if is_so():
-                return True
-        time.sleep(0.2)
+    with contextlib.suppress(Timeout):
+        return eventually("a condition", is_so, seconds, interval_s=0.2)
     return False
 
 
@@ -135,17 +123,6 @@ def start(*command, env=None, **options):
     return processes[-1]
 
 
-def stop(*some):
-    for process in some:
-        process.kill()
-        process.wait()
-
-
-def wait_until_ready(port, page):
-    if not until(lambda: request(port, page) is not None):
-        sys.exit(f"{page} at port {port} is not ready after 30 s")
-
-
 def minio():
     keys = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
     options = ["--quiet", f"--address=127.0.0.1:{MINIO_PORT}", f"--certs-dir={TEMP}/certs"]
@@ -156,15 +133,14 @@ def minio():
 
 def brokers(nodes, *options):
     """Starts a broker group. `nodes` maps each data directory name to its client, peer, admin and HTTP ports."""
-    members = ",".join(f"{number}=127.0.0.1:{ports[1]}" for number, ports in enumerate(nodes.values(), 1))
+    peer_ports = {number: ports[1] for number, ports in enumerate(nodes.values(), 1)}
     group = [start(
-        RAFTMQ, "broker", f"--node-id={number}", f"--members={members}", f"--data-dir={TEMP / name}",
-        *(f"--{part}-listen=127.0.0.1:{port}" for part, port in zip(["client", "peer", "admin", "http"], ports)),
+        RAFTMQ, *broker_arguments(number, TEMP / name, ports, peer_ports),
         "--auto-create-topics", "--auto-create-groups", f"--segment-bytes={SEGMENT}", "--retention-interval-ms=1000", *options,
-        stderr=BROKER_ERRORS,
+        stderr=stderr_without_audit(),
     ) for number, (name, ports) in enumerate(nodes.items(), 1)]
     for ports in nodes.values():
-        wait_until_ready(ports[3], "/readyz")
+        wait_until_ready(ports[3])
     return group
 
 
@@ -244,7 +220,7 @@ def backups():
     ports = [next(PORTS) for _ in range(4)]
     group = brokers({"restored": ports})
     list(POOL.map(lambda topic: drain(topic, "restored", count(topic), f"--endpoint=127.0.0.1:{ports[0]}"), ["saved", "steady"]))
-    stop(*group)
+    kill(*group)
     for verb in ["create", "list"]:
         _, error = attempt("backup", verb, BACKUPS, env={"AWS_SECRET_ACCESS_KEY": "wrong"})
         check(f"{verb} with a wrong key reports the authentication error", re.search("403 Forbidden|SignatureDoesNotMatch", error), error)
@@ -255,7 +231,7 @@ def outage(server):
         status = json.loads(attempt("cluster", "status")[0] or "[]")
         return " ".join(node["trouble"] for group in status for node in group["members"])
 
-    stop(server)
+    kill(server)
     load = POOL.submit(steady, "while the store is down", 4)
     receive = ["message", "receive", "backlog", "--group=outage"]
     _, error = attempt(*receive)
@@ -284,7 +260,7 @@ def run():
 
     def restart(*options):
         """Restarts the group to empty its caches. No segment is old enough to upload unless `options` lower the age."""
-        stop(*group)
+        kill(*group)
         group[:] = brokers(NODES, f"--tier-to={TIER}", *options)
 
     quiet, loaded = [], []
@@ -362,8 +338,6 @@ ENV = {
     "RAFTMQ_ENDPOINT": ",".join(f"127.0.0.1:{ports[0]}" for ports in NODES.values()),
     "RAFTMQ_ADMIN": ",".join(f"127.0.0.1:{ports[2]}" for ports in NODES.values()),
 }
-# Brokers write their audit log at every log level.
-BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
 processes, failures, rows = [], [], []
 signal.signal(signal.SIGTERM, lambda *_: sys.exit("stopped"))
 signal.signal(signal.SIGALRM, lambda *_: sys.exit("timed out after twelve minutes"))
@@ -372,9 +346,11 @@ try:
     thread(proxy, socket.create_server(("127.0.0.1", LINK_PORT)))
     for row in run():
         rows.append(row)
+except Timeout as error:
+    sys.exit(str(error))
 finally:
     signal.alarm(0)
-    stop(*processes)
+    kill(*processes)
     shutil.rmtree(TEMP)
     print("| what | measured |\n|---|---|", *(f"| {what} | {figure} |" for what, figure in rows), sep="\n")
 if failures:

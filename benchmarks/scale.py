@@ -6,7 +6,6 @@ with the background load and one without. SCALE_OPTIONS holds extra options for 
 """
 
 import contextlib
-import http.client
 import json
 import os
 import re
@@ -17,6 +16,8 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+
+from launcher import Timeout, broker_arguments, kill, stderr_without_audit, wait_until_ready
 
 ROOT = Path(__file__).resolve().parent.parent
 RAFTMQ = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "raftmq"
@@ -31,22 +32,15 @@ ROWS = [
 ]
 
 
-# Brokers write their audit log at every log level.
-BROKER_ERRORS = subprocess.Popen(["grep", "--line-buffered", "-v", " audit: "], stdin=subprocess.PIPE, stdout=sys.stderr).stdin
-
-
 def start(directory, port, node, count, options):
     """Starts a broker whose member list contains the first `count` nodes, and returns its process."""
-    def address(node, part):
-        return f"127.0.0.1:{port + 10 * node + part}"
-
-    members = ",".join(f"{node + 1}={address(node, 1)}" for node in range(count))
-    return subprocess.Popen([
-        RAFTMQ, "broker", f"--node-id={node + 1}", f"--members={members}", f"--data-dir={directory}/{node}",
-        f"--client-listen={address(node, 0)}", f"--peer-listen={address(node, 1)}",
-        f"--admin-listen={address(node, 2)}", f"--http-listen={address(node, 3)}",
-        "--auto-create-topics", "--auto-create-groups", *options,
-    ], env={"RUST_LOG": "error", **os.environ}, stderr=BROKER_ERRORS)
+    ports = range(port + 10 * node, port + 10 * node + 4)
+    peer_ports = {member + 1: port + 10 * member + 1 for member in range(count)}
+    arguments = broker_arguments(node + 1, f"{directory}/{node}", ports, peer_ports)
+    return subprocess.Popen(
+        [RAFTMQ, *arguments, "--auto-create-topics", "--auto-create-groups", *options],
+        env={"RUST_LOG": "error", **os.environ}, stderr=stderr_without_audit(),
+    )
 
 
 @contextlib.contextmanager
@@ -59,20 +53,7 @@ def brokers(port, count, options):
                 wait_until_ready(port + 10 * node + 3)
             yield processes, directory
         finally:
-            for process in processes:
-                process.kill()
-                process.wait()
-
-
-def wait_until_ready(port, page="/readyz"):
-    for _ in range(300):
-        with contextlib.suppress(OSError):
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=1)
-            connection.request("GET", page)
-            if connection.getresponse().status == 200:
-                return
-        time.sleep(0.1)
-    raise subprocess.SubprocessError(f"the broker with HTTP port {port} is not ready after 30 s")
+            kill(*processes)
 
 
 def bench(*arguments):
@@ -213,7 +194,7 @@ for rows in ROWS:
         try:
             by_itself = {"large-log": large_log, "replaced-node": replaced_node}.get(rows)
             lines.extend(by_itself() if by_itself else measure(rows))
-        except subprocess.SubprocessError as error:
+        except (subprocess.SubprocessError, Timeout) as error:
             failures.append(f"{rows}: {error}")
 text = "\n".join(tables(lines)) + "\n"
 print(text)

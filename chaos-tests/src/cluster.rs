@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use raftmq_proto::names::DEAD_LETTER_PREFIX;
@@ -21,10 +21,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
+use crate::launch;
 use crate::paths;
 use crate::process::Process;
 use crate::site::ServerSite;
-use crate::{ClusterFailure, must, wait_for};
+use crate::{ClusterFailure, eventually, must};
 
 /// The timeout for operations that take a healthy cluster a second or two, with a margin for a busy
 /// machine.
@@ -41,9 +42,9 @@ pub(crate) const FEATURE_LEVEL_ENV: &str = "RAFTMQ_FEATURE_LEVEL";
 // All servers use these ports. They differ from the defaults, which another program may have bound
 // on all addresses of the machine.
 const CLIENT_PORT: u16 = 28_081;
-const PEER_PORT: u16 = 28_082;
-const ADMIN_PORT: u16 = 28_083;
-const HTTP_PORT: u16 = 28_084;
+const PEER_PORT: u16 = CLIENT_PORT + 1;
+const ADMIN_PORT: u16 = CLIENT_PORT + 2;
+const HTTP_PORT: u16 = CLIENT_PORT + 3;
 /// The first remoting port. The broker also uses the range from two ports below it to six above.
 const REMOTING_PORT: u16 = 28_911;
 
@@ -252,14 +253,9 @@ impl Cluster {
         &mut self,
         broker: usize,
         timeout: Duration,
-    ) -> anyhow::Result<Option<std::process::ExitStatus>> {
-        let begin = Instant::now();
-        let mut status = self.try_reap(broker)?;
-        while status.is_none() && begin.elapsed() < timeout {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-            status = self.try_reap(broker)?;
-        }
-        Ok(status)
+    ) -> Option<std::process::ExitStatus> {
+        let exited = async || self.try_reap(broker)?.context("the broker is running");
+        eventually("the broker to exit", timeout, exited).await.ok()
     }
 
     /// Returns the number of brokers, including any that are down.
@@ -304,7 +300,7 @@ impl Cluster {
         node.binary = Some(binary);
         node.start()?;
         let node = &self.name_servers[number];
-        wait_for(&format!("{} to have a route", node.name), CLUSTER_TIMEOUT, async || {
+        eventually(&format!("{} to have a route", node.name), CLUSTER_TIMEOUT, async || {
             ensure!(!node.routes().await?.is_empty(), "the name server has no routes");
             Ok(())
         })
@@ -375,7 +371,7 @@ impl Cluster {
     /// Queries each running broker until one confirms a leader, because a broker behind a throttled
     /// link may time out when it requests the status of a healthy leader.
     pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
-        wait_for("a leader", CLUSTER_TIMEOUT, async || {
+        eventually("a leader", CLUSTER_TIMEOUT, async || {
             let mut found = Err(anyhow::anyhow!("no broker is running"));
             for node in self.brokers.iter().filter(|node| node.process.is_some()) {
                 found = self.leader_seen_by(node).await;
@@ -404,7 +400,7 @@ impl Cluster {
     /// Transfers leadership to a broker, and waits until it is the leader.
     pub async fn transfer_leadership(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
-        wait_for(&format!("broker {node_id} to become leader"), CLUSTER_TIMEOUT, async || {
+        eventually(&format!("broker {node_id} to become leader"), CLUSTER_TIMEOUT, async || {
             let request = wire::TransferLeaderCommand { to_node_id: node_id, ..Default::default() };
             self.admin().await?.transfer_leader(request).await?;
             ensure!(self.wait_for_leader().await? == broker, "another broker is the leader");
@@ -428,7 +424,7 @@ impl Cluster {
     pub async fn wait_for_catch_up(&self, broker: usize) -> anyhow::Result<()> {
         let node_id = broker as u64 + 1;
         let mut target_index = None;
-        wait_for(&format!("broker {node_id} to catch up"), CLUSTER_TIMEOUT, async || {
+        eventually(&format!("broker {node_id} to catch up"), CLUSTER_TIMEOUT, async || {
             let statuses = self.status().await?;
             let leader = find_leader(&statuses).context("there is no leader")?;
             let target_index = *target_index.get_or_insert(leader.commit_index);
@@ -462,7 +458,7 @@ impl Cluster {
     /// [`ClusterFailure::Assertion`] if their state hashes differ.
     pub async fn wait_for_convergence(&self) -> anyhow::Result<u64> {
         let converged =
-            wait_for("all brokers to reach the same index", CLUSTER_TIMEOUT, async || {
+            eventually("all brokers to reach the same index", CLUSTER_TIMEOUT, async || {
                 let statuses = self.status().await?;
                 ensure!(
                     statuses.len() == self.size(),
@@ -514,7 +510,7 @@ impl Cluster {
             created.push(group.with_context(|| request.name.clone())?.into_inner());
         }
         for server in &self.name_servers {
-            wait_for("routes of the new topics", CLUSTER_TIMEOUT, async || {
+            eventually("routes of the new topics", CLUSTER_TIMEOUT, async || {
                 let routes = server.routes().await?.into_iter();
                 let known: Vec<String> =
                     routes.flat_map(|route| route.topics).map(|topic| topic.name).collect();
@@ -662,12 +658,13 @@ impl Node {
     }
 
     async fn wait_for_ready(&self) -> anyhow::Result<()> {
-        let ready = wait_for(&format!("{} to be ready", self.name), CLUSTER_TIMEOUT, async || {
-            let response = http_get(&self.address(HTTP_PORT), "/readyz").await?;
-            ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
-            Ok(())
-        })
-        .await;
+        let ready =
+            eventually(&format!("{} to be ready", self.name), CLUSTER_TIMEOUT, async || {
+                let response = http_get(&self.address(HTTP_PORT), "/readyz").await?;
+                ensure!(response.starts_with("HTTP/1.0 200"), "{response}");
+                Ok(())
+            })
+            .await;
         ready.with_context(|| self.process.as_ref().map(Process::log_tail).unwrap_or_default())
     }
 }
@@ -691,14 +688,9 @@ impl Member {
 
 fn name_server(directory: &Path, name: &str, site: ServerSite) -> anyhow::Result<Node> {
     let client_port = site.public_port(CLIENT_PORT)?;
-    let args = [
-        "namesrv".to_owned(),
-        format!("--listen={}:{CLIENT_PORT}", site.host),
-        format!("--http-listen={}:{HTTP_PORT}", site.host),
-    ];
     Ok(Node {
         name: name.to_owned(),
-        args: args.into(),
+        args: launch::name_server_args(&site.host.to_string(), CLIENT_PORT),
         directory: directory.to_owned(),
         site,
         client_port,
@@ -720,24 +712,14 @@ fn broker(
     let Member { site, peer_port } = &members[node_id - 1];
     let client_port = site.public_port(CLIENT_PORT)?;
     let admin_port = site.public_port(ADMIN_PORT)?;
-    let members = (1..)
-        .zip(members)
-        .map(|(id, member)| format!("{id}={}:{}", member.site.host, member.peer_port));
-    let name_servers = name_servers.iter().map(Node::client_address);
-    let host = site.host;
-    let mut args = vec![
-        "broker".to_owned(),
-        format!("--node-id={node_id}"),
-        format!("--data-dir={}", site.data_directory.display()),
-        format!("--members={}", members.collect::<Vec<_>>().join(",")),
-        format!("--client-listen={host}:{CLIENT_PORT}"),
-        format!("--client-advertise={host}:{client_port}"),
-        format!("--remoting-listen={host}:{REMOTING_PORT}"),
-        format!("--peer-listen={host}:{PEER_PORT}"),
-        format!("--admin-listen={host}:{ADMIN_PORT}"),
-        format!("--http-listen={host}:{HTTP_PORT}"),
-        format!("--name-servers={}", name_servers.collect::<Vec<_>>().join(",")),
-    ];
+    let peers = members.iter().map(|member| format!("{}:{}", member.site.host, member.peer_port));
+    let members: Vec<_> = (1..).zip(peers).collect();
+    let name_servers = name_servers.iter().map(Node::client_address).collect::<Vec<_>>().join(",");
+    let (id, host) = (node_id as u64, site.host.to_string());
+    let mut args =
+        launch::broker_args(id, &site.data_directory, &host, CLIENT_PORT, &members, &name_servers);
+    args.push(format!("--client-advertise={host}:{client_port}"));
+    args.push(format!("--remoting-listen={host}:{REMOTING_PORT}"));
     args.extend(options.iter().map(|option| (*option).to_owned()));
     Ok(Node {
         name: broker_name(node_id),

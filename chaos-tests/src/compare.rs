@@ -14,14 +14,15 @@ use rand::seq::SliceRandom;
 use rand_chacha::ChaCha8Rng;
 
 use crate::check::Verdict;
-use crate::cluster::{Cluster, ClusterSize, StoredMessage};
+use crate::cluster::{Cluster, ClusterSize};
 use crate::driver::Client;
 use crate::driver_workload::{Consumer, Producer};
+use crate::eventually;
 use crate::fault_stats::{FaultStats, by_fault, undelivered};
 use crate::history::{ExternalOperation, monotonic_ns};
 use crate::rocketmq::config::Durability;
 use crate::rocketmq::{self, BROKERS};
-use crate::wait_for;
+use crate::system::SystemUnderTest;
 
 const SIZE: ClusterSize = ClusterSize { name_servers: 3, brokers: BROKERS };
 /// The name of the topic and of its consumer group. RocketMQ does not allow a topic with the name
@@ -42,67 +43,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
 /// The drain ends after this long without progress. It exceeds every invisible time.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// A cluster into which process faults can be injected. Brokers are indexed from 0.
-pub(crate) trait SystemUnderTest {
-    /// Returns the endpoint for clients.
-    fn endpoint(&self) -> String;
-    /// Creates a topic and a consumer group with the same name.
-    async fn create(&self, topic: &str) -> anyhow::Result<()>;
-    /// Waits for a leader and returns its index.
-    async fn leader(&self) -> anyhow::Result<usize>;
-    /// Fails unless every broker has caught up, or nearly caught up, with the leader.
-    async fn ensure_caught_up(&self) -> anyhow::Result<()>;
-    /// Kills several brokers at once with SIGKILL.
-    fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()>;
-    /// Sends SIGTERM to a broker and waits for it to exit.
-    async fn stop(&mut self, broker: usize) -> anyhow::Result<()>;
-    /// Starts a broker that is down, without waiting for it to be ready.
-    fn restart(&mut self, broker: usize) -> anyhow::Result<()>;
-    /// Sends a signal to a broker.
-    fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()>;
-    /// Returns every message in a topic.
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>>;
-}
-
-impl SystemUnderTest for Cluster {
-    fn endpoint(&self) -> String {
-        Self::endpoint(self)
-    }
-
-    async fn create(&self, topic: &str) -> anyhow::Result<()> {
-        Self::create(self, &[topic.to_owned()], &[topic.to_owned()]).await
-    }
-
-    async fn leader(&self) -> anyhow::Result<usize> {
-        Self::wait_for_leader(self).await
-    }
-
-    async fn ensure_caught_up(&self) -> anyhow::Result<()> {
-        self.wait_for_all_caught_up().await
-    }
-
-    fn kill(&mut self, brokers: &[usize]) -> anyhow::Result<()> {
-        self.kill_several(brokers)
-    }
-
-    async fn stop(&mut self, broker: usize) -> anyhow::Result<()> {
-        Self::stop(self, broker).await
-    }
-
-    fn restart(&mut self, broker: usize) -> anyhow::Result<()> {
-        Self::restart(self, broker)
-    }
-
-    fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()> {
-        Self::signal(self, broker, signal)
-    }
-
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
-        self.wait_for_convergence().await?;
-        Self::stored(self, topic).await
-    }
-}
 
 /// A fault that targets broker processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -221,12 +161,12 @@ async fn wait_for_recovery(
     system: &impl SystemUnderTest,
     producer: &Producer,
 ) -> anyhow::Result<()> {
-    wait_for("the replicas to catch up", RECOVERY_TIMEOUT, async || {
+    eventually("the replicas to catch up", RECOVERY_TIMEOUT, async || {
         system.ensure_caught_up().await
     })
     .await?;
     let expected = RATE as usize * THROUGHPUT_WINDOW.as_secs() as usize;
-    wait_for("sends to succeed", RECOVERY_TIMEOUT, async || {
+    eventually("sends to succeed", RECOVERY_TIMEOUT, async || {
         let acknowledged = producer.acknowledged_within(THROUGHPUT_WINDOW);
         ensure!(
             acknowledged * 5 >= expected * 4,

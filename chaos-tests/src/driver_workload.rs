@@ -57,25 +57,13 @@ struct Sender {
 impl Sender {
     async fn send(&self, number: u64) -> bool {
         let value = format!("{}-{number}", self.driver.client.name());
-        let begin_ns = monotonic_ns();
-        let sent = self.driver.send(PRODUCER, &self.topic, &[&value], json!({})).await;
-        let end_ns = monotonic_ns();
-        let (id, error) = match &sent {
-            Ok(response) => (response["message_id"].as_str().map(str::to_owned), None),
-            Err(error) => (None, Some(format!("{error:#}"))),
+        let request = async { self.driver.send(PRODUCER, &self.topic, &[&value], json!({})).await };
+        let action = |result: Option<&Result<Value, history::RequestError>>| {
+            let response = result.and_then(|result| result.as_ref().ok());
+            let id = response.and_then(|response| response["message_id"].as_str());
+            Action::send(&self.topic, &value, id.map(str::to_owned), None, MessageKind::Normal)
         };
-        let action = |id| Action::send(&self.topic, &value, id, None, MessageKind::Normal);
-        let phase = if sent.is_ok() { Phase::Ok } else { Phase::Unknown };
-        let (invocation, completion) = (action(None), action(id));
-        self.sends.lock().push(ExternalOperation {
-            begin_ns,
-            end_ns,
-            invocation,
-            completion,
-            phase,
-            error,
-        });
-        sent.is_ok()
+        history::record(&*self.sends, request, action, |_| None).await.is_ok()
     }
 
     async fn send_at_rate(self, rate: u32, first: u64, stop: CancellationToken) {

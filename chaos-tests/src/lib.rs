@@ -4,6 +4,7 @@
 //! records every operation in a history. Checkers then search the history for violations.
 //!
 //! - [`cluster`] starts, kills and queries the processes of the `raftmq` binary.
+//!   It builds on [`launch`], [`process`] and [`eventually`], which the CLI's tests use too.
 //! - [`net`] and [`disk`] provide networks and file systems that can be made to fail.
 //! - [`fault`] is the nemesis: it injects and heals faults.
 //! - [`drill`] combines a fault schedule with workloads and expectations.
@@ -34,6 +35,7 @@ pub mod driver_workload;
 pub mod fault;
 pub mod fault_stats;
 pub mod history;
+pub mod launch;
 pub mod load;
 pub mod net;
 mod owner;
@@ -45,8 +47,9 @@ pub mod rocketmq;
 pub mod selftest;
 mod shard;
 pub mod site;
+mod system;
 mod wait;
 
 pub use shard::Shard;
 use wait::must;
-pub use wait::{ClusterFailure, report_measurement, wait_for};
+pub use wait::{ClusterFailure, eventually, eventually_blocking, report_measurement};

@@ -1,45 +1,67 @@
-//! A child process that writes its output to files and is killed on drop.
+//! Spawns, signals and kills child processes, and collects their output in log files.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
-use crate::ClusterFailure;
+use crate::wait::eventually;
 
 /// The number of trailing log lines included in an error.
 const TAIL_LINES: usize = 30;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A child process. Its standard input stays open, with no data, until it exits.
+/// A child process that is killed on drop.
 pub struct Process {
     name: String,
     child: Child,
-    stdout: PathBuf,
-    stderr: PathBuf,
+    logs: Option<Logs>,
+}
+
+/// The files to which a process appends its output. They may be the same file.
+pub struct Logs {
+    /// The file for standard output.
+    pub stdout: PathBuf,
+    /// The file for standard error.
+    pub stderr: PathBuf,
 }
 
 impl Process {
-    /// Spawns `command` and appends its output to `<name>.out` and `<name>.err` in `directory`.
-    pub fn start(name: &str, directory: &Path, mut command: Command) -> anyhow::Result<Self> {
-        let stdout = directory.join(format!("{name}.out"));
-        let stderr = directory.join(format!("{name}.err"));
-        let append = |path: &Path| File::options().create(true).append(true).open(path);
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(append(&stdout)?)
-            .stderr(append(&stderr)?)
-            .spawn()
-            .with_context(|| format!("failed to start {name}: {command:?}"))?;
-        Ok(Self { name: name.to_owned(), child, stdout, stderr })
+    /// Spawns `command` with the standard streams that it specifies.
+    pub fn spawn(name: &str, command: &mut Command) -> anyhow::Result<Self> {
+        let child =
+            command.spawn().with_context(|| format!("failed to start {name}: {command:?}"))?;
+        Ok(Self { name: name.to_owned(), child, logs: None })
     }
 
-    /// Returns the standard output so far, including the output of earlier processes with the same
-    /// name.
+    /// Spawns `command` and appends its output to `logs`. Its standard input stays open, with no
+    /// data, until it exits.
+    pub fn with_logs(name: &str, logs: Logs, mut command: Command) -> anyhow::Result<Self> {
+        let append = |path: &Path| File::options().create(true).append(true).open(path);
+        command.stdin(Stdio::piped()).stdout(append(&logs.stdout)?).stderr(append(&logs.stderr)?);
+        let mut process = Self::spawn(name, &mut command)?;
+        process.logs = Some(logs);
+        Ok(process)
+    }
+
+    /// Calls [`Self::with_logs`] with the files `<name>.out` and `<name>.err` in `directory`.
+    pub fn start(name: &str, directory: &Path, command: Command) -> anyhow::Result<Self> {
+        let stdout = directory.join(format!("{name}.out"));
+        let stderr = directory.join(format!("{name}.err"));
+        Self::with_logs(name, Logs { stdout, stderr }, command)
+    }
+
+    /// Returns the logged standard output so far, including the output of earlier processes with
+    /// the same log file.
     pub fn stdout(&self) -> anyhow::Result<String> {
-        Ok(std::fs::read_to_string(&self.stdout)?)
+        let logs = self.logs.as_ref().context("the process has no log files")?;
+        Ok(std::fs::read_to_string(&logs.stdout)?)
+    }
+
+    /// Takes the pipe from standard output, if the command specified one.
+    pub fn take_stdout(&mut self) -> Option<ChildStdout> {
+        self.child.stdout.take()
     }
 
     /// Returns the exit status, or `None` if the process is still running.
@@ -83,29 +105,26 @@ impl Process {
         self.child.id()
     }
 
-    /// Waits for the process to exit, and fails with [`ClusterFailure::Timeout`] after `timeout`.
+    /// Waits for the process to exit, and fails with `ClusterFailure::Timeout` after `timeout`.
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
-        let begin = Instant::now();
-        loop {
-            match self.exit_status()? {
-                Some(status) => return Ok(status),
-                None if begin.elapsed() > timeout => {
-                    let text =
-                        format!("timed out after {timeout:?} waiting for {} to exit", self.name);
-                    return Err(ClusterFailure::Timeout(text).into());
-                }
-                None => tokio::time::sleep(POLL_INTERVAL).await,
-            }
-        }
+        let description = format!("{} to exit", self.name);
+        eventually(&description, timeout, async || self.exit_status()?.context("it is running"))
+            .await
+    }
+
+    /// Blocks until the process exits.
+    pub fn wait(&mut self) -> anyhow::Result<ExitStatus> {
+        Ok(self.child.wait()?)
     }
 
     /// Returns the last lines of the standard error log, preceded by the path of the log file.
     pub fn log_tail(&self) -> String {
-        let log = std::fs::read(&self.stderr).unwrap_or_default();
+        let Some(Logs { stderr, .. }) = &self.logs else { return String::new() };
+        let log = std::fs::read(stderr).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
         let lines: Vec<&str> = log.lines().collect();
         let tail = &lines[lines.len().saturating_sub(TAIL_LINES)..];
-        format!("--- end of {}\n{}\n", self.stderr.display(), tail.join("\n"))
+        format!("--- end of {}\n{}\n", stderr.display(), tail.join("\n"))
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
 
+use crate::launch::unique_host;
 use crate::net::HostProxy;
 
 /// The environment in which one server runs.
@@ -23,13 +23,8 @@ pub struct ServerSite {
 impl ServerSite {
     /// Returns a site with a unique address in 127.0.0.0/8 and the data directory `directory/name`.
     pub fn loopback(directory: &Path, name: &str) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        // The process ID separates concurrent test processes. The last octet is never 255, which
-        // avoids the broadcast address.
-        let number =
-            ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Ordering::Relaxed) % 255);
         Self {
-            host: Ipv4Addr::from(127 << 24 | 3 << 22 | number),
+            host: unique_host(),
             environment: Vec::new(),
             data_directory: directory.join(name),
             proxy: None,

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::volume::{self, Volume};
 use raftmq_chaos_tests::site::ServerSite;
-use raftmq_chaos_tests::{paths, wait_for};
+use raftmq_chaos_tests::{eventually, paths};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -44,7 +44,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     };
     // On a disk this small, the reserve is a quarter of the capacity.
     volume.fill(100 << 20).unwrap();
-    wait_for("the broker to reject messages", TEST_TIMEOUT, async || {
+    eventually("the broker to reject messages", TEST_TIMEOUT, async || {
         let report = raftmq(&["why", "not-writable", "topic"]);
         ensure!(report.starts_with("all sends are rejected: the disk of node 1"), "{report}");
         Ok(())
@@ -63,7 +63,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
             let _rejected = cluster.create(&[format!("{number:0100}")], &[]).await;
         }
     };
-    let stalled = wait_for("the broker to wait for free space", TEST_TIMEOUT, async || {
+    let stalled = eventually("the broker to wait for free space", TEST_TIMEOUT, async || {
         // Also fill the space that the broker frees by deleting its ballast file.
         volume.fill(0)?;
         let not_ready = cluster.broker_status(0).await?.not_ready;
@@ -76,7 +76,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     }
     volume.release().unwrap();
     let mut attempts = 0;
-    wait_for("the broker to resume without a restart", TEST_TIMEOUT, async || {
+    eventually("the broker to resume without a restart", TEST_TIMEOUT, async || {
         // Use a new name each time, because an attempt that timed out may still have created its
         // topic.
         attempts += 1;

@@ -14,7 +14,7 @@ use raftmq_chaos_tests::driver::Client;
 use raftmq_chaos_tests::driver_workload::{Consumer, Producer, RemotingConsumers};
 use raftmq_chaos_tests::fault_stats::{FaultStats, by_fault, undelivered};
 use raftmq_chaos_tests::history::monotonic_ns;
-use raftmq_chaos_tests::{paths, report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, paths, report_measurement};
 
 const KILL: &str = "leader killed";
 const KILLS: usize = 10;
@@ -97,7 +97,7 @@ async fn run_leader_kills(
     }
     for (client, sends, consumer, readers) in sent {
         let name = client.name();
-        wait_for(
+        eventually(
             &format!("the {name} consumer to receive the remaining messages"),
             DRAIN_TIMEOUT,
             async || {

@@ -11,7 +11,7 @@ use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, sorted_bodies};
 use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::rocketmq::single::RocketMq;
-use raftmq_chaos_tests::{paths, report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, paths, report_measurement};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::CreateTopicRequest;
 use serde_json::{Value, json};
@@ -27,7 +27,7 @@ const ROUNDS: usize = 3;
 
 async fn create_topic(driver: &Driver, topic: &str) -> anyhow::Result<()> {
     let create = ["updateTopic", "-c", "DefaultCluster", "-t", topic, "-r", "4", "-w", "4"];
-    wait_for("the brokers", START_TIMEOUT, async || {
+    eventually("the brokers", START_TIMEOUT, async || {
         let response = driver.request("mqadmin", "mqadmin", json!({ "args": create })).await?;
         ensure!(
             response["printed"].as_str().is_some_and(|printed| printed.contains("success")),
@@ -100,7 +100,7 @@ async fn check_retries_and_dead_letters_migrate(
     ensure!(sorted_bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
 
     new_client.consumer("later", "later", "failing", json!({})).await?;
-    let report = wait_for("the retry", COPY_TIMEOUT, async || {
+    let report = eventually("the retry", COPY_TIMEOUT, async || {
         let report = migrate_once(&old.name_server, &new.endpoint(), "failing").await?;
         ensure!(!new_client.events("later").is_empty(), "the retry has not arrived: {report}");
         Ok(report)
@@ -115,7 +115,7 @@ async fn check_retries_and_dead_letters_migrate(
 /// Waits until the migration has printed `count` reports with `copied` messages and no lag.
 async fn wait_for_reports(copy: &Process, copied: usize, count: usize) -> anyhow::Result<()> {
     let report = format!(": {copied} copied, 0 left");
-    wait_for("a report", COPY_TIMEOUT, async || {
+    eventually("a report", COPY_TIMEOUT, async || {
         let printed = copy.stdout()?;
         ensure!(printed.matches(&report).count() >= count, "{printed}{}", copy.log_tail());
         Ok(())
@@ -197,7 +197,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     // Kill the migration and restart it. No message may be lost or duplicated.
     let mut killed =
         migrate_command(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
-    wait_for("the first copied messages", COPY_TIMEOUT, async || {
+    eventually("the first copied messages", COPY_TIMEOUT, async || {
         ensure!(!new.stored("orders").await?.is_empty(), "no message has been copied");
         Ok(())
     })
@@ -208,7 +208,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     ensure!(report.contains("0 left, offsets of 1 groups"), "{report}");
     let mut list = Command::new(paths::binary()?);
     list.args(["group", "list", "--output=json", "--admin", &new.admin_addresses().join(",")]);
-    wait_for("the group with its 5 retries", COPY_TIMEOUT, async || {
+    eventually("the group with its 5 retries", COPY_TIMEOUT, async || {
         let listed = String::from_utf8(list.output()?.stdout)?;
         ensure!(listed.contains(r#""max_attempts":6,"#), "{listed}");
         Ok(())
@@ -239,7 +239,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
 
     // The group has moved, and has no members when the next migration inspects it.
     new_client.request("stop", "reader", json!({})).await?;
-    wait_for("the final offsets of the group", COPY_TIMEOUT, async || {
+    eventually("the final offsets of the group", COPY_TIMEOUT, async || {
         let unconsumed = new.unconsumed("readers").await?;
         ensure!(unconsumed == 0, "{unconsumed} messages are left to consume");
         Ok(())
@@ -267,7 +267,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     new_client.consumer("back", "returning", "back", json!({})).await?;
     new_client.wait_for_events("back", CONSUMED).await?;
     new_client.request("stop", "back", json!({})).await?;
-    wait_for("the final offsets of the group", COPY_TIMEOUT, async || {
+    eventually("the final offsets of the group", COPY_TIMEOUT, async || {
         ensure!(new.unconsumed("returning").await? == 0, "messages are left to consume");
         Ok(())
     })
@@ -299,7 +299,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
 /// Sends to the topic `bench` until it has at least `BACKLOG` messages.
 async fn fill(name_server: &str) -> anyhow::Result<()> {
     let mut sent = 0;
-    wait_for("the backlog", COPY_TIMEOUT, async || {
+    eventually("the backlog", COPY_TIMEOUT, async || {
         let mut command = Command::new(paths::binary()?);
         command.args(["bench", "send", "--classic", "--output=json", "--endpoint", name_server]);
         command.args(["--messages-per-request=32", "--concurrency=16", "--rate=51200"]);

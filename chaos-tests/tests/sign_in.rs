@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT};
 use raftmq_chaos_tests::site::ServerSite;
-use raftmq_chaos_tests::{paths, wait_for};
+use raftmq_chaos_tests::{eventually, paths};
 use serde_json::{Value, json};
 
 const SECRET: &str = "secret-key";
@@ -24,7 +24,7 @@ async fn every_official_client_authenticates_and_is_authorized_by_policies() -> 
         "user create app --secret-key secret-key",
         "policy create app --resources Topic:orders,Group:app* --actions Pub,Sub",
     ] {
-        wait_for(command, EVENT_TIMEOUT, async || raftmq(&cluster, command)).await?;
+        eventually(command, EVENT_TIMEOUT, async || raftmq(&cluster, command)).await?;
     }
     let clients = Client::GRPC.into_iter().chain(Client::REMOTING);
     let checks = clients.map(|client| check_authentication(client, &cluster, &directory));
@@ -39,7 +39,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
     let driver = Driver::start(Client::RemotingJava, &cluster.endpoint(), &directory.join("java"))?;
     // Followers apply a change shortly after the leader, so the checks poll.
     let wait_for_listing = async |line: &str, text: &str, expected: bool| {
-        wait_for(line, EVENT_TIMEOUT, async || {
+        eventually(line, EVENT_TIMEOUT, async || {
             let printed = mqadmin(&driver, "admin", line).await?;
             ensure!(printed.contains(text) == expected, "{printed}");
             Ok(())
@@ -47,7 +47,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
         .await
     };
     let wait_for_send_outcome = async |expected: bool| {
-        wait_for("the policy to take effect", EVENT_TIMEOUT, async || {
+        eventually("the policy to take effect", EVENT_TIMEOUT, async || {
             let sent = driver.send("producer", "orders", &["signed"], json!({})).await;
             ensure!(sent.is_ok() == expected, "{sent:?}");
             Ok(())
@@ -79,7 +79,8 @@ async fn start(directory: &Path) -> anyhow::Result<Cluster> {
     let site_for = |name: &str| ServerSite::loopback(directory, name);
     let cluster = Cluster::start_at(directory, ClusterSize::default(), &options, site_for).await?;
     // A node learns about the first user shortly after it becomes ready.
-    wait_for("the topic", EVENT_TIMEOUT, async || raftmq(&cluster, "topic create orders")).await?;
+    eventually("the topic", EVENT_TIMEOUT, async || raftmq(&cluster, "topic create orders"))
+        .await?;
     Ok(cluster)
 }
 
@@ -107,7 +108,7 @@ async fn check_authentication(
     let mut attempt = 0;
     // Retry, because on a busy machine a Java client takes longer to load its classes than its
     // request timeout allows.
-    let sent = wait_for("a first message", EVENT_TIMEOUT, async || {
+    let sent = eventually("a first message", EVENT_TIMEOUT, async || {
         attempt += 1;
         send(&driver, &format!("producer-{attempt}"), &user).await
     });

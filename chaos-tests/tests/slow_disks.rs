@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
 use raftmq_chaos_tests::site::ServerSite;
-use raftmq_chaos_tests::{paths, report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, paths, report_measurement};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
 };
@@ -46,7 +46,7 @@ async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
     let slow = group.cluster.wait_for_leader().await?;
     group.slow_down(slow, 500)?;
     let mut writes = 0;
-    let leader = wait_for("a leader with a faster disk", TEST_TIMEOUT, async || {
+    let leader = eventually("a leader with a faster disk", TEST_TIMEOUT, async || {
         writes += 1;
         group.write(&format!("topic-{writes}")).await?;
         let leader = group.cluster.wait_for_leader().await?;
@@ -54,7 +54,7 @@ async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
         Ok(leader)
     })
     .await?;
-    wait_for("the new leader to serve", TEST_TIMEOUT, async || {
+    eventually("the new leader to serve", TEST_TIMEOUT, async || {
         writes += 1;
         group.write(&format!("topic-{writes}")).await
     })
@@ -78,7 +78,7 @@ async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Resu
     for _ in 0..8 {
         producer.send(&OutgoingMessage::new(vec![0_u8; MIB as usize])).await?;
     }
-    wait_for("old messages to be deleted", 2 * TEST_TIMEOUT, async || {
+    eventually("old messages to be deleted", 2 * TEST_TIMEOUT, async || {
         producer.send(&OutgoingMessage::new("x")).await?;
         let statuses = group.cluster.status().await?;
         let log_bytes = statuses.first().context("the broker does not respond")?.log_bytes;
@@ -116,7 +116,7 @@ async fn old_messages_on_a_slow_disk_do_not_block_other_clients() -> anyhow::Res
     let sixteen = ReceiveOptions { count_max: 16, wait, ..ReceiveOptions::default() };
     let receive = |_| {
         let consumer = consumer.clone();
-        tokio::spawn(async move { consumer.options(sixteen).await })
+        tokio::spawn(async move { consumer.receive(sixteen).await })
     };
     let receives: Vec<_> = (0..16).map(receive).collect();
     let is_reading = || receives.iter().any(|receive| !receive.is_finished());

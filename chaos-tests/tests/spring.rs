@@ -8,7 +8,7 @@ use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::process::Process;
 use raftmq_chaos_tests::site::ServerSite;
-use raftmq_chaos_tests::{paths, wait_for};
+use raftmq_chaos_tests::{eventually, paths};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/spring-boot");
 /// The time allowed for the application to start and to resolve its transaction, which the broker
@@ -28,7 +28,7 @@ async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
     let site_for = |name: &str| ServerSite::loopback(&directory, name);
     let cluster = Cluster::start_at(&directory, ClusterSize::default(), &options, site_for).await?;
     let mut application = start(&directory, &cluster.endpoint())?;
-    wait_for("all orders", RECEIVE_TIMEOUT, async || {
+    eventually("all orders", RECEIVE_TIMEOUT, async || {
         let printed = application.stdout()?;
         for order in ["a book", "a map", "a lamp"] {
             let count = printed.lines().filter(|line| *line == format!("received {order}")).count();

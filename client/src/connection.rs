@@ -12,10 +12,15 @@ use parking_lot::Mutex;
 use raftmq_proto::v2::AckMessageEntry;
 use raftmq_proto::v2::AckMessageRequest;
 use raftmq_proto::v2::AckMessageResultEntry;
+use raftmq_proto::v2::ChangeInvisibleDurationRequest;
 use raftmq_proto::v2::Code;
+use raftmq_proto::v2::EndTransactionRequest;
+use raftmq_proto::v2::ForwardMessageToDeadLetterQueueRequest;
+use raftmq_proto::v2::GetOffsetRequest;
 use raftmq_proto::v2::Message;
 use raftmq_proto::v2::NotifyClientTerminationRequest;
 use raftmq_proto::v2::PullMessageRequest;
+use raftmq_proto::v2::QueryOffsetRequest;
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::RecallMessageRequest;
 use raftmq_proto::v2::ReceiveMessageRequest;
@@ -25,9 +30,11 @@ use raftmq_proto::v2::SendMessageRequest;
 use raftmq_proto::v2::SendResultEntry;
 use raftmq_proto::v2::Settings;
 use raftmq_proto::v2::SyncLiteSubscriptionRequest;
+use raftmq_proto::v2::UpdateOffsetRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
+use tokio::sync::mpsc;
 use tonic::Response;
 use tonic::Status;
 use tonic::Streaming;
@@ -40,6 +47,7 @@ use super::identity::Identity;
 use super::message::resource;
 use super::session::Session;
 use super::session::SessionTarget;
+use super::session::TransactionCheck;
 
 /// The connect timeout. A dead host never responds, while an intercontinental connection takes half
 /// a second. The kernel retransmits a lost SYN only after one second, so a new attempt is no
@@ -151,16 +159,26 @@ impl Connection {
         if self.has_session() {
             return Ok(());
         }
-        let peer = SessionTarget {
+        let session = self.open_session(settings, None).await;
+        self.record_reachability(&session);
+        *self.0.session.lock() = Some(session?);
+        Ok(())
+    }
+
+    /// Opens a telemetry session that the caller owns. It passes transaction checks to `checks`.
+    pub(crate) async fn open_session(
+        &self,
+        settings: &Settings,
+        checks: Option<mpsc::Sender<TransactionCheck>>,
+    ) -> Result<Session, RpcError> {
+        let target = SessionTarget {
             address: &self.0.address,
             identity: &self.0.identity,
             client: self.0.client.clone(),
             timeout: self.0.timeout,
+            checks,
         };
-        let session = Session::open(peer, settings.clone()).await;
-        self.record_reachability(&session);
-        *self.0.session.lock() = Some(session?);
-        Ok(())
+        Session::open(target, settings.clone()).await
     }
 
     /// Returns the settings that the server sent, or `None` if there is no session.
@@ -218,7 +236,7 @@ impl Connection {
         wait: Duration,
     ) -> Result<(Vec<Message>, Option<i64>), RpcError> {
         const RPC: &str = "PullMessage";
-        let timeout = wait + self.0.timeout;
+        let (offset, timeout) = (request.offset, wait + self.0.timeout);
         let request = self.0.identity.request(request, Some(timeout));
         let mut client = self.0.client.clone();
         let collected = async {
@@ -236,7 +254,8 @@ impl Connection {
         };
         let (status, messages, next_offset) = self.call(RPC, timeout, collected).await?;
         if status.as_ref().is_some_and(|status| status.code() == Code::MessageNotFound) {
-            return Ok((Vec::new(), next_offset));
+            // A server that found no messages may omit the next offset.
+            return Ok((Vec::new(), next_offset.or(Some(offset))));
         }
         RpcError::check(&self.0.address, RPC, status)?;
         Ok((messages, next_offset))
@@ -288,17 +307,104 @@ impl Connection {
         Ok(response.message_id)
     }
 
-    /// Notifies the server that the client is terminating, if a session is alive. Errors are
-    /// ignored.
-    pub(crate) async fn notify_termination(&self, group: Option<Resource>) {
-        if !self.has_session() {
-            return;
+    /// Changes the invisible duration of a delivery, and returns its new receipt handle.
+    pub(crate) async fn change_invisible(
+        &self,
+        request: ChangeInvisibleDurationRequest,
+    ) -> Result<String, RpcError> {
+        const RPC: &str = "ChangeInvisibleDuration";
+        let mut client = self.0.client.clone();
+        let pending = client.change_invisible_duration(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        Ok(response.receipt_handle)
+    }
+
+    /// Dead-letters a delivery. Fails with `InvalidReceiptHandle` if the delivery has expired.
+    pub(crate) async fn dead_letter(
+        &self,
+        request: ForwardMessageToDeadLetterQueueRequest,
+    ) -> Result<(), RpcError> {
+        const RPC: &str = "ForwardMessageToDeadLetterQueue";
+        let mut client = self.0.client.clone();
+        let pending = client.forward_message_to_dead_letter_queue(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let mut status = response.status;
+        // For an expired delivery, RaftMQ returns OK with a different message, because push
+        // consumers would retry an error forever.
+        if let Some(status) = &mut status
+            && status.code() == Code::Ok
+            && status.message != "OK"
+        {
+            status.set_code(Code::InvalidReceiptHandle);
         }
+        RpcError::check(&self.0.address, RPC, status)
+    }
+
+    /// Commits or rolls back a half message.
+    pub(crate) async fn end_transaction(
+        &self,
+        request: EndTransactionRequest,
+    ) -> Result<(), RpcError> {
+        const RPC: &str = "EndTransaction";
+        let mut client = self.0.client.clone();
+        let pending = client.end_transaction(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)
+    }
+
+    /// Commits a consumer group's offset in a queue.
+    pub(crate) async fn update_offset(&self, request: UpdateOffsetRequest) -> Result<(), RpcError> {
+        const RPC: &str = "UpdateOffset";
+        let mut client = self.0.client.clone();
+        let pending = client.update_offset(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)
+    }
+
+    /// Returns a consumer group's committed offset, or `None` if it has never committed one.
+    pub(crate) async fn get_offset(
+        &self,
+        request: GetOffsetRequest,
+    ) -> Result<Option<u64>, RpcError> {
+        const RPC: &str = "GetOffset";
+        let mut client = self.0.client.clone();
+        let pending = client.get_offset(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        if response.status.as_ref().is_some_and(|status| status.code() == Code::OffsetNotFound) {
+            return Ok(None);
+        }
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        Ok(u64::try_from(response.offset).ok())
+    }
+
+    /// Returns the queue offset that matches the policy of the request.
+    pub(crate) async fn query_offset(&self, request: QueryOffsetRequest) -> Result<u64, RpcError> {
+        const RPC: &str = "QueryOffset";
+        let mut client = self.0.client.clone();
+        let pending = client.query_offset(self.request(request));
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)?;
+        u64::try_from(response.offset)
+            .map_err(|_| self.malformed(RPC, "negative offset".to_owned()))
+    }
+
+    /// Notifies the server that the client is terminating.
+    pub(crate) async fn terminate(&self, group: Option<Resource>) -> Result<(), RpcError> {
+        const RPC: &str = "NotifyClientTermination";
         let request = self.request(NotifyClientTerminationRequest { group });
         let mut client = self.0.client.clone();
         let pending = client.notify_client_termination(request);
-        let _result = self.call("NotifyClientTermination", self.0.timeout, pending).await;
-        *self.0.session.lock() = None;
+        let response = self.call(RPC, self.0.timeout, pending).await?;
+        RpcError::check(&self.0.address, RPC, response.status)
+    }
+
+    /// Calls [`Self::terminate`] and closes the session, if one is alive. Errors are ignored.
+    pub(crate) async fn close_session(&self, group: Option<Resource>) {
+        if self.has_session() {
+            let _result = self.terminate(group).await;
+            *self.0.session.lock() = None;
+        }
     }
 
     fn has_session(&self) -> bool {

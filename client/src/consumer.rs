@@ -69,6 +69,57 @@ impl ConsumerOptions {
             auto_renew: false,
         }
     }
+
+    pub(crate) fn subscription(&self) -> PubSub {
+        let entry = SubscriptionEntry {
+            topic: Some(resource(&self.topic)),
+            expression: Some(self.filter_expression()),
+        };
+        PubSub::Subscription(Subscription {
+            group: Some(resource(&self.group)),
+            subscriptions: vec![entry],
+            ..Subscription::default()
+        })
+    }
+
+    pub(crate) fn filter_expression(&self) -> FilterExpression {
+        let (kind, expression) = match &self.sql {
+            Some(sql) => (FilterType::Sql, sql),
+            None => (FilterType::Tag, &self.filter),
+        };
+        FilterExpression { r#type: kind.into(), expression: expression.clone() }
+    }
+
+    pub(crate) fn receive_request(
+        &self,
+        queue: MessageQueue,
+        receive: ReceiveOptions,
+    ) -> ReceiveMessageRequest {
+        ReceiveMessageRequest {
+            group: Some(resource(&self.group)),
+            message_queue: Some(queue),
+            filter_expression: Some(self.filter_expression()),
+            batch_size: i32::try_from(receive.count_max).unwrap_or(BATCH_MAX).clamp(1, BATCH_MAX),
+            invisible_duration: prost_types::Duration::try_from(receive.invisible).ok(),
+            auto_renew: self.auto_renew,
+            long_polling_timeout: prost_types::Duration::try_from(receive.wait).ok(),
+            attempt_id: None,
+        }
+    }
+
+    pub(crate) fn lite_request(
+        &self,
+        action: LiteSubscriptionAction,
+        lite_topics: Vec<String>,
+    ) -> SyncLiteSubscriptionRequest {
+        SyncLiteSubscriptionRequest {
+            action: action.into(),
+            topic: Some(resource(&self.topic)),
+            group: Some(resource(&self.group)),
+            lite_topic_set: lite_topics,
+            ..SyncLiteSubscriptionRequest::default()
+        }
+    }
 }
 
 /// The parameters of one receive request.
@@ -121,7 +172,7 @@ impl Consumer {
             false => ClientType::LiteSimpleConsumer,
         };
         let (endpoints, topic) = (&options.endpoints, &options.topic);
-        let subscription = PubSub::Subscription(subscription(&options));
+        let subscription = options.subscription();
         let pool =
             ConnectionPool::start(endpoints, topic, REQUEST_TIMEOUT, client_type, subscription)
                 .await?;
@@ -136,13 +187,8 @@ impl Consumer {
     /// Subscribes to the lite topics in every broker group, because each group stores different
     /// messages. Any node accepts the subscription for its whole group.
     async fn subscribe_lite(&self) -> Result<(), RpcError> {
-        let request = SyncLiteSubscriptionRequest {
-            action: LiteSubscriptionAction::CompleteAdd.into(),
-            topic: Some(resource(&self.options.topic)),
-            group: Some(resource(&self.options.group)),
-            lite_topic_set: self.options.lite_topics.clone(),
-            ..SyncLiteSubscriptionRequest::default()
-        };
+        let lite_topics = self.options.lite_topics.clone();
+        let request = self.options.lite_request(LiteSubscriptionAction::CompleteAdd, lite_topics);
         for broker_group in self.pool.route.current().by_broker_group() {
             let subscribe = |connection: Connection| {
                 let (request, settings) = (request.clone(), &self.pool.settings);
@@ -174,22 +220,22 @@ impl Consumer {
     /// # Cancel safety
     /// If the future is dropped, messages may stay invisible until their invisible duration
     /// expires.
-    pub async fn options(&self, options: ReceiveOptions) -> Result<Received, RpcError> {
+    pub async fn receive(&self, options: ReceiveOptions) -> Result<Received, RpcError> {
         self.receive_via_route(&self.pool.route.current(), options).await
     }
 
-    /// Receives messages like [`Consumer::options`], but polls multiple broker groups round-robin,
+    /// Receives messages like [`Consumer::receive`], but polls multiple broker groups round-robin,
     /// and waits at most 100 ms for each.
     ///
     /// # Errors
-    /// See [`Consumer::options`].
+    /// See [`Consumer::receive`].
     ///
     /// # Cancel safety
-    /// See [`Consumer::options`].
+    /// See [`Consumer::receive`].
     pub async fn receive_round_robin(&self, options: ReceiveOptions) -> Result<Received, RpcError> {
         let broker_groups = self.pool.route.current().by_broker_group();
         if broker_groups.len() < 2 {
-            return self.options(options).await;
+            return self.receive(options).await;
         }
         let sequence = self.next_broker_group.fetch_add(1, Ordering::Relaxed);
         let wait = options.wait.min(ROUND_ROBIN_WAIT);
@@ -216,7 +262,7 @@ impl Consumer {
         Ok(Received { deliveries, broker_name, address: connection.address().to_owned() })
     }
 
-    /// Acknowledges deliveries from [`Consumer::options`], and returns one result per delivery, in
+    /// Acknowledges deliveries from [`Consumer::receive`], and returns one result per delivery, in
     /// the same order.
     ///
     /// # Errors
@@ -254,17 +300,7 @@ impl Consumer {
         options: ReceiveOptions,
     ) -> Result<Vec<raftmq_proto::v2::Message>, RpcError> {
         connection.ensure_session(&self.pool.settings).await?;
-        let count = i32::try_from(options.count_max).unwrap_or(BATCH_MAX).clamp(1, BATCH_MAX);
-        let request = ReceiveMessageRequest {
-            group: Some(resource(&self.options.group)),
-            message_queue: Some(queue),
-            filter_expression: Some(filter(&self.options)),
-            batch_size: count,
-            invisible_duration: prost_types::Duration::try_from(options.invisible).ok(),
-            auto_renew: self.options.auto_renew,
-            long_polling_timeout: prost_types::Duration::try_from(options.wait).ok(),
-            attempt_id: None,
-        };
+        let request = self.options.receive_request(queue, options);
         connection.receive(request, options.wait.max(SERVER_WAIT_MIN)).await
     }
 
@@ -298,26 +334,6 @@ impl Consumer {
         connections.sort_by_key(Connection::is_suspect);
         Ok(connections)
     }
-}
-
-fn subscription(options: &ConsumerOptions) -> Subscription {
-    let entry = SubscriptionEntry {
-        topic: Some(resource(&options.topic)),
-        expression: Some(filter(options)),
-    };
-    Subscription {
-        group: Some(resource(&options.group)),
-        subscriptions: vec![entry],
-        ..Subscription::default()
-    }
-}
-
-pub(crate) fn filter(options: &ConsumerOptions) -> FilterExpression {
-    let (kind, expression) = match &options.sql {
-        Some(sql) => (FilterType::Sql, sql),
-        None => (FilterType::Tag, &options.filter),
-    };
-    FilterExpression { r#type: kind.into(), expression: expression.clone() }
 }
 
 fn ack_entry(delivery: &Delivery) -> AckMessageEntry {

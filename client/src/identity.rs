@@ -5,8 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::signature::Credentials;
+use raftmq_proto::v2::ClientType;
 use raftmq_proto::v2::Language;
+use raftmq_proto::v2::Settings;
 use raftmq_proto::v2::Ua;
+use raftmq_proto::v2::settings::PubSub;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 
@@ -61,12 +64,25 @@ impl Identity {
         request
     }
 
-    pub(crate) fn user_agent(&self) -> Ua {
-        Ua {
+    /// Returns the settings with which this client opens a telemetry session.
+    pub(crate) fn settings(
+        &self,
+        client_type: ClientType,
+        pub_sub: PubSub,
+        timeout: Duration,
+    ) -> Settings {
+        let user_agent = Ua {
             language: Language::Rust.into(),
             version: VERSION.to_owned(),
             platform: std::env::consts::OS.to_owned(),
             hostname: self.host.clone(),
+        };
+        Settings {
+            client_type: Some(client_type.into()),
+            user_agent: Some(user_agent),
+            request_timeout: prost_types::Duration::try_from(timeout).ok(),
+            pub_sub: Some(pub_sub),
+            ..Settings::default()
         }
     }
 }

@@ -12,15 +12,87 @@
 //! deduplication stores it once. Every error reports whether the request may have taken effect
 //! ([`RpcError::outcome`]), which tests need in order to detect lost messages.
 //!
-//! [`Admin`] calls RaftMQ's admin service, [`probe`] sends diagnostic requests, and [`remoting`]
-//! implements RocketMQ's remoting protocol.
+//! [`Admin`] calls RaftMQ's admin service, [`direct`] has clients that make one attempt per call,
+//! [`probe`] sends diagnostic requests, and [`remoting`] implements RocketMQ's remoting protocol.
 //!
-//! Compression, local message caches, push consumers, attempt IDs and transactions are not
-//! supported.
+//! Compression, local message caches and push consumers are not supported. Only the [`direct`]
+//! clients support transactions and attempt IDs.
+//!
+//! # Examples
+//!
+//! The addresses in the first three examples are those of `raftmq dev`.
+//!
+//! Create a topic and a consumer group:
+//!
+//! ```no_run
+//! use raftmq_client::Admin;
+//! use raftmq_proto::raftmq::admin_client::AdminClient;
+//! use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
+//!
+//! # async fn example() -> Result<(), raftmq_client::AdminError> {
+//! let admin = Admin::new(vec!["127.0.0.1:8183".to_owned()]);
+//! let topic = CreateTopicRequest { name: "orders".to_owned(), ..Default::default() };
+//! admin.call(topic, AdminClient::create_topic).await?;
+//! let group = CreateGroupRequest { name: "billing".to_owned(), ..Default::default() };
+//! admin.call(group, AdminClient::create_group).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Send a message:
+//!
+//! ```no_run
+//! use raftmq_client::{OutgoingMessage, Producer, ProducerOptions};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let options = ProducerOptions::new(vec!["127.0.0.1:8081".to_owned()], "orders");
+//! let producer = Producer::start(options).await?;
+//! let receipt = producer.send(&OutgoingMessage::new("order 17")).await?;
+//! println!("stored {} at offset {}", receipt.message_id, receipt.queue_offset);
+//! producer.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Receive a batch and acknowledge it:
+//!
+//! ```no_run
+//! use raftmq_client::{Consumer, ConsumerOptions, ReceiveOptions};
+//!
+//! # async fn example() -> Result<(), raftmq_client::RpcError> {
+//! let options = ConsumerOptions::new(vec!["127.0.0.1:8081".to_owned()], "orders", "billing");
+//! let consumer = Consumer::start(options).await?;
+//! let received = consumer.receive_round_robin(ReceiveOptions::default()).await?;
+//! for delivery in &received.deliveries {
+//!     println!("{}", String::from_utf8_lossy(&delivery.body));
+//! }
+//! for result in consumer.ack(&received.deliveries).await? {
+//!     result?;
+//! }
+//! consumer.close().await;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! Find out whether a failed request may have taken effect:
+//!
+//! ```
+//! use raftmq_client::{Outcome, Producer, ProducerOptions};
+//!
+//! # #[tokio::main]
+//! # async fn main() {
+//! // Nothing listens on port 1.
+//! let options = ProducerOptions::new(vec!["127.0.0.1:1".to_owned()], "orders");
+//! let Err(error) = Producer::start(options).await else { panic!("a server responded") };
+//! assert_eq!(error.outcome(), Outcome::NotApplied);
+//! assert!(error.is_retryable());
+//! # }
+//! ```
 
 mod admin;
 mod connection;
 mod consumer;
+pub mod direct;
 mod error;
 mod identity;
 mod message;

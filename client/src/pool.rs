@@ -1,8 +1,9 @@
-//! The state that producers and consumers have in common: the route of a topic and a connection to
-//! each broker.
+//! The state that producers and consumers have in common: the periodically refreshed route of a
+//! topic, and a connection to each broker.
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -10,14 +11,20 @@ use raftmq_proto::v2::ClientType;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::Settings;
 use raftmq_proto::v2::settings::PubSub;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tracing::debug;
 
 use super::Outcome;
 use super::Route;
 use super::RpcError;
 use super::connection::Connection;
 use super::identity::Identity;
-use super::route::RouteWatch;
 
+/// The interval between route refreshes, as in the official clients.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// The minimum interval between two refreshes, regardless of how many requests fail.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 /// The timeout for notifying the brokers that a client is terminating.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -55,13 +62,7 @@ impl ConnectionPool {
             .map(|connection| (connection.address().to_owned(), connection.clone()));
         let by_address = RwLock::new(known.collect());
         let route = RouteWatch::start(endpoints, topic.to_owned()).await?;
-        let settings = Settings {
-            client_type: Some(client_type.into()),
-            user_agent: Some(identity.user_agent()),
-            request_timeout: prost_types::Duration::try_from(timeout).ok(),
-            pub_sub: Some(pub_sub),
-            ..Settings::default()
-        };
+        let settings = identity.settings(client_type, pub_sub, timeout);
         let pool = Self { route, settings, identity, timeout, by_address };
         let (brokers, settings) = (pool.get_all(&pool.route.current())?, &pool.settings);
         call_with_failover(brokers, |connection| async move {
@@ -112,12 +113,69 @@ impl ConnectionPool {
     pub(crate) async fn notify_termination(&self, group: Option<Resource>) {
         let connections: Vec<Connection> = self.by_address.read().values().cloned().collect();
         let notifications =
-            connections.iter().map(|connection| connection.notify_termination(group.clone()));
+            connections.iter().map(|connection| connection.close_session(group.clone()));
         // A broker that misses the notification notices when the telemetry stream closes.
         let _result =
             tokio::time::timeout(TERMINATION_TIMEOUT, futures::future::join_all(notifications))
                 .await;
     }
+}
+
+/// A cached route that is refreshed periodically, and promptly after a failed request.
+pub(crate) struct RouteWatch {
+    current: Arc<RwLock<Arc<Route>>>,
+    outdated: Arc<Notify>,
+    task: AbortHandle,
+}
+
+impl RouteWatch {
+    /// Queries the endpoints in order until one responds, and starts the refresh task.
+    pub(crate) async fn start(endpoints: Vec<Connection>, topic: String) -> Result<Self, RpcError> {
+        let route = query(&endpoints, &topic).await?;
+        let current = Arc::new(RwLock::new(Arc::new(route)));
+        let outdated = Arc::new(Notify::new());
+        let refresh = refresh(endpoints, topic, Arc::clone(&current), Arc::clone(&outdated));
+        let task = tokio::spawn(refresh).abort_handle();
+        Ok(Self { current, outdated, task })
+    }
+
+    pub(crate) fn current(&self) -> Arc<Route> {
+        Arc::clone(&self.current.read())
+    }
+
+    /// Requests an early refresh after a failed request, because the route may have changed.
+    pub(crate) fn refresh_soon(&self) {
+        self.outdated.notify_one();
+    }
+}
+
+impl Drop for RouteWatch {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn refresh(
+    endpoints: Vec<Connection>,
+    topic: String,
+    current: Arc<RwLock<Arc<Route>>>,
+    outdated: Arc<Notify>,
+) {
+    loop {
+        // Refresh when the interval elapses or a refresh is requested, whichever comes first.
+        let _elapsed = tokio::time::timeout(REFRESH_INTERVAL, outdated.notified()).await;
+        match query(&endpoints, &topic).await {
+            Ok(route) => *current.write() = Arc::new(route),
+            // Keep the previous route, which may still be correct.
+            Err(error) => debug!(%error, topic, "failed to refresh the route"),
+        }
+        tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
+    }
+}
+
+async fn query(endpoints: &[Connection], topic: &str) -> Result<Route, RpcError> {
+    let query = |endpoint: Connection| async move { endpoint.query_route(topic).await };
+    call_with_failover(endpoints.iter().cloned(), query).await
 }
 
 /// Tries `call` on each connection in order, until it succeeds or fails with an error that is not

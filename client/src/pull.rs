@@ -7,6 +7,7 @@ use raftmq_proto::v2::MessageQueue;
 use raftmq_proto::v2::PullMessageRequest;
 
 use super::Consumer;
+use super::ConsumerOptions;
 use super::Delivery;
 use super::RpcError;
 use super::connection::Connection;
@@ -36,6 +37,25 @@ pub struct Pulled {
     pub next_offset: u64,
 }
 
+impl ConsumerOptions {
+    /// Returns a queue of the topic, without a broker.
+    pub(crate) fn queue(&self, id: u32) -> MessageQueue {
+        let id = i32::try_from(id).unwrap_or(i32::MAX);
+        MessageQueue { topic: Some(resource(&self.topic)), id, ..MessageQueue::default() }
+    }
+
+    pub(crate) fn pull_request(&self, pull: PullOptions) -> PullMessageRequest {
+        PullMessageRequest {
+            group: Some(resource(&self.group)),
+            message_queue: Some(self.queue(pull.queue_id)),
+            offset: i64::try_from(pull.offset).unwrap_or(i64::MAX),
+            batch_size: i32::try_from(pull.count_max).unwrap_or(i32::MAX),
+            filter_expression: Some(self.filter_expression()),
+            long_polling_timeout: prost_types::Duration::try_from(pull.wait).ok(),
+        }
+    }
+}
+
 impl Consumer {
     /// Reads messages from one queue. Any number of consumers may read the same messages, and the
     /// consumer group's offset is neither used nor changed.
@@ -48,19 +68,7 @@ impl Consumer {
     /// This method is cancel safe, because a pull has no side effects.
     pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, RpcError> {
         let route = self.pool.route.current();
-        let topic = resource(&self.options.topic);
-        let request = PullMessageRequest {
-            group: Some(resource(&self.options.group)),
-            message_queue: Some(MessageQueue {
-                topic: Some(topic),
-                id: i32::try_from(pull.queue_id).unwrap_or(i32::MAX),
-                ..MessageQueue::default()
-            }),
-            offset: i64::try_from(pull.offset).unwrap_or(i64::MAX),
-            batch_size: i32::try_from(pull.count_max).unwrap_or(i32::MAX),
-            filter_expression: Some(super::consumer::filter(&self.options)),
-            long_polling_timeout: prost_types::Duration::try_from(pull.wait).ok(),
-        };
+        let request = self.options.pull_request(pull);
         let pull_from = |connection: Connection| {
             let request = request.clone();
             async move {
@@ -75,8 +83,6 @@ impl Consumer {
         let broker_name = broker.map_or("", |broker| &broker.name);
         let deliveries =
             messages.into_iter().map(|message| Delivery::from_wire(message, broker_name)).collect();
-        // A server that found no messages may omit the next offset. In that case, resume from the
-        // same offset.
         let next_offset = next_offset.and_then(|next| u64::try_from(next).ok());
         Ok(Pulled { deliveries, next_offset: next_offset.unwrap_or(pull.offset) })
     }

@@ -1,25 +1,10 @@
-//! The route of a topic, which maps its queues to brokers, and its periodic refresh.
+//! The route of a topic, which maps its queues to brokers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 
-use parking_lot::RwLock;
 use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2::MessageQueue;
 use raftmq_proto::v2::Permission;
-use tokio::sync::Notify;
-use tokio::task::AbortHandle;
-use tracing::debug;
-
-use super::RpcError;
-use super::connection::Connection;
-use super::pool::call_with_failover;
-
-/// The interval between route refreshes, as in the official clients.
-const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// The minimum interval between two refreshes, regardless of how many requests fail.
-const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
 /// The queues of one topic, in the order that the server returned.
 #[derive(Clone, Debug)]
@@ -97,63 +82,6 @@ fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
     };
     (broker.id == 0)
         .then(|| Broker { name: broker.name.clone(), address: format!("{host}:{}", address.port) })
-}
-
-/// A cached route that is refreshed periodically, and promptly after a failed request.
-pub(crate) struct RouteWatch {
-    current: Arc<RwLock<Arc<Route>>>,
-    outdated: Arc<Notify>,
-    task: AbortHandle,
-}
-
-impl RouteWatch {
-    /// Queries the endpoints in order until one responds, and starts the refresh task.
-    pub(crate) async fn start(endpoints: Vec<Connection>, topic: String) -> Result<Self, RpcError> {
-        let route = query(&endpoints, &topic).await?;
-        let current = Arc::new(RwLock::new(Arc::new(route)));
-        let outdated = Arc::new(Notify::new());
-        let refresh = refresh(endpoints, topic, Arc::clone(&current), Arc::clone(&outdated));
-        let task = tokio::spawn(refresh).abort_handle();
-        Ok(Self { current, outdated, task })
-    }
-
-    pub(crate) fn current(&self) -> Arc<Route> {
-        Arc::clone(&self.current.read())
-    }
-
-    /// Requests an early refresh after a failed request, because the route may have changed.
-    pub(crate) fn refresh_soon(&self) {
-        self.outdated.notify_one();
-    }
-}
-
-impl Drop for RouteWatch {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-async fn refresh(
-    endpoints: Vec<Connection>,
-    topic: String,
-    current: Arc<RwLock<Arc<Route>>>,
-    outdated: Arc<Notify>,
-) {
-    loop {
-        // Refresh when the interval elapses or a refresh is requested, whichever comes first.
-        let _elapsed = tokio::time::timeout(REFRESH_INTERVAL, outdated.notified()).await;
-        match query(&endpoints, &topic).await {
-            Ok(route) => *current.write() = Arc::new(route),
-            // Keep the previous route, which may still be correct.
-            Err(error) => debug!(%error, topic, "failed to refresh the route"),
-        }
-        tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
-    }
-}
-
-async fn query(endpoints: &[Connection], topic: &str) -> Result<Route, RpcError> {
-    let query = |endpoint: Connection| async move { endpoint.query_route(topic).await };
-    call_with_failover(endpoints.iter().cloned(), query).await
 }
 
 #[cfg(test)]

@@ -3,11 +3,9 @@
 //! [`Session::is_alive`] reports whether the stream is open. If the broker closes the stream or
 //! requests a reconnect, the client opens a new session before its next request.
 //!
-//! Transaction checks and message verification are not supported.
+//! Transaction checks are passed to the client if it has a queue for them. Message verification is
+//! not supported.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::CODE_TRAILER;
@@ -15,6 +13,7 @@ use raftmq_proto::header;
 use raftmq_proto::v2::ClientType;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::HeartbeatRequest;
+use raftmq_proto::v2::RecoverOrphanedTransactionCommand;
 use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::Settings;
 use raftmq_proto::v2::Status;
@@ -23,7 +22,7 @@ use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
 use tokio::sync::mpsc;
-use tokio::task::AbortHandle;
+use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
@@ -35,11 +34,13 @@ use super::identity::Identity;
 /// The interval between heartbeats, as in the official clients.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A broker's request for the outcome of a half message's transaction.
+pub type TransactionCheck = RecoverOrphanedTransactionCommand;
+
 /// An open telemetry stream. Dropping it closes the stream.
 pub(crate) struct Session {
     server_settings: Settings,
-    alive: Arc<AtomicBool>,
-    task: AbortHandle,
+    task: JoinHandle<()>,
 }
 
 /// The parameters for opening a session with a broker.
@@ -48,6 +49,8 @@ pub(crate) struct SessionTarget<'a> {
     pub(crate) identity: &'a Identity,
     pub(crate) client: MessagingServiceClient<Channel>,
     pub(crate) timeout: Duration,
+    /// The queue for transaction checks, or `None` to ignore them.
+    pub(crate) checks: Option<mpsc::Sender<TransactionCheck>>,
 }
 
 impl Session {
@@ -71,7 +74,12 @@ impl Session {
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.alive.load(Ordering::Acquire)
+        !self.task.is_finished()
+    }
+
+    /// Waits until the stream is closed.
+    pub(crate) async fn closed(mut self) {
+        let _result = (&mut self.task).await;
     }
 
     async fn exchange(mut target: SessionTarget<'_>, settings: Settings) -> Result<Self, RpcError> {
@@ -101,17 +109,16 @@ impl Session {
                 None => continue,
             }
         };
-        let alive = Arc::new(AtomicBool::new(true));
         let stream = OpenStream {
             incoming,
             commands,
-            alive: Arc::clone(&alive),
+            checks: target.checks,
             identity: target.identity.clone(),
             client: target.client,
             heartbeat,
         };
-        let task = tokio::spawn(stream.run(target.timeout)).abort_handle();
-        Ok(Self { server_settings, alive, task })
+        let task = tokio::spawn(stream.run(target.timeout));
+        Ok(Self { server_settings, task })
     }
 }
 
@@ -162,7 +169,7 @@ fn heartbeat(settings: &Settings) -> HeartbeatRequest {
 struct OpenStream {
     incoming: Streaming<TelemetryCommand>,
     commands: mpsc::Sender<TelemetryCommand>,
-    alive: Arc<AtomicBool>,
+    checks: Option<mpsc::Sender<TransactionCheck>>,
     identity: Identity,
     client: MessagingServiceClient<Channel>,
     heartbeat: HeartbeatRequest,
@@ -191,7 +198,6 @@ impl OpenStream {
                 }
             }
         }
-        self.alive.store(false, Ordering::Release);
     }
 
     /// Handles a command from the server. Returns `false` if the server requests a reconnect.
@@ -202,6 +208,13 @@ impl OpenStream {
                 let code = Code::NotImplemented.into();
                 let message = "the raftmq client does not support this command".to_owned();
                 TelemetryCommand { status: Some(Status { code, message }), command: None }
+            }
+            Some(Command::RecoverOrphanedTransactionCommand(check)) => {
+                // If the queue is full, the check is dropped. The broker will repeat it.
+                if let Some(checks) = &self.checks {
+                    let _sent = checks.try_send(check.clone());
+                }
+                return true;
             }
             _ => return true,
         };

@@ -13,15 +13,20 @@ import shutil
 import socket
 import struct
 import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from selenium import webdriver
 from selenium.common.exceptions import StaleElementReferenceException, WebDriverException
 from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.ui import Select
+
+sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
+from launcher import broker_arguments, eventually, kill
 
 USER, SECRET = "admin", "open-sesame"
 PATIENCE_S = 60
@@ -39,15 +44,7 @@ class Refused(Exception):
 
 def until(what, condition):
     """Polls `condition` until it returns a truthy value, and returns that value."""
-    end, error = time.monotonic() + PATIENCE_S, None
-    while time.monotonic() < end:
-        try:
-            if found := condition():
-                return found
-        except (OSError, Refused, StaleElementReferenceException) as raised:
-            error = raised
-        time.sleep(0.05)
-    raise AssertionError(f"timed out waiting for {what}") from error
+    return eventually(what, condition, PATIENCE_S, 0.05, (OSError, Refused, StaleElementReferenceException))
 
 
 def in_parallel(function, values):
@@ -60,21 +57,19 @@ class Node:
 
     def __init__(self, cluster, number, members, *options):
         self.cluster, self.number, self.name = cluster, number, f"broker-a-{number}"
-        self.client, self.peer, self.admin, self.http = (cluster.address(number, port) for port in range(4))
+        ports = cluster.ports(number)
+        self.client, self.peer, self.admin, self.http = (f"127.0.0.1:{port}" for port in ports)
         self.log = cluster.directory / f"node-{number}.log"
-        self.words = [
-            "broker", "--cluster", "shop", "--node-id", str(number), "--data-dir", cluster.directory / f"node-{number}",
-            "--members", ",".join(f"{it}={cluster.address(it, 1)}" for it in members), "--client-listen", self.client,
-            "--peer-listen", self.peer, "--admin-listen", self.admin, "--http-listen", self.http, *options,
-        ]
+        peer_ports = {member: cluster.ports(member)[1] for member in members}
+        arguments = broker_arguments(number, cluster.directory / f"node-{number}", ports, peer_ports)
+        self.words = [*arguments, "--cluster=shop", *options]
         self.start()
 
     def start(self):
         self.process = self.cluster.run(self.words, self.log, RAFTMQ_LOG_FORMAT="json")
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        kill(self.process)
 
     def call(self, verb, path, fields=None, keys=f"{USER}:{SECRET}"):
         connection = http.client.HTTPConnection(self.http, timeout=PATIENCE_S)
@@ -125,12 +120,11 @@ class Cluster:
 
     def stop(self):
         self.stopped.set()
-        for process in self.processes:
-            process.kill()
-            process.wait()
+        kill(*self.processes)
 
-    def address(self, number, port):
-        return f"127.0.0.1:{self.port + 10 * number + port}"
+    def ports(self, number):
+        """Returns the client, peer, admin and HTTP ports of a node."""
+        return range(self.port + 10 * number, self.port + 10 * number + 4)
 
     def run(self, words, log, **variables):
         with open(log, "a") as file:

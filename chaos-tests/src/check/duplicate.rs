@@ -265,7 +265,7 @@ mod tests {
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 1);
         history.at(9000).acked("g", "a", 1);
         assert_eq!(history.violation_texts(Duplicate), [text]);
-        history.dead_lettered("g", "a", 1);
+        history.stored_in("%DLQ%g", "n1", 0, 0, "a");
         assert_eq!(history.violation_texts(Duplicate), [""; 0]);
         // The message is already consumed, so the stale acknowledgement may succeed.
         let mut history = History::new();

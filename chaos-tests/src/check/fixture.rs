@@ -1,6 +1,5 @@
 //! A builder of handwritten histories for the checker tests.
 
-use super::{Checker, Expectations, Finding, HistoryView, run};
 use crate::history::{Action, Delivery, Event, FaultStage, MessageKind, Phase};
 
 /// A history under construction. Consecutive events are 1 ms apart, and use topic `t` unless
@@ -73,17 +72,6 @@ impl History {
         }
         history.mark("end");
         history
-    }
-
-    /// Runs one checker on the history, with no tolerance for clock skew.
-    pub fn check(&self, checker: Checker) -> Finding {
-        let expect = Expectations { clock_slack_ms: 0, ..Expectations::default() };
-        run(checker, &HistoryView::new(&self.events), &expect)
-    }
-
-    /// Runs one checker and returns the texts of its violations.
-    pub fn violation_texts(&self, checker: Checker) -> Vec<String> {
-        self.check(checker).violations.into_iter().map(|violation| violation.text).collect()
     }
 
     /// Sets the time of the next event.

@@ -76,9 +76,10 @@ fn p90(sends: &[(u64, u64)]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use super::super::Checker;
     use super::super::Verdict;
-    use super::super::availability::check;
     use super::super::fixture::History;
+    use super::super::run;
     use super::*;
 
     /// Returns the verdict for sequential sends around a 1 s fault. Each send takes 5 ms, except
@@ -101,7 +102,7 @@ mod tests {
         history.at(10_000).mark("drain").mark("drained").mark("end");
         let expect =
             Expectations { latency_recovery_max_ms: Some(limit_ms), ..Expectations::default() };
-        check(&HistoryView::new(&history.events), &expect).verdict
+        run(Checker::Availability, &HistoryView::new(&history.events), &expect).verdict
     }
 
     #[test]

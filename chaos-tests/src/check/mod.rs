@@ -140,6 +140,20 @@ fn run(checker: Checker, view: &HistoryView<'_>, expect: &Expectations) -> Findi
 }
 
 #[cfg(test)]
+impl fixture::History {
+    /// Runs one checker on the history, with no tolerance for clock skew.
+    pub fn check(&self, checker: Checker) -> Finding {
+        let expect = Expectations { clock_slack_ms: 0, ..Expectations::default() };
+        run(checker, &HistoryView::new(&self.events), &expect)
+    }
+
+    /// Runs one checker and returns the texts of its violations.
+    pub fn violation_texts(&self, checker: Checker) -> Vec<String> {
+        self.check(checker).violations.into_iter().map(|violation| violation.text).collect()
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 

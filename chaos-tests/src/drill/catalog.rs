@@ -101,6 +101,10 @@ const NOT_IN_CI: &[&str] =
 mod tests {
     use std::collections::BTreeSet;
 
+    use rand::SeedableRng;
+    use rand_chacha::ChaCha8Rng;
+
+    use super::super::messages::ADJUSTMENTS;
     use super::*;
 
     #[test]
@@ -137,5 +141,37 @@ mod tests {
         }
         let ci = Vec::from_iter(suite("ci").unwrap().iter().map(|drill| drill.name));
         assert!(ci.contains(&"java-kill-leader") && !ci.contains(&"leader-kills"));
+    }
+
+    fn faults(drills: &[Drill]) -> BTreeSet<String> {
+        let plan = |drill: &Drill| (drill.plan)(&mut ChaCha8Rng::seed_from_u64(1));
+        drills.iter().flat_map(plan).map(|step| step.fault.name()).collect()
+    }
+
+    #[test]
+    fn messages_suite_injects_every_fault() {
+        let under_messages = suite("messages").expect("a suite");
+        assert_eq!(faults(&under_messages), faults(PLANS));
+        for drill in under_messages {
+            let names: Vec<_> =
+                drill.all_workloads().iter().map(|workload| workload.name()).collect();
+            for name in ["fifo", "delay", "transactions", "pull", "dead-letters"] {
+                assert!(names.contains(&name), "{} lacks {name}", drill.name);
+            }
+        }
+    }
+
+    #[test]
+    fn adjusted_plans_exist_and_excluded_plans_are_covered() {
+        for (name, _) in ADJUSTMENTS {
+            assert!(find(&format!("messages-{name}")).is_some(), "{name}");
+        }
+        for (name, covered_by) in EXCLUDED_PLANS {
+            let excluded = find(name).unwrap_or_else(|| panic!("unknown drill {name}"));
+            let others =
+                covered_by.split(", ").filter_map(|name| find(&format!("messages-{name}")));
+            let others: Vec<Drill> = others.collect();
+            assert!(faults(&[excluded]).is_subset(&faults(&others)), "{name}");
+        }
     }
 }

@@ -52,7 +52,7 @@ fn with_large_messages(drill: Drill) -> Drill {
 }
 
 /// The plans that need adjustments to run under the `messages` load.
-const ADJUSTMENTS: &[(&str, Adjustment)] = &[
+pub(super) const ADJUSTMENTS: &[(&str, Adjustment)] = &[
     ("overload", |drill| Drill { workloads: messages_and_flood, ..drill }),
     ("churn", |drill| Drill { workloads: messages_and_churn, ..drill }),
     ("lagging-node", with_large_messages),
@@ -114,47 +114,4 @@ fn messages_and_churn() -> Vec<Box<dyn Workload>> {
     let topic = Transactions::default().topics().swap_remove(0);
     let churn: Box<dyn Workload> = Box::new(Churn { topic });
     messages().into_iter().chain([churn]).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use rand::SeedableRng;
-    use rand_chacha::ChaCha8Rng;
-
-    use super::super::{PLANS, find, suite};
-    use super::*;
-
-    fn faults(drills: &[Drill]) -> BTreeSet<String> {
-        let plan = |drill: &Drill| (drill.plan)(&mut ChaCha8Rng::seed_from_u64(1));
-        drills.iter().flat_map(plan).map(|step| step.fault.name()).collect()
-    }
-
-    #[test]
-    fn messages_suite_injects_every_fault() {
-        let under_messages = suite("messages").expect("a suite");
-        assert_eq!(faults(&under_messages), faults(PLANS));
-        for drill in under_messages {
-            let names: Vec<_> =
-                drill.all_workloads().iter().map(|workload| workload.name()).collect();
-            for name in ["fifo", "delay", "transactions", "pull", "dead-letters"] {
-                assert!(names.contains(&name), "{} lacks {name}", drill.name);
-            }
-        }
-    }
-
-    #[test]
-    fn adjusted_plans_exist_and_excluded_plans_are_covered() {
-        for (name, _) in ADJUSTMENTS {
-            assert!(find(&format!("messages-{name}")).is_some(), "{name}");
-        }
-        for (name, covered_by) in EXCLUDED_PLANS {
-            let excluded = find(name).unwrap_or_else(|| panic!("unknown drill {name}"));
-            let others =
-                covered_by.split(", ").filter_map(|name| find(&format!("messages-{name}")));
-            let others: Vec<Drill> = others.collect();
-            assert!(faults(&[excluded]).is_subset(&faults(&others)), "{name}");
-        }
-    }
 }

@@ -24,11 +24,12 @@ pub use self::catalog::{find, suite};
 pub use self::loads::{Load, loads};
 pub use self::plans::PLANS;
 pub(crate) use self::run::binary_version;
-pub use self::run::{Options, directory, prepare, run};
+pub use self::run::{directory, prepare, run};
 use crate::check::{Checker, Expectations};
 use crate::cluster::ClusterSize;
-use crate::driver::Client;
-use crate::fault::Fault;
+pub use crate::fault::Options;
+pub use crate::fault::Requirement;
+use crate::fault::Step;
 use crate::load::Workload;
 
 /// A fault plan combined with workloads. The seed is chosen when the drill runs.
@@ -84,46 +85,5 @@ impl Drill {
         extra.retain(|further| own.iter().all(|own| own.name() != further.name()));
         own.extend(extra);
         own
-    }
-}
-
-/// One fault in a plan.
-#[derive(Clone, Copy, Debug)]
-pub struct Step {
-    /// The fault to inject.
-    pub fault: Fault,
-    /// The duration of the fault.
-    pub duration: Duration,
-    /// The pause after the fault ends.
-    pub cooldown: Duration,
-    /// Whether the fault ends only when all brokers have caught up.
-    pub wait_for_catch_up: bool,
-}
-
-/// A capability that a drill requires from the machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Requirement {
-    /// A proxied network whose links can fail.
-    Network,
-    /// A file system per broker that can lose power.
-    Volumes,
-    /// The preloaded library that injects disk faults and clock skew.
-    Shim,
-    /// An official client and the toolchain that builds its driver.
-    Client(Client),
-    /// The binary of an older version, named by `RAFTMQ_OLD`.
-    OldBinary,
-}
-
-impl Requirement {
-    /// Returns the name shown by `chaos probe`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Network => "network",
-            Self::Volumes => "volumes",
-            Self::Shim => "shim",
-            Self::Client(client) => client.name(),
-            Self::OldBinary => "older",
-        }
     }
 }

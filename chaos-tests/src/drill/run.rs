@@ -15,11 +15,12 @@ use tokio_util::task::TaskTracker;
 
 use super::Drill;
 use crate::check::{self, Finding, Verdict, Violation};
+use crate::fault::Options;
 use crate::fault::Testbed;
 use crate::history::{Action, Recorder};
 use crate::load::{self, Context, Failures, Workload};
 use crate::report::{FaultSummary, Run};
-use crate::{ClusterFailure, paths, wait_for};
+use crate::{ClusterFailure, eventually, paths};
 
 /// The duration of the load before the first fault, which establishes a baseline.
 const WARM_UP: Duration = Duration::from_secs(4);
@@ -32,17 +33,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for workload tasks to stop. Longer than any of their requests.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The options for one run of a drill.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// The seed of the random generators.
-    pub seed: u64,
-    /// The directory for the run's files, which must not exist yet.
-    pub directory: PathBuf,
-    /// Extra environment variables for each broker.
-    pub environment: Vec<(String, String)>,
-}
-
 /// Runs `drill`, writes its report, and returns the result.
 ///
 /// # Errors
@@ -51,7 +41,9 @@ pub async fn run(drill: &Drill, options: &Options) -> anyhow::Result<Run> {
     std::fs::create_dir_all(&options.directory)?;
     let recorder = Recorder::create(&options.directory.join("history.jsonl"))?;
     let start = Instant::now();
-    let mut testbed = Testbed::start(drill, options, recorder.clone()).await?;
+    let mut testbed =
+        Testbed::start(drill.size, drill.needs, drill.broker_options, options, recorder.clone())
+            .await?;
     let failures = Failures::default();
     let runner = Runner { drill, recorder: &recorder, options, failures: &failures };
     let outcome = runner.run(&mut testbed).await;
@@ -215,7 +207,7 @@ impl Runner<'_> {
 
     async fn drain(&self, testbed: &Testbed, groups: &[String]) -> anyhow::Result<()> {
         self.recorder.mark("drain");
-        wait_for("consumers to drain the backlog", DRAIN_TIMEOUT, async || {
+        eventually("consumers to drain the backlog", DRAIN_TIMEOUT, async || {
             for group in groups {
                 let backlog = testbed.cluster.unconsumed(group).await?;
                 ensure!(backlog == 0, "group {group} has {backlog} unacknowledged messages");

@@ -95,7 +95,7 @@ pub(super) async fn inject(
 
     let must_exit = fault == DiskFault::FlushError;
     let timeout = if must_exit { EXIT_TIMEOUT } else { Duration::ZERO };
-    let exit_status = testbed.cluster.wait_for_exit(leader, timeout).await?;
+    let exit_status = testbed.cluster.wait_for_exit(leader, timeout).await;
     testbed.shims[leader].reset()?;
     let (description, after) = fault.occurrences(&testbed.shims[leader].counters()?);
     let count = after - fault.occurrences(&before).1;

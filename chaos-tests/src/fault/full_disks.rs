@@ -8,7 +8,7 @@ use serde_json::json;
 use super::counter::read_counter;
 use super::{Effect, Testbed};
 use crate::load::{Queue, is_not_found};
-use crate::{must, wait_for};
+use crate::{eventually, must};
 
 /// The timeout for consumers to drain the backlog, and for brokers to detect free space.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ pub(super) async fn full(testbed: &mut Testbed, duration: Duration) -> anyhow::R
     const ACCEPTED_METRIC: &str = "rocketmq_messages_in_total";
     let rejected = fill(testbed, 16 << 10, duration).await?;
     let group = Queue::default().topic;
-    wait_for("consumers to drain the backlog on full disks", TIMEOUT, async || {
+    eventually("consumers to drain the backlog on full disks", TIMEOUT, async || {
         let backlog = match testbed.cluster.unconsumed(&group).await {
             // The drill runs a different workload, whose backlog the final drain checks.
             Err(error) if is_not_found(&error) => 0,
@@ -69,7 +69,7 @@ pub(super) async fn full(testbed: &mut Testbed, duration: Duration) -> anyhow::R
         volume.release()?;
     }
     let (start, before) = (Instant::now(), cluster_counter(testbed, ACCEPTED_METRIC).await?);
-    wait_for("sends to be accepted again", TIMEOUT, async || {
+    eventually("sends to be accepted again", TIMEOUT, async || {
         ensure!(cluster_counter(testbed, ACCEPTED_METRIC).await? > before, "no send was accepted");
         Ok(())
     })

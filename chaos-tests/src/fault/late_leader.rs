@@ -6,6 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use raftmq_client::OutgoingMessage;
+use raftmq_client::direct::DirectProducer;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
@@ -22,7 +24,7 @@ use crate::cluster::channel;
 use crate::disk::corruption;
 use crate::disk::shim::Settings;
 use crate::net::Link;
-use crate::{ClusterFailure, load, must};
+use crate::{ClusterFailure, must};
 
 /// The successor's added flush latency while the topic is created. It leaves time to cut the link
 /// between the write of the entry and the response.
@@ -193,8 +195,9 @@ async fn wait_for_leadership(successor: &mut PeerClient<Channel>) -> anyhow::Res
 async fn send(broker: &str, topic: &str) -> anyhow::Result<Option<Code>> {
     let start = Instant::now();
     loop {
-        match load::send_one(broker, topic).await? {
-            Ok(()) => return Ok(None),
+        let (producer, _) = DirectProducer::start(&[broker.to_owned()], topic)?;
+        match producer.send(&OutgoingMessage::new("one")).await.map_err(|error| error.code()) {
+            Ok(_) => return Ok(None),
             Err(Some(Code::TopicNotFound)) => return Ok(Some(Code::TopicNotFound)),
             Err(_) if start.elapsed() < ELECTION_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             Err(code) => bail!("failed to send to topic {topic}: {code:?}"),

@@ -33,6 +33,9 @@ pub use self::network::{LinkFault, PartitionKind};
 pub use self::poison::Port;
 pub use self::process::Target;
 pub use self::snapshot::Interruption;
+pub use self::testbed::Options;
+pub use self::testbed::Requirement;
+pub use self::testbed::Step;
 pub use self::testbed::Testbed;
 
 /// The observed effect of a fault.

@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use serde_json::json;
 
 use super::{Effect, Testbed};
-use crate::wait_for;
+use crate::eventually;
 
 /// The timeout for a resumed name server to learn the new leader, which sends a heartbeat every 2
 /// s.
@@ -62,7 +62,7 @@ pub(super) async fn stale(testbed: &mut Testbed, duration: Duration) -> anyhow::
     let first = terms(testbed).await?;
     testbed.cluster.wait_for_leader().await?;
     let term = testbed.cluster.term().await?;
-    wait_for("name servers to learn the new leader", ROUTE_UPDATE_TIMEOUT, async || {
+    eventually("name servers to learn the new leader", ROUTE_UPDATE_TIMEOUT, async || {
         let terms = terms(testbed).await?;
         ensure!(
             terms.iter().all(|known| *known >= term),

@@ -90,7 +90,7 @@ pub(super) async fn memory(testbed: &mut Testbed, duration: Duration) -> anyhow:
     }
     tokio::time::sleep(duration).await;
 
-    let exit_status = testbed.cluster.wait_for_exit(leader, EXIT_TIMEOUT).await?;
+    let exit_status = testbed.cluster.wait_for_exit(leader, EXIT_TIMEOUT).await;
     drop(requests);
     let Some(status) = exit_status else {
         // The process handled the requests within its existing address space.

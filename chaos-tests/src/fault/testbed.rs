@@ -1,6 +1,8 @@
 //! The testbed: a cluster and the disks, clocks and network into which faults are injected.
 
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context;
 use rand::SeedableRng;
@@ -8,10 +10,12 @@ use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
 use super::Effect;
+use super::Fault;
 use crate::cluster::Cluster;
+use crate::cluster::ClusterSize;
 use crate::disk::shim::Shim;
 use crate::disk::volume::Volume;
-use crate::drill::{Drill, Options, Requirement, Step};
+use crate::driver::Client;
 use crate::history::{Action, FaultStage, Recorder};
 use crate::load::Surge;
 use crate::net::Proxy;
@@ -19,6 +23,58 @@ use crate::site::ServerSite;
 
 /// Large enough for a drill, and small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
+
+/// The options for one run of a drill.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The seed of the random generators.
+    pub seed: u64,
+    /// The directory for the run's files, which must not exist yet.
+    pub directory: PathBuf,
+    /// Extra environment variables for each broker.
+    pub environment: Vec<(String, String)>,
+}
+
+/// One fault in a plan.
+#[derive(Clone, Copy, Debug)]
+pub struct Step {
+    /// The fault to inject.
+    pub fault: Fault,
+    /// The duration of the fault.
+    pub duration: Duration,
+    /// The pause after the fault ends.
+    pub cooldown: Duration,
+    /// Whether the fault ends only when all brokers have caught up.
+    pub wait_for_catch_up: bool,
+}
+
+/// A capability that a drill requires from the machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Requirement {
+    /// A proxied network whose links can fail.
+    Network,
+    /// A file system per broker that can lose power.
+    Volumes,
+    /// The preloaded library that injects disk faults and clock skew.
+    Shim,
+    /// An official client and the toolchain that builds its driver.
+    Client(Client),
+    /// The binary of an older version, named by `RAFTMQ_OLD`.
+    OldBinary,
+}
+
+impl Requirement {
+    /// Returns the name shown by `chaos probe`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Network => "network",
+            Self::Volumes => "volumes",
+            Self::Shim => "shim",
+            Self::Client(client) => client.name(),
+            Self::OldBinary => "older",
+        }
+    }
+}
 
 /// A running cluster and the infrastructure that injects faults into it.
 pub struct Testbed {
@@ -50,21 +106,22 @@ struct FaultRecord {
 }
 
 impl Testbed {
-    /// Sets up the network, volumes and shims that the drill requires, and starts its cluster.
+    /// Sets up the network, volumes and shims in `requirements`, and starts the cluster.
     ///
     /// # Errors
     /// Fails if the machine lacks a required capability or a server does not become ready.
     pub async fn start(
-        drill: &Drill,
+        size: ClusterSize,
+        requirements: &[Requirement],
+        broker_options: &[&str],
         options: &Options,
         recorder: Recorder,
     ) -> anyhow::Result<Self> {
         let directory = &options.directory;
-        let size = drill.size;
         let brokers: Vec<String> = (1..=size.brokers).map(|id| format!("broker-{id}")).collect();
         let name_servers = (1..=size.name_servers).map(|number| format!("namesrv-{number}"));
         let hosts: Vec<String> = name_servers.chain(brokers.iter().cloned()).collect();
-        let needs = |need| drill.needs.contains(&need);
+        let needs = |need| requirements.contains(&need);
 
         let network = if needs(Requirement::Network) {
             let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
@@ -97,7 +154,7 @@ impl Testbed {
             }
             site
         };
-        let cluster = Cluster::start_at(directory, size, drill.broker_options, site_for).await?;
+        let cluster = Cluster::start_at(directory, size, broker_options, site_for).await?;
         let random = ChaCha8Rng::seed_from_u64(options.seed.rotate_left(32));
         let (surge, current_fault) = (Arc::default(), FaultRecord::default());
         Ok(Self { cluster, shims, volumes, network, surge, random, recorder, current_fault })

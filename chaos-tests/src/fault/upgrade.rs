@@ -10,7 +10,7 @@ use serde_json::json;
 use super::process::restart_brokers;
 use super::{Effect, Testbed, name_server};
 use crate::cluster::FEATURE_LEVEL_ENV;
-use crate::{paths, wait_for};
+use crate::{eventually, paths};
 
 /// The pause before the next broker stops, so that clients can reconnect to the restarted one. In
 /// production, operators wait 35 s.
@@ -67,7 +67,7 @@ pub(super) async fn raise_level(
     testbed.record_start(0..testbed.cluster.size());
     testbed.cluster.set_feature_level(goal);
     restart_brokers(testbed, Duration::ZERO, BROKER_PAUSE).await?;
-    wait_for(&format!("feature level {goal}"), FEATURE_LEVEL_TIMEOUT, async || {
+    eventually(&format!("feature level {goal}"), FEATURE_LEVEL_TIMEOUT, async || {
         let level = testbed.cluster.feature_level().await?;
         ensure!(level == goal, "the feature level is {level}");
         Ok(())

@@ -17,7 +17,7 @@ use super::peer::{peer, status};
 use super::process::Target;
 use super::{Effect, Testbed};
 use crate::disk::volume;
-use crate::{must, wait_for};
+use crate::{eventually, must};
 
 /// The timeout for a voter to become willing to vote after its leader dies.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,7 +72,7 @@ impl Voter {
         let (name, mut client) = (testbed.cluster.name(broker).to_owned(), peer(testbed, broker)?);
         let description = format!("{name} to respond");
         let status =
-            wait_for(&description, START_TIMEOUT, async || status(&mut client).await).await?;
+            eventually(&description, START_TIMEOUT, async || status(&mut client).await).await?;
         let (group_id, node_id) = (status.group_id, status.node_id);
         let target_identity = format!("{group_id:016x}/{node_id}/{}", status.volume_id).parse()?;
         Ok(Self { name, client, target_identity, term: status.term })
@@ -83,7 +83,7 @@ impl Voter {
     async fn obtain_vote(&mut self, candidate: u64) -> anyhow::Result<u64> {
         let name = self.name.clone();
         let ready = format!("{name} to be ready to vote");
-        let willing = wait_for(&ready, VOTE_TIMEOUT, async || {
+        let willing = eventually(&ready, VOTE_TIMEOUT, async || {
             let state = self.request_vote(candidate, 0, None, true).await?;
             let log = state.last_log_id.context("the voter's log is empty")?;
             let term = state.vote.context("the voter has no stored vote")?.term + 1;

@@ -14,14 +14,18 @@
 
 mod external;
 mod recorder;
+mod request;
 
 use std::path::Path;
 
 use anyhow::Context;
+use raftmq_proto::v2::Message;
 use serde::{Deserialize, Serialize};
 
 pub use self::external::ExternalOperation;
 pub use self::recorder::{PendingOperation, Recorder, monotonic_ns};
+pub(crate) use self::request::RequestError;
+pub(crate) use self::request::record;
 
 /// One event of a history, stored as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -272,6 +276,20 @@ pub struct Delivery {
     /// The queue offset, if the client exposes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset: Option<u64>,
+}
+
+impl From<&Message> for Delivery {
+    /// Uses the body without its trailing padding as the value.
+    fn from(message: &Message) -> Self {
+        let system = message.system_properties.clone().unwrap_or_default();
+        Self {
+            value: String::from_utf8_lossy(&message.body).trim_end().to_owned(),
+            attempt: u32::try_from(system.delivery_attempt()).unwrap_or(0),
+            queue_id: u32::try_from(system.queue_id).ok(),
+            offset: system.queue_offset.and_then(|offset| u64::try_from(offset).ok()),
+            message_id: system.message_id,
+        }
+    }
 }
 
 /// The type of a message, which determines when it is delivered.

@@ -121,7 +121,7 @@ impl Recorder {
         Ok(inner.events.clone())
     }
 
-    fn write(
+    pub(super) fn write(
         &self,
         process: u32,
         phase: Phase,

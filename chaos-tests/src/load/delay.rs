@@ -153,7 +153,7 @@ impl Sender {
     async fn recall(&self, value: String, handle: &str) {
         let action = Action::Recall { topic: self.topic.clone(), value };
         for _ in 0..RECALL_ATTEMPTS {
-            let request = self.client.recall(&self.topic, handle);
+            let request = self.client.recall(handle);
             let result = self.context.record(self.process, request, |_| action.clone()).await;
             if result.is_ok() || result.is_err_and(|error| error.is_rejection()) {
                 return;

@@ -20,7 +20,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::dead_letters::consume_dead_letters;
-use super::grpc_client::Delivery;
+use super::member::Delivery;
 use super::member::Member;
 use super::sender::Sender;
 use super::{Context, Workload};
@@ -28,7 +28,7 @@ use crate::history::MessageKind;
 
 /// The delay before a returned message is redelivered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-pub(super) const BATCH_SIZE: i32 = 8;
+pub(super) const BATCH_SIZE: u32 = 8;
 /// The interval between poison messages, in messages, in the affected message groups.
 const POISON_EVERY: u64 = 40;
 /// The position of the first poison message, early in the run.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftmq_client::{Outcome, OutgoingMessage};
+use raftmq_client::OutgoingMessage;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -137,8 +137,8 @@ impl Sender {
         surge.started.fetch_add(1, Ordering::Relaxed);
         match self.producer.send(&message).await {
             Ok(()) => _ = surge.acknowledged.fetch_add(1, Ordering::Relaxed),
-            Err(Outcome::NotApplied) => _ = surge.rejected.fetch_add(1, Ordering::Relaxed),
-            Err(Outcome::Unknown) => (),
+            Err(error) if error.had_no_effect => _ = surge.rejected.fetch_add(1, Ordering::Relaxed),
+            Err(_) => (),
         }
     }
 }

@@ -70,7 +70,7 @@ impl Workload for Lite {
                 0 => ClientType::LiteSimpleConsumer,
                 _ => ClientType::LitePushConsumer,
             };
-            if let Some(member) = Member::join_as(context, TOPIC, TOPIC, Some(client_type)) {
+            if let Some(member) = Member::join_as(context, TOPIC, TOPIC, client_type) {
                 let subscriber = Subscriber {
                     member,
                     interest: Interest { number, dropped: None },

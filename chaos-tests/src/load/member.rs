@@ -4,17 +4,30 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_proto::v2::{ClientType, LiteSubscriptionAction};
+use futures::TryFutureExt;
+use raftmq_client::ReceiveOptions;
+use raftmq_client::direct::DirectConsumer;
+use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, SystemProperties};
 
 use super::Context;
-use super::grpc_client::{Client, Delivery, ReceiveParams, RequestError, Role};
 use super::sender::RETRY_BACKOFF;
+use crate::history;
 use crate::history::Action;
+use crate::history::RequestError;
 
 /// The invisible duration of received messages. It is the minimum that brokers accept, so that
 /// abandoned messages are redelivered soon.
 const INVISIBLE_DURATION: Duration = Duration::from_secs(10);
 pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A received message.
+#[derive(Clone, Debug)]
+pub(super) struct Delivery {
+    /// The delivery as the history records it.
+    pub(super) recorded: history::Delivery,
+    /// The properties that the broker sent, which include the receipt handle.
+    properties: SystemProperties,
+}
 
 /// A member of a consumer group. It is one history process, so it runs one operation at a time.
 #[derive(Clone)]
@@ -22,9 +35,8 @@ pub(super) struct Member {
     pub(super) group: String,
     pub(super) topic: String,
     pub(super) context: Context,
-    client: Arc<Client>,
-    /// The client type, if this member consumes lite topics.
-    lite: Option<ClientType>,
+    client: Arc<DirectConsumer>,
+    client_type: ClientType,
     process: u32,
     /// The sequence number in the attempt id of the current receive. Retries reuse it.
     attempt: u64,
@@ -33,27 +45,23 @@ pub(super) struct Member {
 impl Member {
     /// Creates a simple consumer with a new client. Returns `None` if a broker address is invalid.
     pub(super) fn join(context: &Context, group: &str, topic: &str) -> Option<Self> {
-        Self::join_as(context, group, topic, None)
+        Self::join_as(context, group, topic, ClientType::SimpleConsumer)
     }
 
-    /// Creates a consumer with a new client. If `lite` is set, it consumes the lite topics of
-    /// `topic` to which it subscribes.
+    /// Creates a consumer with a new client. With a lite `client_type`, it consumes the lite topics
+    /// of `topic` to which it subscribes.
     pub(super) fn join_as(
         context: &Context,
         group: &str,
         topic: &str,
-        lite: Option<ClientType>,
+        client_type: ClientType,
     ) -> Option<Self> {
-        let role = match lite {
-            Some(client_type) => Role::Lite(group, topic, client_type),
-            None => Role::Consumer(group),
-        };
-        let (client, _) = Client::start(&context.brokers, role).ok()?;
+        let client = DirectConsumer::start(&context.brokers, topic, group, client_type).ok()?;
         Some(Self {
             group: group.to_owned(),
             topic: topic.to_owned(),
-            client,
-            lite,
+            client: Arc::new(client),
+            client_type,
             process: context.recorder.new_process(),
             attempt: 0,
             context: context.clone(),
@@ -68,13 +76,13 @@ impl Member {
     /// Notifies the broker that the client, which other members may share, is terminating. Errors
     /// are ignored.
     pub(super) async fn leave(self) {
-        let _result = self.client.terminate(&self.group).await;
+        let _result = self.client.terminate().await;
     }
 
     /// Drops this member without notifying the broker or acknowledging its in-flight messages, and
     /// returns a replacement.
     pub(super) fn crash_and_replace(self) -> Option<Self> {
-        Self::join_as(&self.context, &self.group, &self.topic, self.lite)
+        Self::join_as(&self.context, &self.group, &self.topic, self.client_type)
     }
 
     /// Changes the lite topic subscription, and returns whether the change definitely succeeded.
@@ -90,7 +98,7 @@ impl Member {
             topic: self.topic.clone(),
             lite_topics: all.iter().cloned().collect(),
         };
-        let request = self.client.subscribe((&self.group, &self.topic), action, names);
+        let request = self.client.subscribe_lite(action, names);
         let is_done =
             self.context.record(self.process, request, |_| subscribe.clone()).await.is_ok();
         if !is_done {
@@ -101,7 +109,7 @@ impl Member {
 
     /// Receives one batch, which is empty on failure. Reuses the attempt id until a receive returns
     /// messages.
-    pub(super) async fn receive(&mut self, count_max: i32) -> Vec<Delivery> {
+    pub(super) async fn receive(&mut self, count_max: u32) -> Vec<Delivery> {
         let deliveries = self.receive_once(count_max).await;
         if !deliveries.is_empty() {
             self.attempt += 1;
@@ -111,44 +119,37 @@ impl Member {
 
     /// Repeats the last successful receive with the same attempt id, as if its response had been
     /// lost.
-    pub(super) async fn repeat_receive(&mut self, count_max: i32) -> Vec<Delivery> {
+    pub(super) async fn repeat_receive(&mut self, count_max: u32) -> Vec<Delivery> {
         self.attempt -= 1;
         let deliveries = self.receive_once(count_max).await;
         self.attempt += 1;
         deliveries
     }
 
-    async fn receive_once(&mut self, count_max: i32) -> Vec<Delivery> {
+    async fn receive_once(&mut self, count_max: u32) -> Vec<Delivery> {
         let attempt_id = format!("{}-{}-{}", self.group, self.process, self.attempt);
-        let receive = ReceiveParams {
-            count_max,
-            long_poll_timeout: LONG_POLL_TIMEOUT,
-            invisible: INVISIBLE_DURATION,
-            attempt_id: &attempt_id,
-        };
-        let request = async {
-            let messages = self.client.receive((&self.group, &self.topic), &receive).await?;
-            Ok::<Vec<Delivery>, RequestError>(
-                messages.into_iter().map(Delivery::from_message).collect(),
-            )
-        };
+        let options =
+            ReceiveOptions { count_max, wait: LONG_POLL_TIMEOUT, invisible: INVISIBLE_DURATION };
+        let request = self.client.receive(options, &attempt_id);
         let recorded = self.context.record(self.process, request, |result| Action::Receive {
             group: self.group.clone(),
             topic: self.topic.clone(),
             deliveries: match result {
-                Some(Ok(deliveries)) => {
-                    deliveries.iter().map(|delivery| delivery.recorded.clone()).collect()
-                }
+                Some(Ok(messages)) => messages.iter().map(history::Delivery::from).collect(),
                 _ => Vec::new(),
             },
             invisible_ms: INVISIBLE_DURATION.as_millis() as u64,
             attempt_id: Some(attempt_id.clone()),
         });
-        let Ok(deliveries) = recorded.await else {
+        let Ok(messages) = recorded.await else {
             tokio::time::sleep(RETRY_BACKOFF).await;
             return Vec::new();
         };
-        deliveries
+        let deliveries = messages.into_iter().map(|message| Delivery {
+            recorded: history::Delivery::from(&message),
+            properties: message.system_properties.unwrap_or_default(),
+        });
+        deliveries.collect()
     }
 
     /// Acknowledges a delivery, and returns whether that definitely succeeded.
@@ -159,7 +160,7 @@ impl Member {
             value: delivery.recorded.value.clone(),
             attempt: delivery.recorded.attempt,
         };
-        let request = self.client.ack((&self.group, &self.topic), delivery);
+        let request = self.client.ack(&delivery.properties);
         self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 
@@ -177,7 +178,8 @@ impl Member {
             attempt: delivery.recorded.attempt,
             invisible_ms: invisible.as_millis() as u64,
         };
-        let request = self.client.change_invisible((&self.group, &self.topic), delivery, invisible);
+        let request = self.client.change_invisible(&mut delivery.properties, invisible);
+        let request = request.map_err(RequestError::unknown_if_handle_invalid);
         self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 
@@ -189,7 +191,8 @@ impl Member {
             value: delivery.recorded.value.clone(),
             attempt: delivery.recorded.attempt,
         };
-        let request = self.client.dead_letter((&self.group, &self.topic), delivery);
+        let request = self.client.dead_letter(&delivery.properties);
+        let request = request.map_err(RequestError::unknown_if_handle_invalid);
         self.context.record(self.process, request, |_| action.clone()).await.is_ok()
     }
 }

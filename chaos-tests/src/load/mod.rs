@@ -2,9 +2,9 @@
 //!
 //! Workloads use three kinds of client:
 //!
-//! - RaftMQ's client library, which distinguishes definite failures from unknown outcomes.
-//! - The raw gRPC client in the `grpc_client` module, for features that the library lacks: message
-//!   groups, delays, transactions and pulls.
+//! - The client library's producer, which finds brokers through the name servers and fails over.
+//! - The library's single-attempt clients, for all consumers and for ordered, delayed and half
+//!   messages. Each attempt is an operation in the history, and the workload decides when to retry.
 //! - Official RocketMQ clients in separate processes ([`Official`]).
 //!
 //! A [`Workload`] declares its topics and consumer groups and spawns its tasks. The tasks send
@@ -19,7 +19,6 @@ mod dead_letters;
 mod delay;
 mod fifo;
 mod flood;
-mod grpc_client;
 mod lite;
 mod member;
 mod observe;
@@ -49,7 +48,6 @@ pub use self::dead_letters::DeadLetters;
 pub use self::delay::Delay;
 pub use self::fifo::Fifo;
 pub use self::flood::{Flood, Surge, SurgeCounts};
-pub(crate) use self::grpc_client::send_one;
 pub use self::lite::Lite;
 pub use self::observe::observe;
 pub(crate) use self::observe::{is_not_found, record_stored_messages, record_undecided, status};
@@ -59,7 +57,10 @@ pub use self::queue::Queue;
 pub use self::redelivery::Redelivery;
 pub use self::retried::Retried;
 pub use self::transactions::Transactions;
+use crate::history;
+use crate::history::Action;
 use crate::history::Recorder;
+use crate::history::RequestError;
 
 /// The shared context of all workload tasks in a run.
 #[derive(Clone)]
@@ -91,6 +92,18 @@ pub struct Context {
     pub failures: Failures,
     /// The directory for the workloads' files.
     pub directory: PathBuf,
+}
+
+impl Context {
+    /// Awaits `request` and records it as an operation of `process`; see [`history::record`].
+    async fn record<T, E: Into<RequestError>>(
+        &self,
+        process: u32,
+        request: impl Future<Output = Result<T, E>>,
+        action: impl Fn(Option<&Result<T, RequestError>>) -> Action,
+    ) -> Result<T, RequestError> {
+        history::record(&(&self.recorder, process), request, action, |_| None).await
+    }
 }
 
 /// A shared list of error messages about client processes. Cheap to clone.

@@ -7,22 +7,25 @@
 //!
 //! The `pull` checker verifies the history.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_client::PullOptions;
+use raftmq_client::RpcError;
+use raftmq_client::direct::DirectConsumer;
 use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::ClientType;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::grpc_client::{Client, Delivery, RequestError, Role};
 use super::member::LONG_POLL_TIMEOUT;
 use super::queue::send_all;
 use super::sender::RETRY_BACKOFF;
 use super::{Context, Queue, Workload};
 use crate::history::Action;
+use crate::history::Delivery;
 
 /// The time after which a timed-out request can no longer take effect. Longer than any broker
 /// pause.
@@ -74,9 +77,13 @@ impl Workload for Pull {
         }));
         for queue_id in 0..QUEUES {
             let group = &self.queue.topic;
-            let Ok((client, _)) = Client::start(&context.brokers, Role::Consumer(group)) else {
-                continue;
-            };
+            let client = DirectConsumer::start(
+                &context.brokers,
+                &self.queue.topic,
+                group,
+                ClientType::SimpleConsumer,
+            );
+            let Ok(client) = client else { continue };
             let puller = Puller {
                 client,
                 group: group.clone(),
@@ -94,7 +101,7 @@ impl Workload for Pull {
 }
 
 struct Puller {
-    client: Arc<Client>,
+    client: DirectConsumer,
     group: String,
     topic: String,
     queue_id: u32,
@@ -138,15 +145,15 @@ impl Puller {
     /// on failure.
     async fn fetch_offset(&self) -> Option<u64> {
         let request = async {
-            let offset = self.client.get_offset((&self.group, &self.topic), self.queue_id).await?;
-            let min_offset = self.client.first_offset(&self.topic, self.queue_id).await?;
+            let offset = self.client.get_offset(self.queue_id).await?;
+            let min_offset = self.client.min_offset(self.queue_id).await?;
             // Retention advances a committed offset that falls below the minimum offset.
             if min_offset > 0 {
                 let (topic, queue_id) = (self.topic.clone(), self.queue_id);
                 let trimmed = Action::Trimmed { topic, queue_id, min_offset };
                 self.context.recorder.observe(trimmed, None);
             }
-            Ok::<_, RequestError>((offset, min_offset))
+            Ok::<_, RpcError>((offset, min_offset))
         };
         let recorded = self.context.record(self.process, request, |result| Action::GetOffset {
             group: self.group.clone(),
@@ -163,15 +170,17 @@ impl Puller {
 
     /// Pulls once, and returns the number of messages and the next offset.
     async fn pull(&self, from_offset: u64) -> Option<(usize, u64)> {
-        let request = self.client.pull(
-            (&self.group, &self.topic),
-            self.queue_id,
-            from_offset,
-            LONG_POLL_TIMEOUT,
-        );
+        let request = self.client.pull(PullOptions {
+            queue_id: self.queue_id,
+            offset: from_offset,
+            count_max: 16,
+            wait: LONG_POLL_TIMEOUT,
+        });
         let recorded = self.context.record(self.process, request, |result| {
-            let (messages, next_offset) = match result {
-                Some(Ok((messages, next))) => (messages.clone(), *next),
+            let (deliveries, next_offset) = match result {
+                Some(Ok((messages, next))) => {
+                    (messages.iter().map(Delivery::from).collect(), *next)
+                }
                 _ => (Vec::new(), None),
             };
             Action::Pull {
@@ -179,10 +188,7 @@ impl Puller {
                 topic: self.topic.clone(),
                 queue_id: self.queue_id,
                 from_offset,
-                deliveries: messages
-                    .into_iter()
-                    .map(|message| Delivery::from_message(message).recorded)
-                    .collect(),
+                deliveries,
                 next_offset,
             }
         });
@@ -206,7 +212,7 @@ impl Puller {
             queue_id: self.queue_id,
             offset,
         };
-        let request = self.client.update_offset((&self.group, &self.topic), self.queue_id, offset);
+        let request = self.client.update_offset(self.queue_id, offset);
         let result = self.context.record(self.process, request, |_| action.clone()).await;
         if result.as_ref().is_err_and(|error| !error.had_no_effect) {
             self.commit_pending_until = Instant::now() + PENDING_COMMIT_TIMEOUT;

@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use super::grpc_client::Delivery;
+use super::member::Delivery;
 use super::member::Member;
 use super::queue::{RECEIVERS, send_all};
 use super::{Context, Queue, Workload};

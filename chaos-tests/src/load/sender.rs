@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use std::time::UNIX_EPOCH;
 
-use raftmq_client::{MessageId, Outcome, OutgoingMessage, Producer, ProducerOptions};
+use raftmq_client::direct::DirectProducer;
+use raftmq_client::direct::TransactionCheck;
+use raftmq_client::{OutgoingMessage, Producer, ProducerOptions, RpcError, SendReceipt};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::Context;
-use super::grpc_client::{Client, Role, TransactionCheck, message};
-use crate::history::{Action, MessageKind};
+use crate::history::{self, Action, MessageKind, RequestError};
 
 /// The delay before a failed request is retried.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(50);
@@ -19,10 +21,10 @@ const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay before retrying the start of a producer that found no broker.
 const START_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A producer that uses the raw gRPC client.
+/// A producer that records each attempt as a separate operation.
 #[derive(Clone)]
 pub(super) struct Sender {
-    pub(super) client: Arc<Client>,
+    pub(super) client: Arc<DirectProducer>,
     pub(super) topic: String,
     pub(super) context: Context,
     pub(super) process: u32,
@@ -35,7 +37,8 @@ impl Sender {
         context: &Context,
         topic: &str,
     ) -> Option<(Self, mpsc::Receiver<TransactionCheck>)> {
-        let (client, checks) = Client::start(&context.brokers, Role::Producer(topic)).ok()?;
+        let (client, checks) = DirectProducer::start(&context.brokers, topic).ok()?;
+        let client = Arc::new(client);
         let (topic, process) = (topic.to_owned(), context.recorder.new_process());
         Some((Self { client, topic, context: context.clone(), process }, checks))
     }
@@ -52,12 +55,13 @@ impl Sender {
         value: &str,
         kind: &MessageKind,
     ) -> Option<(String, SendResultEntry)> {
-        let id = MessageId::generate().to_string();
+        let mut message = OutgoingMessage::new(value.to_owned());
+        let id = message.id.to_string();
         // Delayed and half messages are enqueued later, so their responses have no queue offset.
         let has_offset = matches!(kind, MessageKind::Fifo { .. } | MessageKind::Lite { .. });
         let mut stopped_at = None;
         loop {
-            let request = self.client.send(message(&self.topic, &id, value, kind));
+            let request = self.attempt(&mut message, kind);
             let recorded = self.context.record(self.process, request, |result| {
                 let offset = match result {
                     Some(Ok(entry)) if has_offset => u64::try_from(entry.offset).ok(),
@@ -76,9 +80,31 @@ impl Sender {
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
+
+    /// Sets the properties of `kind` on `message`, and sends it once.
+    async fn attempt(
+        &self,
+        message: &mut OutgoingMessage,
+        kind: &MessageKind,
+    ) -> Result<SendResultEntry, RpcError> {
+        match kind.clone() {
+            MessageKind::Normal => (),
+            MessageKind::Fifo { message_group } => message.message_group = Some(message_group),
+            MessageKind::Lite { lite_topic } => message.lite_topic = Some(lite_topic),
+            MessageKind::Delay { due_ms } => {
+                message.deliver_at = Some(UNIX_EPOCH + Duration::from_millis(due_ms));
+            }
+            MessageKind::Half { recovery_ms } => {
+                let check_after = (recovery_ms > 0).then(|| Duration::from_millis(recovery_ms));
+                return self.client.send_half(message, check_after).await;
+            }
+        }
+        self.client.send(message).await
+    }
 }
 
-/// A producer that uses the client library, which discovers brokers through the name servers.
+/// A producer that discovers brokers through the name servers and fails over between them. All
+/// attempts of a send form one operation.
 #[derive(Clone)]
 pub(super) struct LibrarySender {
     producer: Arc<Producer>,
@@ -112,26 +138,19 @@ impl LibrarySender {
     }
 
     /// Sends and records a message. Its value in the history is the body without trailing padding.
-    pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), Outcome> {
+    pub(super) async fn send(&self, message: &OutgoingMessage) -> Result<(), RequestError> {
         let body = String::from_utf8_lossy(&message.body);
-        let value = body.trim_end();
-        let action =
-            |id, offset| Action::send(&self.topic, value, Some(id), offset, MessageKind::Normal);
-        let invocation = action(message.id.to_string(), None);
-        let operation = self.context.recorder.invoke(self.process, invocation.clone(), None);
-        match self.producer.send(message).await {
-            Ok(sent) => {
-                let offset = u64::try_from(sent.queue_offset).ok();
-                operation.ok(action(sent.message_id, offset), Some(sent.broker_name));
-                Ok(())
-            }
-            Err(error) => {
-                match error.outcome() {
-                    Outcome::NotApplied => operation.fail(invocation, error.to_string()),
-                    Outcome::Unknown => operation.unknown(invocation, error.to_string()),
-                }
-                Err(error.outcome())
-            }
-        }
+        let action = |result: Option<&Result<SendReceipt, RequestError>>| {
+            let (id, offset) = match result {
+                Some(Ok(sent)) => (sent.message_id.clone(), u64::try_from(sent.queue_offset).ok()),
+                _ => (message.id.to_string(), None),
+            };
+            Action::send(&self.topic, body.trim_end(), Some(id), offset, MessageKind::Normal)
+        };
+        // Boxed because the future is large, and some workloads join several sends.
+        let request = Box::pin(self.producer.send(message));
+        let sink = (&self.context.recorder, self.process);
+        history::record(&sink, request, action, |sent| Some(sent.broker_name.clone())).await?;
+        Ok(())
     }
 }

@@ -9,6 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_client::direct::Transaction;
+use raftmq_client::direct::TransactionCheck;
 use raftmq_proto::v2::MessageType;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -16,13 +18,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::grpc_client::{Transaction, TransactionCheck, value};
 use super::member::Member;
 use super::observe::record_undecided;
 use super::queue::receive;
 use super::sender::{RETRY_BACKOFF, Sender};
 use super::{Context, Pacer, Workload};
-use crate::history::{Action, MessageKind};
+use crate::history::{Action, Delivery, MessageKind};
 
 /// The maximum number of attempts to end a transaction.
 const END_ATTEMPTS: u32 = 4;
@@ -203,11 +204,11 @@ async fn send(sender: Sender, mut random: ChaCha8Rng, pace: Arc<Pacer>) {
 /// Responds to transaction checks with the planned outcomes.
 async fn respond_to_checks(sender: Sender, mut checks: mpsc::Receiver<TransactionCheck>) {
     while let Some(check) = checks.recv().await {
-        let value = value(&check.message);
+        let Some(message) = &check.message else { continue };
+        let Delivery { value, message_id, .. } = Delivery::from(message);
         let action = Action::Check { topic: sender.topic.clone(), value: value.clone() };
         sender.context.recorder.observe(action, None);
-        let system = check.message.system_properties.unwrap_or_default();
-        let transaction = Transaction { message_id: system.message_id, id: check.transaction_id };
+        let transaction = Transaction { message_id, id: check.transaction_id };
         if let Some(commit) = Plan::from_value(&value).and_then(Plan::check_decision) {
             sender.end(&value, &transaction, commit, true).await;
         }
@@ -219,7 +220,7 @@ impl Sender {
     /// request.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
         for _ in 0..END_ATTEMPTS {
-            let request = self.client.end_transaction(&self.topic, transaction, commit, checked);
+            let request = self.client.end_transaction(transaction, commit, checked);
             let recorded =
                 self.context.record(self.process, request, |result| Action::EndTransaction {
                     topic: self.topic.clone(),

@@ -81,6 +81,12 @@ impl fmt::Display for Link {
     }
 }
 
+/// Returns the links from `from` to `to`, without the reverse direction.
+pub fn one_way(from: &[&str], to: &[&str]) -> Vec<Link> {
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
+    pairs.filter(|(from, to)| from != to).map(|(from, to)| Link::new(from, to)).collect()
+}
+
 /// All directed links between a fixed set of hosts. Methods fail if given an unknown link.
 pub struct Links {
     hosts: Vec<String>,
@@ -92,7 +98,7 @@ impl Links {
     pub(super) fn new(hosts: &[&str], seed: u64) -> Self {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let channel = |link| (link, Arc::new(LinkChannel::new(random.random())));
-        let channels = super::preset::one_way(hosts, hosts).into_iter().map(channel).collect();
+        let channels = one_way(hosts, hosts).into_iter().map(channel).collect();
         Self { hosts: hosts.iter().map(|host| (*host).to_owned()).collect(), channels }
     }
 

@@ -4,6 +4,7 @@
 //! too, include their host.
 
 use super::link::Link;
+pub use super::link::one_way;
 
 /// Returns the links that isolate `host` from `others` in both directions.
 pub fn isolate(host: &str, others: &[&str]) -> Vec<Link> {
@@ -22,12 +23,6 @@ pub fn partition(groups: &[&[&str]]) -> Vec<Link> {
         }
     }
     cut
-}
-
-/// Returns the links from `from` to `to`, without the reverse direction.
-pub fn one_way(from: &[&str], to: &[&str]) -> Vec<Link> {
-    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
-    pairs.filter(|(from, to)| from != to).map(|(from, to)| Link::new(from, to)).collect()
 }
 
 /// Returns the links to cut so that each host reaches only its two neighbours in a ring. With five

@@ -109,3 +109,48 @@ pub fn write(directory: &Path, run: &Run, events: &[Event]) -> anyhow::Result<()
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::Violation;
+    use crate::check::fixture::History;
+
+    #[test]
+    fn report_lists_failures_first_and_escapes_markup() {
+        let mut history = History::new();
+        history.status("n1", "leader", 3, 1, 1).sent("a").at(100).sent("b");
+        history.fault_begins("kill", "n1").at(2_000).status("n2", "leader", 4, 4, 4);
+        history.fault_ends("kill", "n1", false).at(3_000).sent("c");
+        let finding = |checker: &str, verdict, violations: Vec<Violation>| Finding {
+            checker: checker.to_owned(),
+            verdict,
+            violation_count: violations.len() as u64,
+            violations,
+            note: "<script> | a\nb".to_owned(),
+        };
+        let lost = Violation { text: "<b> is nowhere".to_owned(), events: vec![3, 4] };
+        let run = Run {
+            drill: "kill-leader".to_owned(),
+            seed: 7,
+            subject: "raftmq 0.1.0".to_owned(),
+            duration_ms: 3_000,
+            verdict: Verdict::Fail,
+            faults: FaultSummary::from_history(&history.events),
+            findings: vec![
+                finding("order", Verdict::Pass, Vec::new()),
+                finding("lost", Verdict::Fail, vec![lost]),
+            ],
+            command: "chaos drill kill-leader --seed 7".to_owned(),
+        };
+        let text = summary::summary(&run, &history.events);
+        assert!(text.find("| lost | Fail").unwrap() < text.find("| order | Pass").unwrap());
+        let violation = "- lost: &lt;b> is nowhere (0.100 s; history.jsonl, lines 4, 5)";
+        assert!(text.contains(violation) && text.contains("| none: "), "{text}");
+        let chart = chart::chart(&run, &history.events);
+        assert!(chart.contains("<title>n2 leads in term 4 from 2.000 s</title>"), "{chart}");
+        for text in [text, chart] {
+            assert!(!text.contains("<script") && !text.contains("<b>"), "{text}");
+        }
+    }
+}

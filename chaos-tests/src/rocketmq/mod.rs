@@ -29,9 +29,9 @@ use tokio::net::TcpStream;
 use self::config::{Durability, GROUP, Ports};
 use self::servers::{Kind, Servers};
 use crate::cluster::StoredMessage;
-use crate::compare::SystemUnderTest;
+use crate::eventually;
 use crate::process::Process;
-use crate::wait_for;
+use crate::system::SystemUnderTest;
 
 const NAME_SERVERS: usize = 3;
 /// The number of brokers in the replica group.
@@ -95,7 +95,7 @@ impl Cluster {
             brokers,
             name_servers,
         };
-        let in_sync = wait_for("all replicas to be in sync", START_TIMEOUT, async || {
+        let in_sync = eventually("all replicas to be in sync", START_TIMEOUT, async || {
             cluster.ensure_caught_up().await
         });
         in_sync.await.with_context(|| cluster.log_tails())?;
@@ -109,7 +109,7 @@ impl Cluster {
     async fn start_proxy(&mut self) -> anyhow::Result<()> {
         let Self { servers, directory, ports, proxy, .. } = self;
         let configuration = config::proxy(ports);
-        wait_for("the proxy", START_TIMEOUT, async || {
+        eventually("the proxy", START_TIMEOUT, async || {
             if let Some(process) = proxy.as_mut()
                 && process.exit_status()?.is_some()
             {
@@ -168,7 +168,7 @@ impl SystemUnderTest for Cluster {
 
     /// Waits until the controllers report a master, and returns its number.
     async fn leader(&self) -> anyhow::Result<usize> {
-        wait_for("a master", MASTER_ELECTION_TIMEOUT, async || {
+        eventually("a master", MASTER_ELECTION_TIMEOUT, async || {
             let port = self.replicas().await?.master.context("no live master")?;
             let number = self.ports.brokers.iter().position(|broker| *broker == port);
             number.context("the master is not a broker of this cluster")
@@ -243,7 +243,7 @@ async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<
     let request = Frame::request(codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP).with_body(body);
     send_request(port, request).await.and_then(ensure_success)?;
     for name_server in name_servers {
-        wait_for("the route of the new topic", START_TIMEOUT, async || {
+        eventually("the route of the new topic", START_TIMEOUT, async || {
             let request = Frame::request(codes::GET_ROUTEINFO_BY_TOPIC).with("topic", topic);
             send_request(*name_server, request).await.and_then(ensure_success).map(drop)
         })

@@ -7,8 +7,8 @@ use tokio::net::TcpStream;
 use super::config::render;
 use super::servers::{Kind, Servers};
 use super::{START_TIMEOUT, broker_ports, create, free_port};
+use crate::eventually;
 use crate::process::Process;
-use crate::wait_for;
 
 /// A RocketMQ name server and one broker.
 pub struct RocketMq {
@@ -54,7 +54,7 @@ impl RocketMq {
             &proxy.to_string(),
         )?;
         let endpoint = format!("127.0.0.1:{grpc_port}");
-        wait_for("the proxy", START_TIMEOUT, async || Ok(TcpStream::connect(&endpoint).await?))
+        eventually("the proxy", START_TIMEOUT, async || Ok(TcpStream::connect(&endpoint).await?))
             .await?;
         create(ports.0, &[name_server_port], topic).await?;
         Ok((Self { name_server, _processes: [name_server_process, broker_process] }, endpoint))

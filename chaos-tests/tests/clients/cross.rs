@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::{paths, wait_for};
+use raftmq_chaos_tests::{eventually, paths};
 use serde_json::{Value, json};
 
 use crate::TestContext;
@@ -115,7 +115,7 @@ pub async fn a_group_has_members_of_one_protocol(ctx: &TestContext<'_>) -> anyho
     let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
     driver.consumer(&ctx.name("consumer"), &group, &topic, json!({})).await?;
     let receive = [topic.as_str(), "--group", &group, "--wait", "1s"];
-    let rejection = wait_for("a rejection", EVENT_TIMEOUT, async || {
+    let rejection = eventually("a rejection", EVENT_TIMEOUT, async || {
         let result = raftmq_message(ctx, "receive", &receive).await;
         result.err().context("the gRPC consumer was admitted")
     });

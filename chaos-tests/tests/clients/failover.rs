@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Driver, sorted_bodies};
-use raftmq_chaos_tests::{report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, report_measurement};
 use raftmq_proto::raftmq::{CreateTopicRequest, RouteMember};
 use raftmq_proto::remoting::route;
 use raftmq_proto::v2::MessageType;
@@ -96,7 +96,7 @@ pub async fn nobody_notices_that_the_leader_died(ctx: &TestContext<'_>) -> anyho
         failed = sending => return failed.context("a send failed"),
     }
     println!("sent {} messages; the longest send took {longest:?}", sent.len());
-    wait_for("every message in each group", DRAIN_TIMEOUT, async || {
+    eventually("every message in each group", DRAIN_TIMEOUT, async || {
         for members in [&["consumer"][..], &["broadcast"], &ORDERLY] {
             let events = merged_events(&driver, members);
             let received: BTreeSet<_> = sorted_bodies(&events).into_iter().collect();
@@ -137,7 +137,7 @@ pub async fn message_groups_do_not_notice_that_the_leader_died(
         ..Default::default()
     };
     cluster.create_with(std::slice::from_ref(&topic), &[]).await?;
-    wait_for("all brokers in the routes", ROUTE_TIMEOUT, async || {
+    eventually("all brokers in the routes", ROUTE_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let unreachable =
             routes.iter().flatten().flat_map(|item| &item.members).find(|item| item.is_silent);
@@ -175,7 +175,7 @@ pub async fn message_groups_do_not_notice_that_the_leader_died(
 
 /// Returns the index of the follower that the routes assign to the first broker name.
 async fn follower_of_first_name(cluster: &Cluster) -> anyhow::Result<usize> {
-    wait_for("a follower in the routes", ROUTE_TIMEOUT, async || {
+    eventually("a follower in the routes", ROUTE_TIMEOUT, async || {
         let routes = cluster.routes().await?;
         let route = routes.iter().flatten().next().context("there are no routes")?;
         let address = route::address(route, 0);
@@ -232,7 +232,7 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
         anyhow::Ok(killed.elapsed())
     };
     let reading = async {
-        wait_for("a route without the dead follower", ROUTE_TIMEOUT, async || {
+        eventually("a route without the dead follower", ROUTE_TIMEOUT, async || {
             ensure!(
                 follower_of_first_name(&cluster).await? != follower,
                 "the dead follower is still in the route"
@@ -244,7 +244,7 @@ pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
         // yet.
         driver.producer("new", &topic, json!({ "timeout_ms": 10_000 })).await?;
         let sent = send_to_all_names(&driver, "new", &topic, killed).await?;
-        wait_for("messages of all broker names", DRAIN_TIMEOUT, async || {
+        eventually("messages of all broker names", DRAIN_TIMEOUT, async || {
             let events = driver.events("consumer");
             let received = sorted_bodies(&events);
             let missing = sent.iter().find(|body| !received.contains(&body.as_str()));

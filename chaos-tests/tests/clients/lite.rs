@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, bodies_in_order};
-use raftmq_chaos_tests::wait_for;
+use raftmq_chaos_tests::eventually;
 use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest};
 use raftmq_proto::v2::{Code, MessageType};
 use serde_json::{Value, json};
@@ -91,7 +91,7 @@ pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
     }
     SCOPE.send(ctx, &topic, &interleaved_bodies(&COLOURS)).await?;
     let all = || merged_events(driver, &[&members[0].0, &members[1].0]);
-    wait_for("all messages", EVENT_TIMEOUT, async || {
+    eventually("all messages", EVENT_TIMEOUT, async || {
         let count = all().len();
         ensure!(count >= COLOURS.len() * MESSAGES_PER_NAME, "received only {count} messages");
         Ok(())

@@ -29,7 +29,7 @@ use libtest_mimic::{Arguments, Trial};
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT, sorted_bodies};
 use raftmq_chaos_tests::site::ServerSite;
-use raftmq_chaos_tests::{paths, wait_for};
+use raftmq_chaos_tests::{eventually, paths};
 use raftmq_proto::v2::{DeadLetterQueue, MessageType};
 use raftmq_proto::{names, raftmq as wire};
 use serde_json::{Value, json};
@@ -321,7 +321,7 @@ async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     let topic = format!("first-{}", driver.client.name());
     cluster.create(std::slice::from_ref(&topic), &[]).await?;
     let mut attempt = 0;
-    wait_for("a first message", EVENT_TIMEOUT, async || {
+    eventually("a first message", EVENT_TIMEOUT, async || {
         attempt += 1;
         let producer = format!("{topic}-{attempt}");
         driver.producer(&producer, &topic, json!({})).await?;
@@ -399,7 +399,7 @@ impl TestContext<'_> {
 
     /// Waits until `group` has acknowledged every message, after which nothing is redelivered.
     async fn wait_until_consumed(&self, group: &str) -> anyhow::Result<()> {
-        wait_for("all messages to be acknowledged", EVENT_TIMEOUT, async || {
+        eventually("all messages to be acknowledged", EVENT_TIMEOUT, async || {
             let unacked = self.cluster.unconsumed(group).await?;
             ensure!(unacked == 0, "{unacked} messages are left");
             Ok(())
@@ -416,7 +416,7 @@ impl TestContext<'_> {
         body: &str,
     ) -> anyhow::Result<()> {
         let (reader, dead_letter_topic) = (self.name("dead"), names::dead_letter_topic(group));
-        wait_for("the dead-letter topic", EVENT_TIMEOUT, async || {
+        eventually("the dead-letter topic", EVENT_TIMEOUT, async || {
             for server in self.cluster.routes().await? {
                 let mut topics = server.iter().flat_map(|route| &route.topics);
                 ensure!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Driver, EVENT_TIMEOUT};
-use raftmq_chaos_tests::{report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, report_measurement};
 use serde_json::{Value, json};
 
 use crate::TestContext;
@@ -25,7 +25,7 @@ async fn ms_until_first_message(
     since_ms: u64,
     predicate: impl Fn(&Value) -> bool,
 ) -> anyhow::Result<u64> {
-    wait_for(&format!("a message for {consumer}"), EVENT_TIMEOUT, async || {
+    eventually(&format!("a message for {consumer}"), EVENT_TIMEOUT, async || {
         let events = driver.events(consumer);
         let matching = events.iter().filter(|event| predicate(event));
         let after_ms = matching.filter_map(|event| event["at_ms"].as_u64()?.checked_sub(since_ms));

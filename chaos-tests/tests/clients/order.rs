@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
 use raftmq_chaos_tests::driver_workload::ensure_one_reader;
-use raftmq_chaos_tests::wait_for;
+use raftmq_chaos_tests::eventually;
 use raftmq_proto::raftmq::{Backoff, CreateGroupRequest};
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ pub async fn subscribe(
     lite_topic: &str,
 ) -> anyhow::Result<()> {
     let arguments = json!({ "lite_topic": lite_topic });
-    wait_for("the subscription", EVENT_TIMEOUT, async || {
+    eventually("the subscription", EVENT_TIMEOUT, async || {
         ctx.driver.request("subscribe", consumer, arguments.clone()).await.map(drop)
     })
     .await
@@ -259,7 +259,7 @@ pub async fn ordered_messages_stay_in_order(ctx: &TestContext<'_>) -> anyhow::Re
     }
     // Failed messages are reported twice, possibly by both consumers if their queue moves in
     // between.
-    let events = wait_for("all messages", EVENT_TIMEOUT, async || {
+    let events = eventually("all messages", EVENT_TIMEOUT, async || {
         let all = merged_events(driver, &[&consumers[0], &consumers[1]]);
         let seen: BTreeSet<_> = sorted_bodies(&all).into_iter().map(str::to_owned).collect();
         ensure!(seen.len() == COUNT, "received {} of {COUNT} messages", seen.len());

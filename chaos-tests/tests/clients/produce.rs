@@ -6,7 +6,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
-use raftmq_chaos_tests::{report_measurement, wait_for};
+use raftmq_chaos_tests::{eventually, report_measurement};
 use raftmq_proto::names;
 use raftmq_proto::v2::MessageType;
 use serde_json::{Value, json};
@@ -238,7 +238,7 @@ pub async fn a_send_leaves_a_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> 
     let (driver, topic, producer) = (ctx.driver, ctx.topic(3).await?, ctx.name("producer"));
     driver.producer(&producer, &topic, json!({ "trace": true })).await?;
     let mut sent = Vec::new();
-    wait_for("a trace", EVENT_TIMEOUT, async || {
+    eventually("a trace", EVENT_TIMEOUT, async || {
         // Send in every round, because the client drops a trace that it cannot send in time.
         let response = driver.send(&producer, &topic, &["traced"], json!({})).await?;
         sent.push(response["message_id"].as_str().context("no message id")?.to_owned());

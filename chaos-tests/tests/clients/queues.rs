@@ -4,7 +4,7 @@
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::now_ms;
 use raftmq_chaos_tests::driver::{EVENT_TIMEOUT, bodies_in_order, sorted_bodies};
-use raftmq_chaos_tests::wait_for;
+use raftmq_chaos_tests::eventually;
 use serde_json::{Value, json};
 
 use crate::TestContext;
@@ -77,7 +77,7 @@ async fn poll_until(
     consumer: &str,
     expected: &[&str],
 ) -> anyhow::Result<()> {
-    wait_for("all messages", EVENT_TIMEOUT, async || {
+    eventually("all messages", EVENT_TIMEOUT, async || {
         ctx.driver.request("poll", consumer, json!({ "wait_ms": 500 })).await?;
         let events = ctx.driver.events(consumer);
         ensure!(sorted_bodies(&events) == expected, "{:?}", sorted_bodies(&events));
@@ -100,7 +100,7 @@ pub async fn members_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()
     // One message fails, possibly once at each consumer.
     let redeliveries =
         |events: &[Value]| events.iter().filter(|event| event["attempt"] != 1).count();
-    let events = wait_for("all messages", EVENT_TIMEOUT, async || {
+    let events = eventually("all messages", EVENT_TIMEOUT, async || {
         let all: Vec<_> = consumers.iter().flat_map(|consumer| driver.events(consumer)).collect();
         let done = all.len() - redeliveries(&all) == COUNT && redeliveries(&all) > 0;
         ensure!(done, "received {} of {COUNT} messages: {:?}", all.len(), sorted_bodies(&all));
@@ -113,7 +113,7 @@ pub async fn members_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()
     ensure!(retried.clone().all(|event| event["body"] == "07"), "{events:?}");
     // A client first polls one second after it starts, so the other one may have received all
     // earlier messages.
-    wait_for("a message for each consumer", EVENT_TIMEOUT, async || {
+    eventually("a message for each consumer", EVENT_TIMEOUT, async || {
         driver.send(&ctx.name("producer"), &topic, &["more"], json!({})).await?;
         ensure!(
             consumers.iter().all(|consumer| !driver.events(consumer).is_empty()),
@@ -141,7 +141,7 @@ pub async fn a_new_group_begins_where_it_says(ctx: &TestContext<'_>) -> anyhow::
     }
     driver.wait_for_events(&first, 1).await?;
     // The `LAST` consumer skips everything that is sent before it has queried the end offsets.
-    let events = wait_for("a new message", EVENT_TIMEOUT, async || {
+    let events = eventually("a new message", EVENT_TIMEOUT, async || {
         driver.send(&producer, &topic, &["young"], json!({})).await?;
         let events = driver.events(&last);
         ensure!(!events.is_empty(), "no message has arrived");
@@ -154,7 +154,7 @@ pub async fn a_new_group_begins_where_it_says(ctx: &TestContext<'_>) -> anyhow::
 
     // Clients specify the start time in whole seconds.
     let from_ms = (now_ms() + CLOCK_SKEW_MAX_MS).next_multiple_of(1_000);
-    wait_for("the start time", EVENT_TIMEOUT, async || {
+    eventually("the start time", EVENT_TIMEOUT, async || {
         ensure!(now_ms() >= from_ms + CLOCK_SKEW_MAX_MS, "the start time has not passed");
         Ok(())
     })

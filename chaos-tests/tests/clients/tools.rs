@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::driver::{Client, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::wait_for;
+use raftmq_chaos_tests::eventually;
 use serde_json::json;
 
 use crate::TestContext;
@@ -82,7 +82,7 @@ pub async fn mqadmin_shows_and_changes(ctx: &TestContext<'_>) -> anyhow::Result<
     ensure!(consumed.contains("CR_SUCCESS"), "{consumed}");
     driver.wait_for_events(&consumer, SENT + 1).await?;
     // A producer that had no route at startup sends its first heartbeat 30 s later.
-    wait_for("the producer to connect", EVENT_TIMEOUT, async || {
+    eventually("the producer to connect", EVENT_TIMEOUT, async || {
         let producers = format!("{producer}-producers");
         let show = ["producerConnection", "-g", &producers, "-t", &topic];
         let connected = ctx.mqadmin(&show).await?;
@@ -91,7 +91,7 @@ pub async fn mqadmin_shows_and_changes(ctx: &TestContext<'_>) -> anyhow::Result<
     })
     .await?;
     // Consumers commit their offsets every 5 s.
-    wait_for("the consumer lag to reach zero", EVENT_TIMEOUT, async || {
+    eventually("the consumer lag to reach zero", EVENT_TIMEOUT, async || {
         let progress = ctx.mqadmin(&["consumerProgress", "-g", &group]).await?;
         ensure!(
             sum(&progress, 4) == SENT as u64 && progress.contains("Diff Total: 0"),
@@ -126,7 +126,7 @@ pub async fn mqadmin_shows_and_changes(ctx: &TestContext<'_>) -> anyhow::Result<
     mqadmin_moves_offsets(ctx, &topic, &group).await?;
 
     ctx.mqadmin(&["deleteTopic", "-c", "DefaultCluster", "-t", &topic]).await?;
-    wait_for("the topic to be deleted", EVENT_TIMEOUT, async || {
+    eventually("the topic to be deleted", EVENT_TIMEOUT, async || {
         let topics = ctx.mqadmin(&["topicList"]).await?;
         ensure!(!topics.lines().any(|line| line.trim() == topic), "{topics}");
         Ok(())

@@ -10,8 +10,8 @@ use std::time::SystemTime;
 use crate::cluster::Cluster;
 use crate::cluster::OutputExt;
 use crate::cluster::client;
+use crate::cluster::eventually;
 use crate::cluster::spawn;
-use crate::cluster::wait_for;
 use crate::recover::check_recovered;
 use crate::recover::messages;
 
@@ -27,15 +27,17 @@ fn backup_under_load_restores_every_message_and_offset() {
 
     cluster.ok("topic create load");
     let back_up = || {
-        wait_for("the load is running", || (messages(&cluster, "load").len() > 100).then_some(()));
+        eventually("the load is running", || {
+            (messages(&cluster, "load").len() > 100).then_some(())
+        });
         let before = messages(&cluster, "load");
         let status_field = |node: usize, field: &str| {
-            wait_for("the node responds", || cluster.status_of(node)?[field].as_u64())
+            eventually("the node responds", || cluster.status_of(node)?[field].as_u64())
         };
         // A backup contains only the entries that the follower serving it has applied.
         let applied = || (0..3).map(|node| status_field(node, "applied_index"));
         let index = applied().max();
-        wait_for("all nodes have caught up", || (applied().min() >= index).then_some(()));
+        eventually("all nodes have caught up", || (applied().min() >= index).then_some(()));
         let term = status_field(0, "term");
         let created = cluster.ok(&format!("backup create {backup_dir}"));
         let leader = cluster.leader();
@@ -71,7 +73,7 @@ fn backup_under_load_restores_every_message_and_offset() {
         let metrics = cluster.nodes[0].http_get("/metrics");
         metrics.contains("\nraftmq_backup_age_seconds{")
     };
-    wait_for("the backup is recorded", || has_backup(&cluster).then_some(()));
+    eventually("the backup is recorded", || has_backup(&cluster).then_some(()));
     assert!(!has_backup(&restored));
 
     drop(cluster);
@@ -88,7 +90,7 @@ fn backups_are_atomic_and_incremental_and_verify_detects_corruption() {
     let list = || cluster.ok(&format!("backup list {backup_dir}")).as_array().unwrap().len();
 
     let mut interrupted = spawn(cluster.command(&format!("{create} --bytes-per-second 20000")));
-    wait_for("the backup has started", || (bytes_in(&backup_dir) > 0).then_some(()));
+    eventually("the backup has started", || (bytes_in(&backup_dir) > 0).then_some(()));
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
     assert_eq!(list(), 0);
@@ -108,7 +110,7 @@ fn backups_are_atomic_and_incremental_and_verify_detects_corruption() {
     let copies = || std::fs::read_dir(&scratch).unwrap().count();
     let slow = format!("{verify} --bytes-per-second 20000 --scratch {}", scratch.display());
     let mut interrupted = spawn(cluster.command(&slow));
-    wait_for("the scratch copy exists", || (copies() > 0).then_some(()));
+    eventually("the scratch copy exists", || (copies() > 0).then_some(()));
     assert!(Command::new("kill").arg(interrupted.id().to_string()).status().unwrap().success());
     assert_eq!(interrupted.wait().unwrap().code(), Some(4));
     assert_eq!(copies(), 0, "the scratch copy holds messages and secret keys, and must be removed");
@@ -151,7 +153,7 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     std::fs::remove_dir_all(&tier).unwrap();
     cluster.run(0);
     let create = format!("backup create {backup_dir}");
-    wait_for("another backup succeeds", || (cluster.cli(&create).code() == 0).then_some(()));
+    eventually("another backup succeeds", || (cluster.cli(&create).code() == 0).then_some(()));
     assert_eq!(cluster.ok(&format!("backup verify {backup_dir}"))["unchecked_objects"], 0);
 
     let mut restored = Cluster::new(1);
@@ -168,7 +170,7 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     restored.ok("topic create more");
     let more = format!("message send more {} --count 25", "x".repeat(50_000));
     client(&more, &restored.nodes[0].client());
-    wait_for("the restored segment is tiered", || (!first_segment.exists()).then_some(()));
+    eventually("the restored segment is tiered", || (!first_segment.exists()).then_some(()));
     let group_id = restored.group_status(0)["group_id"].clone();
     assert_eq!(paths(&tier), [tier.join(group_id.as_str().unwrap())]);
     assert!(all(&restored) == sent, "messages are missing in the new objects");
@@ -243,7 +245,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
         cluster.send(node);
     }
     let sent = messages(&cluster, "t");
-    wait_for("the last node has caught up", || {
+    eventually("the last node has caught up", || {
         let (own, leader) = (cluster.status_of(2)?, cluster.status_of(cluster.leader())?);
         (own["applied_index"] == leader["applied_index"]).then_some(())
     });
@@ -275,7 +277,7 @@ fn last_surviving_node_starts_a_new_group_and_others_join() {
     assert_ne!(new_id, old_id);
     let origin = std::fs::read_to_string(Path::new(&data).join(format!("group-{new_id}")));
     assert!(origin.unwrap().contains(&old_id));
-    wait_for("the recovery is in the audit log", || {
+    eventually("the recovery is in the audit log", || {
         let words = ["audit", "raftmq cluster recover", old_id.as_str(), new_id.as_str()];
         let log = cluster.nodes[2].log();
         log.lines().any(|line| words.iter().all(|word| line.contains(*word))).then_some(())
@@ -325,7 +327,7 @@ fn start_tiered() -> (Cluster, PathBuf) {
 }
 
 fn wait_for_tiering(cluster: &Cluster) {
-    wait_for("all closed segments are only in tiered storage", || {
+    eventually("all closed segments are only in tiered storage", || {
         let mut segments = paths(&cluster.nodes[0].dir.join("log"));
         segments.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
         (segments.len() == 1).then_some(())

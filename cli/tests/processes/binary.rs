@@ -8,7 +8,6 @@ use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Child;
 use std::process::Command;
 use std::process::ExitStatus;
 use std::process::Output;
@@ -20,6 +19,10 @@ use std::time::Instant;
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
+use raftmq_chaos_tests::eventually_blocking;
+use raftmq_chaos_tests::launch::listen_args;
+use raftmq_chaos_tests::launch::unique_host;
+use raftmq_chaos_tests::process::Process;
 use raftmq_client::OutgoingMessage;
 use raftmq_client::Producer;
 use raftmq_client::ProducerOptions;
@@ -43,6 +46,7 @@ use tonic::transport::Endpoint;
 use crate::cluster;
 use crate::cluster::Cluster;
 use crate::cluster::OutputExt;
+use crate::cluster::PORT;
 use crate::cluster::command;
 use crate::fake::FakeServer;
 
@@ -426,9 +430,9 @@ fn config_show_reports_sources_and_values_after_restart() {
     let (file, data_dir) = (dir.path().join("broker.toml"), dir.path().join("data"));
     std::fs::write(&file, "retention_ms = 1000\nfirst_user = 'admin:secret-key'").unwrap();
     let (file_text, data_dir) = (file.to_str().unwrap(), data_dir.to_str().unwrap());
-    let host = cluster::new_host();
+    let host = unique_host().to_string();
     let mut broker = command(&["broker", "--config", file_text, "--data-dir", data_dir]);
-    broker.args(listen_args(&host)).arg("--flush=async").env_remove("RUST_LOG");
+    broker.args(listen_args(&host, PORT)).arg("--flush=async").env_remove("RUST_LOG");
     let _broker = Server::start(broker.env("RAFTMQ_DELAY_MAX_MS", "5000"));
     let config = |line: &str| {
         let line = format!("config {line} --admin {host}:{} --output json", PORT + 2);
@@ -634,7 +638,7 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     // The mirror has recorded the pair when its consumer group consumes the topic in both clusters.
     for (admin, _) in &sites {
         let is_known = || admin("topic describe orders").out().contains("RAFTMQ_MIRROR_");
-        cluster::wait_for("the mirror has recorded the pair", || is_known().then_some(()));
+        cluster::eventually("the mirror has recorded the pair", || is_known().then_some(()));
     }
     drop(killed);
 
@@ -644,7 +648,7 @@ fn a_mirror_resumes_in_a_queue_that_was_empty_when_it_stopped() {
     let _mirror = mirror();
     for (admin, _) in &sites {
         let count = || admin("message peek orders --count 10").json().as_array().map(Vec::len);
-        cluster::wait_for("both messages are mirrored", || (count() == Some(2)).then_some(()));
+        cluster::eventually("both messages are mirrored", || (count() == Some(2)).then_some(()));
     }
 }
 
@@ -673,8 +677,8 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         });
         Vec::from_iter(messages.map(|message| message["body"].as_str().unwrap().to_owned()))
     };
-    let wait_for = |condition: &dyn Fn() -> bool| {
-        cluster::wait_for("the data is mirrored", || condition().then_some(()))
+    let wait_until = |condition: &dyn Fn() -> bool| {
+        cluster::eventually("the data is mirrored", || condition().then_some(()))
     };
     let peek = "message peek orders --count 100";
     let receive = "message receive orders --group readers --count";
@@ -708,8 +712,8 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         let described: Value = serde_json::from_str(&described.out()).unwrap_or_default();
         described["total"]["lag_count"].as_u64()
     };
-    wait_for(&|| bodies(&other_admin(peek).out()) == numbers(1..=6));
-    wait_for(&|| lag(other_admin("group describe readers")) == Some(4));
+    wait_until(&|| bodies(&other_admin(peek).out()) == numbers(1..=6));
+    wait_until(&|| lag(other_admin("group describe readers")) == Some(4));
     drop(killed);
 
     // Restart the first cluster. Otherwise the group would count as active there for two more
@@ -722,15 +726,15 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
 
     retry(|| client("message send orders 7")).json();
     let killed = mirror();
-    wait_for(&|| bodies(&other_admin(peek).out()).len() >= 7);
+    wait_until(&|| bodies(&other_admin(peek).out()).len() >= 7);
     assert_eq!(bodies(&other_client(&format!("{receive} 5")).out()), numbers(3..=7));
 
     // Offsets and messages are also mirrored in the reverse direction, without replication loops.
-    wait_for(&|| lag(admin("group describe readers")) == Some(0));
+    wait_until(&|| lag(admin("group describe readers")) == Some(0));
     other_client("message send orders 8").json();
-    wait_for(&|| bodies(&admin(peek).out()).len() >= 8);
+    wait_until(&|| bodies(&admin(peek).out()).len() >= 8);
     client("message send orders 9").json();
-    wait_for(&|| bodies(&other_admin(peek).out()).len() >= 9);
+    wait_until(&|| bodies(&other_admin(peek).out()).len() >= 9);
     for admin in [&admin, &other_admin] {
         assert_eq!(bodies(&admin(peek).out()), numbers(1..=9));
     }
@@ -739,7 +743,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
     // Deleting the mirror's consumer group loses the record of which messages are copies. After the
     // topic is deleted in one cluster, the mirror copies it there in full.
     assert_eq!(other_client("message send orders x --count 33").code(), 0);
-    wait_for(&|| bodies(&admin(peek).out()).len() == 42);
+    wait_until(&|| bodies(&admin(peek).out()).len() == 42);
     drop(killed);
     for admin in [&admin, &other_admin] {
         let groups = admin("group list").json();
@@ -759,7 +763,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         admin("topic update orders --queues 3").json();
     }
     assert_eq!(client("message send orders x --count 12").code(), 0);
-    wait_for(&|| bodies(&other_admin(peek).out()).len() == 54);
+    wait_until(&|| bodies(&other_admin(peek).out()).len() == 54);
     for unsupported_topic in ["chat", "prices", "urgent"] {
         assert_eq!(other_admin(&format!("topic describe {unsupported_topic}")).code(), 3);
     }
@@ -797,15 +801,15 @@ fn migration_reports_queues_that_it_does_not_copy() {
 fn connections_leave_descriptors_for_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().to_str().unwrap();
-    let host = cluster::new_host();
+    let host = unique_host().to_string();
     let mut limited = Command::new("prlimit");
     limited.args(["--nofile=100:150", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
     limited.args(["--segment-bytes=65536", "--auto-create-topics", "--data-dir", data_dir]);
-    limited.args(listen_args(&host)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
+    limited.args(listen_args(&host, PORT)).arg(format!("--remoting-listen={host}:{}", PORT + 6));
     let mut server = Server::start(&mut limited);
     let send = format!("message send t x --endpoint {host}:{PORT}");
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
-    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.process.id())).unwrap();
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", server.process.pid())).unwrap();
     let open_files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
     assert_eq!(open_files.split_whitespace().next(), Some("150"), "the soft limit must be raised");
 
@@ -851,12 +855,15 @@ fn thousands_of_idle_connections_do_not_affect_remoting_clients() {
     setrlimit(Resource::Nofile, Rlimit { current: hard, maximum: hard }).unwrap();
     // Open fewer connections if other tests in this process would run out of descriptors.
     let rounds = (hard.unwrap_or(u64::MAX) / 400).min(30);
-    let (dir, host) = (tempfile::tempdir().unwrap(), cluster::new_host());
+    let (dir, host) = (tempfile::tempdir().unwrap(), unique_host().to_string());
     let is_free = |port: u16| std::net::TcpListener::bind((host.as_str(), port)).is_ok();
     let (port, vip) =
         if (10_909..=10_917).all(is_free) { (10_911, 10_909) } else { (PORT + 6, PORT + 4) };
     let mut broker = command(&["broker", "--auto-create-topics", "--data-dir"]);
-    broker.arg(dir.path()).args(listen_args(&host)).arg(format!("--remoting-listen={host}:{port}"));
+    broker
+        .arg(dir.path())
+        .args(listen_args(&host, PORT))
+        .arg(format!("--remoting-listen={host}:{port}"));
     let _server = Server::start(&mut broker);
     let send = format!("message send t x --endpoint {host}:{PORT}");
     assert_eq!(retry(|| raftmq(&words(&send))).code(), 0);
@@ -934,7 +941,7 @@ fn broker_serves_and_stops_while_stderr_is_blocked() {
     let bench = format!(
         "bench send --topic t --endpoint {client} --seconds 1 --warmup-seconds 0 --concurrency 8 --output json"
     );
-    cluster::wait_for("the log queue overflows", || {
+    cluster::eventually("the log queue overflows", || {
         assert_eq!(retry(|| raftmq(&words(&bench))).json()["errors"], 0);
         let metrics = cluster.nodes[0].http_get("/metrics");
         let dropped = "raftmq_dropped_log_lines_total ";
@@ -953,13 +960,13 @@ fn fatal_exit_is_logged() {
     // process.
     let mut broker = Command::new("sh");
     broker.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftmq"), "broker"]);
-    broker.args(listen_args(&node.host)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
+    broker.args(listen_args(&node.host, PORT)).arg("--tls=off").arg("--data-dir").arg(&node.dir);
     node.spawn(broker);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
     cluster.fill(0);
 
-    let pid = cluster.nodes[0].process.as_ref().unwrap().id().to_string();
+    let pid = cluster.nodes[0].pid().to_string();
     let limit = ["--fsize=100000", "--pid", &pid];
     assert!(Command::new("prlimit").args(limit).status().unwrap().success());
     assert_ne!(cluster.cli("topic create another").code(), 0);
@@ -1053,15 +1060,6 @@ fn command_runners(port: u16) -> (impl Fn(&str) -> Output, impl Fn(&str) -> Outp
     (with("--admin", port + 102), with("--endpoint", port))
 }
 
-/// The client port of a broker that has a dedicated loopback address. The peer, admin and HTTP
-/// ports follow it.
-const PORT: u16 = 28601;
-
-fn listen_args(host: &str) -> [String; 4] {
-    [("client", 0), ("peer", 1), ("admin", 2), ("http", 3)]
-        .map(|(name, offset)| format!("--{name}-listen={host}:{}", PORT + offset))
-}
-
 /// Returns a port below the ephemeral range. It depends on the process id, because tests run in
 /// several processes at once.
 fn next_port() -> u16 {
@@ -1090,17 +1088,14 @@ fn start_dev(data_dir: &Path, extra_args: &[&str]) -> (Server, u16) {
     panic!("no free ports were found")
 }
 
-/// Repeats `attempt` until it succeeds or times out. A broker takes a moment to start, and a new
-/// topic appears in routes only after the next heartbeat.
+/// Repeats `attempt` until it succeeds, and panics on timeout. A broker takes a moment to start,
+/// and a new topic appears in routes only after the next heartbeat.
 fn retry(mut attempt: impl FnMut() -> Output) -> Output {
-    let started = Instant::now();
-    loop {
-        let output = attempt();
-        if output.code() == 0 || started.elapsed() > cluster::TEST_TIMEOUT {
-            return output;
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let succeed = || match attempt() {
+        output if output.code() == 0 => Ok(output),
+        output => Err(output.err()),
+    };
+    eventually_blocking("the command to succeed", cluster::TEST_TIMEOUT, succeed).unwrap()
 }
 
 fn raftmq(args: &[&str]) -> Output {
@@ -1109,14 +1104,15 @@ fn raftmq(args: &[&str]) -> Output {
 
 /// A long-running child process, which is killed on drop.
 struct Server {
-    process: Child,
+    process: Process,
     out: BufReader<std::process::ChildStdout>,
 }
 
 impl Server {
     fn start(command: &mut Command) -> Self {
-        let mut process = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        let out = BufReader::new(process.stdout.take().unwrap());
+        command.stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut process = Process::spawn("raftmq", command).unwrap();
+        let out = BufReader::new(process.take_stdout().unwrap());
         Self { process, out }
     }
 
@@ -1132,7 +1128,7 @@ impl Server {
 
     /// Returns the peak resident memory of the process (`VmHWM`).
     fn peak_memory_bytes(&self) -> usize {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.pid()));
         let status = status.unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         peak.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
@@ -1140,16 +1136,7 @@ impl Server {
 
     /// Sends SIGTERM, as a supervisor would, and waits for the process to exit.
     fn terminate(&mut self) -> ExitStatus {
-        let pid = self.process.id().to_string();
-        assert!(Command::new("kill").arg(pid).status().unwrap().success());
+        self.process.signal("TERM").unwrap();
         self.process.wait().unwrap()
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // Errors mean that the process has already exited.
-        let _killed = self.process.kill();
-        let _exited = self.process.wait();
     }
 }

@@ -139,7 +139,7 @@ async fn sent_message_is_received_and_acknowledged() {
     producer(&fake).await.send(&message).await.unwrap();
 
     let consumer = consumer(&fake).await;
-    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
+    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
     assert_eq!(received.broker_name, "a-1");
     assert_eq!(received.deliveries.len(), 1);
     let delivery = &received.deliveries[0];
@@ -150,7 +150,7 @@ async fn sent_message_is_received_and_acknowledged() {
     let results = consumer.ack(&received.deliveries).await.unwrap();
     assert_eq!(results, [Ok(())]);
     assert_eq!(fake.acked_handles(), [&*delivery.receipt_handle]);
-    let nothing = consumer.options(ReceiveOptions::default()).await.unwrap();
+    let nothing = consumer.receive(ReceiveOptions::default()).await.unwrap();
     assert!(nothing.deliveries.is_empty());
     assert_eq!(consumer.ack(&[]).await.unwrap(), []);
 }
@@ -213,7 +213,7 @@ async fn acks_fail_over_to_a_node_of_the_same_broker_group() {
     one.set_route(&[("a-1", &one.address())]);
     producer(&one).await.send(&OutgoingMessage::new("x")).await.unwrap();
     let consumer = consumer(&one).await;
-    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
+    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
 
     let brokers =
         [("a-1", &*one.address()), ("b-1", &other_group.address()), ("a-2", &other.address())];
@@ -222,7 +222,7 @@ async fn acks_fail_over_to_a_node_of_the_same_broker_group() {
     one.set_receive_code(Code::InternalServerError);
     let route_refreshed = async {
         while consumer.route().brokers.len() < 3 {
-            let _failed = consumer.options(ReceiveOptions::default()).await;
+            let _failed = consumer.receive(ReceiveOptions::default()).await;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -241,7 +241,7 @@ async fn rejected_receipt_handle_is_reported_per_message() {
     fake.set_route(&[("a-1", &fake.address())]);
     producer(&fake).await.send(&OutgoingMessage::new("x")).await.unwrap();
     let consumer = consumer(&fake).await;
-    let received = consumer.options(ReceiveOptions::default()).await.unwrap();
+    let received = consumer.receive(ReceiveOptions::default()).await.unwrap();
     fake.set_ack_code(Code::InvalidReceiptHandle);
     let results = consumer.ack(&received.deliveries).await.unwrap();
     let error = results.into_iter().next().unwrap().unwrap_err();

@@ -1,7 +1,6 @@
 //! A test harness that runs brokers and name servers as child processes and queries them with the
 //! CLI.
 
-use std::fs::File;
 use std::io::Read;
 use std::io::Write;
 use std::net::TcpStream;
@@ -10,16 +9,20 @@ use std::process::Child;
 use std::process::Command;
 use std::process::Output;
 use std::process::Stdio;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use std::time::Instant;
 
+use raftmq_chaos_tests::eventually_blocking;
+use raftmq_chaos_tests::launch;
+use raftmq_chaos_tests::process::Logs;
+use raftmq_chaos_tests::process::Process;
 use serde_json::Value;
 
 /// The timeout for every wait. A node with a new address waits 10 s for its predecessor to return,
 /// and a slow, busy machine takes several times longer than usual.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The client port of a server that has a dedicated loopback address. The peer, admin and HTTP
+/// ports follow it.
+pub const PORT: u16 = 28601;
 
 /// A set of server processes. Each has an address in 127.0.0.0/8 that no other test uses.
 pub struct Cluster {
@@ -39,7 +42,7 @@ pub struct Node {
     pub host: String,
     pub dir: PathBuf,
     pub output: PathBuf,
-    pub process: Option<Child>,
+    process: Option<Process>,
 }
 
 impl Node {
@@ -48,19 +51,19 @@ impl Node {
     }
 
     pub fn client(&self) -> String {
-        self.address(28601)
+        self.address(PORT)
     }
 
     pub fn peer(&self) -> String {
-        self.address(28602)
+        self.address(PORT + 1)
     }
 
     pub fn admin(&self) -> String {
-        self.address(28603)
+        self.address(PORT + 2)
     }
 
     pub fn http(&self) -> String {
-        self.address(28604)
+        self.address(PORT + 3)
     }
 
     /// Returns the value of the counter `name` in the node's metrics, or 0 if it is not exported
@@ -93,22 +96,22 @@ impl Node {
         self.process.is_some()
     }
 
-    pub fn spawn(&mut self, mut command: Command) {
-        let output = File::options().create(true).append(true).open(&self.output).unwrap();
-        command.stderr(output.try_clone().unwrap()).stdout(output);
-        self.process = Some(command.spawn().unwrap());
+    pub fn pid(&self) -> u32 {
+        self.process.as_ref().unwrap().pid()
+    }
+
+    pub fn spawn(&mut self, command: Command) {
+        let logs = Logs { stdout: self.output.clone(), stderr: self.output.clone() };
+        self.process = Some(Process::with_logs(&self.host, logs, command).unwrap());
     }
 
     pub fn signal(&self, name: &str) {
-        let pid = self.process.as_ref().unwrap().id().to_string();
-        assert!(Command::new("kill").args(["-s", name, &pid]).status().unwrap().success());
+        self.process.as_ref().unwrap().signal(name).unwrap();
     }
 
+    /// Sends SIGKILL and waits for the process to exit, if it is running.
     pub fn kill(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().unwrap();
-            process.wait().unwrap();
-        }
+        self.process = None;
     }
 
     /// Sends SIGTERM and waits for the process to exit.
@@ -118,16 +121,8 @@ impl Node {
     }
 
     pub fn wait_for_exit(&mut self) -> Option<i32> {
-        let process = self.process.as_mut().unwrap();
-        let exit = wait_for("the process exits", || process.try_wait().unwrap());
-        self.process = None;
-        exit.code()
-    }
-}
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        self.kill();
+        let mut process = self.process.take().unwrap();
+        eventually("the process exits", || process.exit_status().unwrap()).code()
     }
 }
 
@@ -163,7 +158,7 @@ impl Cluster {
     /// Adds a stopped node with an empty data directory and a new address. Returns its index in
     /// `nodes`.
     pub fn add(&mut self, id: u64) -> usize {
-        let host = new_host();
+        let host = launch::unique_host().to_string();
         let dir = self.dir.path().join(&host);
         let output = dir.with_extension("log");
         self.nodes.push(Node { id, host, dir, output, process: None });
@@ -174,7 +169,7 @@ impl Cluster {
     pub fn run_new(&mut self, id: u64) -> usize {
         let node = self.add(id);
         self.run(node);
-        wait_for("the new node responds", || self.status_of(node));
+        eventually("the new node responds", || self.status_of(node));
         node
     }
 
@@ -185,7 +180,7 @@ impl Cluster {
 
     /// Gives a stopped node a new address.
     pub fn relocate(&mut self, node: usize) {
-        self.nodes[node].host = new_host();
+        self.nodes[node].host = launch::unique_host().to_string();
     }
 
     /// Starts the broker process of `node` unless it is already running.
@@ -200,37 +195,22 @@ impl Cluster {
                 members.push((other.id, other.peer()));
             }
         }
-        let members: Vec<_> = members.iter().map(|(id, peer)| format!("{id}={peer}")).collect();
         let node = &mut self.nodes[node];
-        let mut command = command(&["broker"]);
+        let args =
+            launch::broker_args(node.id, &node.dir, &node.host, PORT, &members, &self.name_server);
+        let mut command = command(&[]);
+        command.args(args).args(&self.options).envs(self.node_env.clone());
         if !self.options.iter().any(|option| option.starts_with("--tls")) {
-            command.args(["--tls", "off"]);
+            command.arg("--tls=off");
         }
-        if !self.name_server.is_empty() {
-            command.args(["--name-servers", &self.name_server]);
-        }
-        command
-            .args(["--node-id", &node.id.to_string(), "--data-dir", node.dir.to_str().unwrap()])
-            .args(["--client-listen", &node.client(), "--peer-listen", &node.peer()])
-            .args(["--admin-listen", &node.admin(), "--http-listen", &node.http()])
-            .args(["--members", &members.join(",")])
-            .args(&self.options)
-            .envs(self.node_env.clone());
         node.spawn(command);
     }
 
     pub fn run_name_server(&mut self, node: usize) {
         let node = &mut self.nodes[node];
-        let (listen, http) = (node.client(), node.http());
-        node.spawn(command(&[
-            "namesrv",
-            "--tls",
-            "off",
-            "--listen",
-            &listen,
-            "--http-listen",
-            &http,
-        ]));
+        let mut command = command(&[]);
+        command.args(launch::name_server_args(&node.host, PORT)).arg("--tls=off");
+        node.spawn(command);
     }
 
     pub fn command(&self, line: &str) -> Command {
@@ -273,7 +253,7 @@ impl Cluster {
 
     /// Waits for a leader and returns its index in `nodes`.
     pub fn leader(&self) -> usize {
-        wait_for("there is a leader", || {
+        eventually("there is a leader", || {
             self.nodes.iter().enumerate().filter(|(_, node)| node.is_up()).find_map(|(index, _)| {
                 (self.status_of(index)?["role"] == "leader").then_some(index)
             })
@@ -297,7 +277,7 @@ impl Cluster {
     }
 
     pub fn wait_for_voters(&self, expected: &[u64]) {
-        wait_for("the voters are as expected", || {
+        eventually("the voters are as expected", || {
             let broker_group = self.group_status(self.leader());
             let up = broker_group["members"]
                 .as_array()?
@@ -314,7 +294,7 @@ impl Cluster {
     /// Sends a message to topic `t` through `node`, retrying until the send succeeds.
     pub fn send(&self, node: usize) {
         let client = self.nodes[node].client();
-        let sent = wait_for("a message is sent", || {
+        let sent = eventually("a message is sent", || {
             let sent = command(&["message", "send", "t", "x", "--endpoint", &client]).output();
             Some(sent.unwrap()).filter(|sent| sent.status.success())
         });
@@ -338,13 +318,6 @@ impl Cluster {
         load.args(["--concurrency", "8", "--output", "json"]);
         spawn(load)
     }
-}
-
-/// Returns an address in 127.0.0.0/8 that no other node uses, in this or any other test process.
-pub fn new_host() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let number = ((std::process::id() % (1 << 14)) << 8) | (NEXT.fetch_add(1, Relaxed) % 256);
-    std::net::Ipv4Addr::from(127 << 24 | 1 << 22 | number).to_string()
 }
 
 /// Returns a `raftmq` command without the inherited `RAFTMQ_*` variables, which may refer to
@@ -399,13 +372,8 @@ impl OutputExt for Output {
     }
 }
 
-pub fn wait_for<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
-    loop {
-        if let Some(value) = condition() {
-            return value;
-        }
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
+/// Polls `condition` until it returns a value. Panics after [`TEST_TIMEOUT`].
+pub fn eventually<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let description = format!("the condition {description:?}");
+    eventually_blocking(&description, TEST_TIMEOUT, || condition().ok_or("it is false")).unwrap()
 }

@@ -16,21 +16,21 @@ use tonic::transport::Channel;
 use crate::cluster::Cluster;
 use crate::cluster::client;
 use crate::cluster::command;
-use crate::cluster::wait_for;
+use crate::cluster::eventually;
 
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {
     let mut cluster = Cluster::start(3);
-    wait_for("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
+    eventually("there are no findings", || doctor_findings(&cluster).is_empty().then_some(()));
     let victim = cluster.follower();
     let name = format!("broker-a-{}", cluster.nodes[victim].id);
     cluster.nodes[victim].kill();
-    let found = wait_for("there is a finding", || {
+    let found = eventually("there is a finding", || {
         Some(doctor_findings(&cluster)).filter(|problems| !problems.is_empty())
     });
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(found[0].starts_with(&format!("{name} is unreachable from its peers")), "{found:?}");
-    let log = wait_for("the outage is logged", || {
+    let log = eventually("the outage is logged", || {
         let mut logs = cluster.nodes.iter().map(|node| node.log());
         logs.find(|log| log.contains("peer is unreachable"))
     });
@@ -94,7 +94,7 @@ fn single_node_counts_corrupt_segments() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    wait_for("the corrupt segment is counted", || {
+    eventually("the corrupt segment is counted", || {
         (cluster.nodes[0].counter("raftmq_log_damaged_segments_total") > 0).then_some(())
     });
 }
@@ -113,7 +113,7 @@ fn a_node_counts_the_segments_that_it_repairs() {
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[70] ^= 1;
     std::fs::write(segment, bytes).unwrap();
-    wait_for("the repaired segment is counted", || {
+    eventually("the repaired segment is counted", || {
         (node.counter("raftmq_log_repaired_segments_total") > 0).then_some(())
     });
 }
@@ -125,13 +125,13 @@ fn node_reports_the_loss_of_its_commit_log() {
     cluster.nodes[victim].stop();
     std::fs::remove_dir_all(cluster.nodes[victim].dir.join("log")).unwrap();
     cluster.run(victim);
-    wait_for("the loss is logged", || {
+    eventually("the loss is logged", || {
         cluster.nodes[victim]
             .log()
             .contains("the log lacks applied entries: this node rejoins")
             .then_some(())
     });
-    wait_for("the node responds", || cluster.status_of(victim));
+    eventually("the node responds", || cluster.status_of(victim));
     let metrics = cluster.nodes[victim].http_get("/metrics");
     assert!(metrics.contains("\nraftmq_log_lost_total 1\n"), "{metrics}");
 }
@@ -153,7 +153,7 @@ fn why_lag_reports_a_group_without_consumers() {
     cluster.send(0);
     client("message receive t --group readers", &cluster.nodes[0].client());
     cluster.send(0);
-    let diagnosis = wait_for("the consumer is no longer registered", || {
+    let diagnosis = eventually("the consumer is no longer registered", || {
         let diagnosis = cluster.ok("why lag readers");
         (diagnosis["cause"] == "no consumer of readers is running: start one").then_some(diagnosis)
     });

@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::cluster::OutputExt;
 use crate::cluster::client;
 use crate::cluster::command;
-use crate::cluster::wait_for;
+use crate::cluster::eventually;
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.
@@ -38,7 +38,7 @@ impl BrokerGroups {
     /// Starts group `b` and waits until the name server has its routes.
     fn run_b(&mut self) {
         self.b.run(0);
-        wait_for("the group is in the cluster", || {
+        eventually("the group is in the cluster", || {
             let names = field_values(&self.a.ok("cluster status"), "group");
             names.contains("b").then_some(())
         });
@@ -102,7 +102,7 @@ fn metadata_propagates_to_every_broker_group() {
     broker_groups.b.nodes[0].stop();
     broker_groups.a.ok("topic delete u");
     broker_groups.b.run(0);
-    wait_for("the deletion has propagated", || {
+    eventually("the deletion has propagated", || {
         let output = broker_groups.b.cli("topic list --this-node");
         let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
         (field_values(&listed, "name") == BTreeSet::from(["t".to_owned()])).then_some(())
@@ -135,7 +135,7 @@ fn broker_with_a_duplicate_group_name_cannot_delete_topics() {
     (stray.name_server, stray.options) =
         (broker_groups.a.name_server.clone(), broker_groups.a.options.clone());
     stray.run(0);
-    wait_for("the name conflict is reported", || {
+    eventually("the name conflict is reported", || {
         let status = stray.status_of(0)?;
         status["trouble"].as_str()?.contains("belongs to another group").then_some(())
     });
@@ -165,7 +165,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     client("message receive orders --group readers", &broker);
     // The other group has no consumer offsets for the topic, which must not count as lag.
     assert_eq!(broker_groups.a.ok("why lag readers")["cause"], "readers is not behind");
-    wait_for("the topic moves", || {
+    eventually("the topic moves", || {
         let remaining = broker_groups.a.ok("cluster drain-group a --no-wait");
         (remaining["fifo_topic_count"] == 0).then_some(())
     });
@@ -173,7 +173,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     // A producer with a stale route is not rejected.
     client(send, &broker);
     assert!(topics(&broker_groups.b).contains("orders"));
-    wait_for("producers send to the other group", || {
+    eventually("producers send to the other group", || {
         let sent = client("message send t x", &name_server);
         (sent[0]["broker_name"] == "b-1").then_some(())
     });
@@ -183,7 +183,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
     // The topic moves back with the settings that were changed in group `b`.
     broker_groups.b.ok("topic update orders --queues 32 --send-rate 500");
     broker_groups.a.ok("cluster drain-group a --cancel");
-    wait_for("the topic moves back", || {
+    eventually("the topic moves back", || {
         let output = broker_groups.b.cli("cluster drain-group b --no-wait");
         let remaining: Value = serde_json::from_slice(&output.stdout).ok()?;
         (remaining["fifo_topic_count"] == 0).then_some(())
@@ -196,7 +196,7 @@ fn draining_a_group_moves_its_topics_without_a_failed_send() {
 /// Sends a message through a broker or name server, and returns its body once it is acknowledged.
 fn send(topic: &str, body: &str, endpoint: &str) -> String {
     let arguments = ["message", "send", topic, body, "--endpoint", endpoint];
-    wait_for("the send is acknowledged", || {
+    eventually("the send is acknowledged", || {
         command(&arguments).output().unwrap().status.success().then(|| body.to_owned())
     })
 }
@@ -247,7 +247,7 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     broker_groups.b.nodes[0].stop();
     broker_groups.b.name_server.clone_from(&name_server);
     broker_groups.run_b();
-    wait_for("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
+    eventually("the metadata is merged", || topics(&broker_groups.a).contains("new").then_some(()));
     assert!(topics(&broker_groups.b).contains("orders"));
     assert_eq!(bodies(&broker_groups.a, "orders"), sent);
     assert!(
@@ -260,13 +260,13 @@ fn joining_group_deletes_nothing_and_foreign_group_is_rejected() {
     foreign.run(0);
     foreign.wait_for_voters(&[1]);
     foreign.ok("topic create foreign");
-    wait_for("the foreign group has formed a cluster", || {
+    eventually("the foreign group has formed a cluster", || {
         foreign.nodes[0].log().contains("broker group joined the cluster").then_some(())
     });
     foreign.nodes[0].stop();
     foreign.name_server = name_server;
     foreign.run(0);
-    wait_for("the foreign group is rejected", || {
+    eventually("the foreign group is rejected", || {
         let status = foreign.status_of(0)?;
         status["trouble"].as_str()?.contains("belongs to another cluster").then_some(())
     });
@@ -323,12 +323,12 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
         (field_values(&peeked, "body") == *sent).then_some(())
     };
-    wait_for("the mirror has started", || is_mirrored(&second));
+    eventually("the mirror has started", || is_mirrored(&second));
     broker_groups.a.nodes[0].kill();
     second.insert(send("orders", "alone", &brokers[1]));
     broker_groups.a.run(0);
     second.extend(send_to_both("third"));
-    wait_for("the mirror has copied the rest", || is_mirrored(&second));
+    eventually("the mirror has copied the rest", || is_mirrored(&second));
     drop(site);
     // Delete the mirror's consumer group, because the messages that it has read would count as
     // consumed.
@@ -339,12 +339,12 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
 
     // A draining group is not empty until all its messages are consumed.
     let remaining = || -> Value {
-        wait_for("the group is being drained", || {
+        eventually("the group is being drained", || {
             let output = broker_groups.a.cli("cluster drain-group b --no-wait");
             serde_json::from_slice(&output.stdout).ok()
         })
     };
-    wait_for("all messages count as unconsumed", || {
+    eventually("all messages count as unconsumed", || {
         (remaining()["unconsumed_count"] == 6).then_some(())
     });
     for (topic, sent) in [("archive", first), ("orders", second)] {

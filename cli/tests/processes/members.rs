@@ -13,8 +13,8 @@ use crate::cluster::Cluster;
 use crate::cluster::Node;
 use crate::cluster::OutputExt;
 use crate::cluster::command;
+use crate::cluster::eventually;
 use crate::cluster::spawn;
-use crate::cluster::wait_for;
 
 #[test]
 fn second_process_with_the_id_of_a_live_node_exits() {
@@ -70,7 +70,7 @@ fn paused_process_keeps_its_node_id() {
     cluster.nodes[victim].signal("STOP");
     let stray = cluster.add_with_same_id(victim);
     cluster.run(stray);
-    wait_for("the second process logs why it is waiting", || {
+    eventually("the second process logs why it is waiting", || {
         cluster.nodes[stray].log().contains("accepts connections at").then_some(())
     });
     cluster.nodes[victim].signal("CONT");
@@ -121,7 +121,7 @@ fn a_group_grows_and_shrinks_under_load() {
     assert!(report["messages"].as_u64().unwrap() > 100, "{report}");
 
     // A removed node reports its removal, and still serves the clients that are connected to it.
-    wait_for("node 2 reports its removal", || {
+    eventually("node 2 reports its removal", || {
         let status = cluster.status_of(1)?;
         (status["membership"] == "none").then_some(())
     });
@@ -138,7 +138,7 @@ fn a_group_grows_and_shrinks_under_load() {
     let before = changes();
     let next = if cluster.nodes[cluster.leader()].id == 4 { 5 } else { 4 };
     cluster.ok(&format!("cluster transfer-leader --to {next}"));
-    wait_for("node 2 learns of the next leader", || (changes() > before).then_some(()));
+    eventually("node 2 learns of the next leader", || (changes() > before).then_some(()));
 }
 
 #[test]
@@ -208,8 +208,8 @@ fn node_is_drained_only_while_all_others_are_ready() {
         cluster.nodes[node].kill();
     }
     cluster.run(first);
-    wait_for("the node responds", || cluster.status_of(first));
-    wait_for("the node reports that it is not ready", || {
+    eventually("the node responds", || cluster.status_of(first));
+    eventually("the node reports that it is not ready", || {
         let response = cluster.nodes[first].http_get("/readyz");
         let has_no_leader = response.contains("no recent contact with a leader");
         (response.starts_with("HTTP/1.0 503") && has_no_leader).then_some(())
@@ -231,17 +231,19 @@ fn routes_exclude_a_node_while_it_is_drained() {
         };
         cluster.nodes.iter().all(agrees).then_some(())
     };
-    wait_for("all routes include the node", || all_routes_include_node(true));
+    eventually("all routes include the node", || all_routes_include_node(true));
 
     let started = Instant::now();
     let line = format!("cluster drain-node {} --wait-for-clients 5s", drained.id);
     let drain = spawn(cluster.command(&line));
-    wait_for("no route includes the node", || all_routes_include_node(false));
+    eventually("no route includes the node", || all_routes_include_node(false));
     let output = drain.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", output.err());
     assert!(started.elapsed() >= Duration::from_secs(5));
-    wait_for("no route includes the node after the drain", || all_routes_include_node(false));
-    wait_for("routes include the node again, as it did not stop", || all_routes_include_node(true));
+    eventually("no route includes the node after the drain", || all_routes_include_node(false));
+    eventually("routes include the node again, as it did not stop", || {
+        all_routes_include_node(true)
+    });
 }
 
 #[test]
@@ -253,11 +255,11 @@ fn drained_node_replaces_a_dead_node_in_routes() {
     let (leader_address, dead_address) =
         (cluster.nodes[leader].client(), cluster.nodes[dead].client());
     let route = || runtime.block_on(probe::route(&leader_address, "t")).ok();
-    wait_for("the route has all nodes", || route().filter(|route| route.brokers.len() == 3));
+    eventually("the route has all nodes", || route().filter(|route| route.brokers.len() == 3));
     cluster.ok(&format!("cluster drain-node {} --wait-for-clients 0s", cluster.nodes[drained].id));
 
     cluster.nodes[dead].kill();
-    wait_for("the route excludes the dead node", || {
+    eventually("the route excludes the dead node", || {
         let brokers = route()?.brokers;
         assert_eq!(brokers.len(), 2);
         brokers.iter().all(|broker| broker.address != dead_address).then_some(())
@@ -282,7 +284,7 @@ fn drain_node_retries_when_the_node_does_not_respond() {
 fn replacement_of_the_only_node_receives_the_whole_log() {
     let mut cluster = Cluster::start(1);
     let bytes = |cluster: &Cluster, node: usize| {
-        wait_for("the node responds", || cluster.status_of(node)?["log_bytes"].as_u64())
+        eventually("the node responds", || cluster.status_of(node)?["log_bytes"].as_u64())
     };
     while bytes(&cluster, 0) < 4 << 20 {
         cluster.fill(0);
@@ -315,12 +317,13 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
     cluster.ok("topic create t");
-    let first =
-        || wait_for("the node responds", || cluster.status_of(0)?["message_first_index"].as_u64());
+    let first = || {
+        eventually("the node responds", || cluster.status_of(0)?["message_first_index"].as_u64())
+    };
     while first() <= 1 {
         cluster.fill(0);
     }
-    wait_for("retention has deleted the oldest messages", || {
+    eventually("retention has deleted the oldest messages", || {
         (cluster.status_of(0)?["log_bytes"].as_u64()? < 6 << 20).then_some(())
     });
     cluster.ok("cluster snapshot");
@@ -328,7 +331,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     let node = cluster.run_new(2);
     let peer = cluster.nodes[node].peer();
     let add = spawn(cluster.command(&format!("cluster add-node {peer}")));
-    let status = wait_for("the new node is fetching the log", || {
+    let status = eventually("the new node is fetching the log", || {
         let status = cluster.status_of_member(0, 2)?;
         let (fetched, total) = (&status["fetched_bytes"], &status["fetch_total_bytes"]);
         (0 < fetched.as_u64()? && fetched.as_u64() < total.as_u64() && total.as_u64()? > 2 << 20)
@@ -341,7 +344,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     assert!(response.contains("fetching missing data: "), "{response}");
 
     let staged = cluster.nodes[node].dir.join("log");
-    let kept_bytes = wait_for("a whole segment has arrived", || {
+    let kept_bytes = eventually("a whole segment has arrived", || {
         let sizes = std::fs::read_dir(&staged)
             .ok()?
             .filter_map(|item| Some(item.ok()?.metadata().ok()?.len()));
@@ -354,7 +357,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
     // Keep the node down for a second, because `add-node` polls its progress twice per second.
     std::thread::sleep(Duration::from_secs(1));
     cluster.run(node);
-    wait_for("the node responds again", || cluster.status_of(node));
+    eventually("the node responds again", || cluster.status_of(node));
     let changed = cluster.ok("config set transfer_bytes_per_second 0 --node 1");
     assert_eq!(changed[0]["settings"][0]["after_restart"], "262144", "{changed}");
     let added = add.wait_with_output().unwrap();
@@ -370,7 +373,7 @@ fn joining_node_reports_progress_and_resumes_after_a_crash() {
         "fetched {fetched} of {total} bytes, although {kept_bytes} were already present"
     );
 
-    wait_for("the initial member reports that its configuration is out of date", || {
+    eventually("the initial member reports that its configuration is out of date", || {
         let status = cluster.status_of(0)?;
         status["trouble"].as_str()?.contains("`members` names only this node").then_some(())
     });
@@ -386,14 +389,14 @@ fn membership_change_completes_when_the_leader_crashes() {
     let peer = cluster.nodes[node].peer();
     let replace = cluster.command(&format!("cluster replace-node {dead_id} {peer}"));
     let replace = spawn(replace);
-    wait_for("the new member is recorded", || cluster.has_member(6).then_some(()));
+    eventually("the new member is recorded", || cluster.has_member(6).then_some(()));
     let leader = cluster.leader();
     cluster.nodes[leader].kill();
     let replaced = replace.wait_with_output().unwrap();
     assert_eq!(replaced.code(), 0, "{}", replaced.err());
     let mut expected: Vec<u64> = (1..=6).filter(|id| *id != dead_id).collect();
     assert!(!cluster.has_member(dead_id));
-    wait_for("the new node is a voter", || (cluster.voters() == expected).then_some(()));
+    eventually("the new node is a voter", || (cluster.voters() == expected).then_some(()));
 
     // A removal also completes when the leader crashes.
     cluster.run(leader);
@@ -401,7 +404,7 @@ fn membership_change_completes_when_the_leader_crashes() {
     let leader = cluster.leader();
     let gone = cluster.nodes[cluster.follower()].id;
     let remove = spawn(cluster.command(&format!("cluster remove-node {gone}")));
-    wait_for("the removal is recorded", || {
+    eventually("the removal is recorded", || {
         let broker_group = cluster.group_status(leader);
         let member =
             broker_group["members"].as_array()?.iter().find(|member| member["node_id"] == gone);
@@ -412,7 +415,9 @@ fn membership_change_completes_when_the_leader_crashes() {
     assert_eq!(removed.code(), 0, "{}", removed.err());
     expected.retain(|id| *id != gone);
     assert!(!cluster.has_member(gone));
-    wait_for("the remaining nodes are the voters", || (cluster.voters() == expected).then_some(()));
+    eventually("the remaining nodes are the voters", || {
+        (cluster.voters() == expected).then_some(())
+    });
 
     // Membership changes that no state store has persisted yet are recovered from the log.
     for node in &mut cluster.nodes {
@@ -433,7 +438,7 @@ fn one_or_all_nodes_can_change_their_addresses() {
     cluster.nodes[mover].stop();
     cluster.relocate(mover);
     cluster.run(mover);
-    wait_for("the leader reports the new address", || {
+    eventually("the leader reports the new address", || {
         let member = cluster.status_of_member(cluster.leader(), cluster.nodes[mover].id)?;
         (member["peer_address"] == cluster.nodes[mover].peer()).then_some(())
     });
@@ -454,7 +459,7 @@ fn one_or_all_nodes_can_change_their_addresses() {
         cluster.send(node);
     }
     cluster.wait_for_voters(&[1, 2, 3]);
-    wait_for("all new addresses are recorded", || {
+    eventually("all new addresses are recorded", || {
         (0..3)
             .all(|node| {
                 let member = cluster.status_of_member(0, cluster.nodes[node].id);
@@ -480,7 +485,7 @@ fn bootstrap_with_crashes(delay_ms: u64) {
     for node in 0..3 {
         cluster.run(node);
     }
-    wait_for("all initial members have started", || {
+    eventually("all initial members have started", || {
         (0..3).all(|node| cluster.group_status(node).is_object()).then_some(())
     });
     std::thread::sleep(Duration::from_millis(delay_ms));
@@ -516,7 +521,7 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
         cluster.ok("topic create t");
     };
     create(&mut real);
-    assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
+    assert_eq!(eventually("there is a route", route), real.nodes[0].client());
 
     create(&mut stray);
     // Restart, so that the stray group's term differs from the real group's term.
@@ -526,19 +531,21 @@ fn group_name_stays_with_the_first_group_that_registered_it() {
         let problem = stray.status_of(0)?["trouble"].as_str()?.to_owned();
         problem.contains("belongs to another group").then_some(())
     };
-    wait_for("the second group is rejected", || is_rejected(&stray));
+    eventually("the second group is rejected", || is_rejected(&stray));
     assert_eq!(route(), Some(real.nodes[0].client()));
 
     servers.nodes[0].kill();
-    wait_for("the name server outage is detected", || is_rejected(&stray).is_none().then_some(()));
+    eventually("the name server outage is detected", || {
+        is_rejected(&stray).is_none().then_some(())
+    });
     servers.run_name_server(0);
-    wait_for("the second group is rejected again", || is_rejected(&stray));
-    assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
+    eventually("the second group is rejected again", || is_rejected(&stray));
+    assert_eq!(eventually("there is a route", route), real.nodes[0].client());
 
     // The real group is recreated at the same address. The stray group must not take over the name
     // in between.
     real.nodes[0].kill();
     std::fs::remove_dir_all(&real.nodes[0].dir).unwrap();
     create(&mut real);
-    assert_eq!(wait_for("there is a route", route), real.nodes[0].client());
+    assert_eq!(eventually("there is a route", route), real.nodes[0].client());
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::cluster::Cluster;
 use crate::cluster::OutputExt;
 use crate::cluster::client;
-use crate::cluster::wait_for;
+use crate::cluster::eventually;
 
 /// Broker options under which a few MiB of messages trigger retention.
 const SMALL_LOG: [&str; 3] =
@@ -48,7 +48,7 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.options = [options, SMALL_LOG.map(str::to_owned).to_vec()].concat();
     (0..3).for_each(|node| cluster.run(node));
-    wait_for("the log shrinks on every node", || {
+    eventually("the log shrinks on every node", || {
         fill(cluster, "filler");
         let has_shrunk = |node| {
             cluster
@@ -71,14 +71,14 @@ fn bodies(messages: &[Value]) -> BTreeSet<&str> {
 
 fn make_leader(cluster: &Cluster, id: u64) {
     let transfer = format!("cluster transfer-leader --to {id}");
-    wait_for("the node is the leader", || {
+    eventually("the node is the leader", || {
         (cluster.nodes[cluster.leader()].id == id || cluster.cli(&transfer).code() == 0)
             .then_some(())
     });
 }
 
 fn wait_for_equal_states(cluster: &Cluster) {
-    wait_for("the state hashes are equal", || {
+    eventually("the state hashes are equal", || {
         let broker_group = cluster.group_status(cluster.leader());
         let members = broker_group["members"].as_array()?;
         let state =
@@ -207,7 +207,7 @@ fn recovery_keeps_the_entries_after_a_corrupt_unapplied_entry() {
 #[test]
 fn trimmed_log_without_a_state_store_needs_a_backup() {
     let mut cluster = start(1, &SMALL_LOG);
-    wait_for("the log shrinks", || {
+    eventually("the log shrinks", || {
         fill(&cluster, "orders");
         (cluster.status_of(0)?["message_first_index"].as_u64() > Some(0)).then_some(())
     });
@@ -266,7 +266,7 @@ fn an_accepted_loss_removes_messages_and_timers_and_the_group_continues() {
         cluster.cli(&format!("backup create {}", cluster.dir.path().join("backups").display()));
     assert!(failed.err().contains("raftmq cluster losses"), "{}", failed.err());
     let listed = json!(indexes.map(|index| json!({"first_index": index, "last_index": index})));
-    wait_for("both entries are listed", || {
+    eventually("both entries are listed", || {
         (cluster.ok("cluster losses")["unavailable_entries"] == listed).then_some(())
     });
     let intact = cluster.cli(&format!("cluster accept-loss {}", indexes[0] + 1));
@@ -299,7 +299,7 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     drop(store);
 
     cluster.run(diverged);
-    wait_for("the node has started", || cluster.status_of(diverged));
+    eventually("the node has started", || cluster.status_of(diverged));
     wait_for_equal_states(&cluster);
     assert_eq!(cluster.nodes[diverged].counter("raftmq_state_rebuilds_total"), 1);
     make_leader(&cluster, cluster.nodes[diverged].id);
@@ -321,19 +321,21 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
     };
     let count = memberships(&cluster);
     cluster.run(node);
-    wait_for("the group has recorded the start", || (memberships(&cluster) > count).then_some(()));
+    eventually("the group has recorded the start", || {
+        (memberships(&cluster) > count).then_some(())
+    });
     client("message send orders order-5", &cluster.nodes[cluster.leader()].client());
 
     cluster.nodes[node].kill();
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&older, &data).unwrap();
     cluster.run(node);
-    wait_for("the older copy is rejected", || {
+    eventually("the older copy is rejected", || {
         cluster.nodes[node].log().contains("is an older copy").then_some(())
     });
     let is_replaced =
         || cluster.nodes.iter().any(|node| node.log().contains("came back with another disk"));
-    wait_for("the node has a new identity", || is_replaced().then_some(()));
+    eventually("the node has a new identity", || is_replaced().then_some(()));
     cluster.wait_for_voters(&[1, 2, 3]);
     wait_for_equal_states(&cluster);
 }

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 
+use raftmq_chaos_tests::launch;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::signature::Credentials;
@@ -19,9 +20,9 @@ use tonic::transport::Endpoint;
 
 use crate::cluster::Cluster;
 use crate::cluster::OutputExt;
+use crate::cluster::PORT;
 use crate::cluster::command;
-use crate::cluster::new_host;
-use crate::cluster::wait_for;
+use crate::cluster::eventually;
 
 /// Creates or renews the certificate `node`, which all nodes share in these tests.
 fn init_security(directory: &str) {
@@ -68,7 +69,7 @@ fn group_enables_tls_by_rolling_restart_and_reloads_certificates() {
     init_security(&directory);
     for node in 0..3 {
         cluster.nodes[node].signal("HUP");
-        wait_for("the new certificate is in use", || {
+        eventually("the new certificate is in use", || {
             cluster.nodes[node].log().contains("reloaded the certificates").then_some(())
         });
     }
@@ -92,9 +93,9 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     ];
     let mut name_servers = Cluster::new(1);
     let name_server_node = &mut name_servers.nodes[0];
-    let (name_server, http) = (name_server_node.client(), name_server_node.http());
-    let mut start = command(&["namesrv", "--listen", &name_server, "--http-listen", &http]);
-    start.args(&tls);
+    let name_server = name_server_node.client();
+    let mut start = command(&[]);
+    start.args(launch::name_server_args(&name_server_node.host, PORT)).args(&tls);
     name_server_node.spawn(start);
     cluster.name_server.clone_from(&name_server);
     cluster.options =
@@ -103,7 +104,7 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
     cluster.cli_env = vec![("RAFTMQ_FIRST_USER", "admin:key-of-admin".to_owned())];
     cluster.run(0);
     cluster.wait_for_voters(&[1]);
-    let [allowed, other] = [(); 2].map(|()| new_host().parse::<IpAddr>().unwrap());
+    let [allowed, other] = [(); 2].map(|()| IpAddr::V4(launch::unique_host()));
     cluster.ok("topic create t");
     cluster.ok("user create shop --secret-key key-of-shop");
     cluster.ok(&format!(
@@ -112,13 +113,13 @@ fn forwarded_request_keeps_client_address_which_cannot_be_spoofed() {
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for server in [name_server, cluster.nodes[0].client()] {
-        wait_for("a send from the allowed address succeeds", || {
+        eventually("a send from the allowed address succeeds", || {
             runtime.block_on(send(&server, allowed, other)).filter(|code| *code == Code::Ok)
         });
         let claimed = runtime.block_on(send(&server, other, allowed));
         assert_eq!(claimed, Some(Code::Unauthorized), "{server}");
         // In the first iteration, the broker can only have this address from the name server.
-        wait_for("the audit log names the client", || {
+        eventually("the audit log names the client", || {
             let (log, from) = (cluster.nodes[0].log(), format!("from={other} "));
             log.lines().any(|line| line.contains("refused") && line.contains(&from)).then_some(())
         });
@@ -170,7 +171,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     cluster.ok("user create shop --secret-key not-for-logs-either");
     let keys = [("RAFTMQ_ACCESS_KEY", "shop"), ("RAFTMQ_SECRET_KEY", "not-for-logs-either")];
     cluster.cli_env = keys.map(|(name, value)| (name, value.to_owned())).into();
-    wait_for("the user is authenticated but not authorized", || {
+    eventually("the user is authenticated but not authorized", || {
         cluster.cli("topic create t").err().contains("user shop needs Create").then_some(())
     });
     // RocketMQ's admin tools send this request to make a client consume a message.
@@ -185,7 +186,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
         &["audit", "refused", "user=\"shop\"", "create_topic"],
         &["audit", "failed", "admin", "some-client"],
     ] {
-        wait_for(&format!("the log contains {texts:?}"), || {
+        eventually(&format!("the log contains {texts:?}"), || {
             let log = cluster.nodes[0].log();
             log.lines().any(|line| texts.iter().all(|text| line.contains(text))).then_some(())
         });
@@ -210,7 +211,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     }
 
     // A core dump would contain secret keys.
-    let process = cluster.nodes[0].process.as_ref().unwrap().id();
+    let process = cluster.nodes[0].pid();
     let limits = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap();
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
     let core = Vec::from_iter(core.split_whitespace());
@@ -230,7 +231,7 @@ fn a_recall_in_the_console_is_in_the_audit_log() {
     let sent = post("?delay_ms=3600000", "later");
     let recall = serde_json::json!({ "recall_handle": sent["recall_handle"] });
     assert_eq!(post("/recall", &recall.to_string())["message_id"], sent["message_id"]);
-    wait_for("the recall is in the audit log", || {
+    eventually("the recall is in the audit log", || {
         let log = cluster.nodes[0].log();
         log.lines()
             .any(|line| line.contains("audit") && line.contains("recall_message"))

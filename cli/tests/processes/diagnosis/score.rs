@@ -6,12 +6,12 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::process::Child;
 use std::process::Command;
 use std::process::Stdio;
 use std::time::Duration;
 use std::time::Instant;
 
+use raftmq_chaos_tests::process::Process;
 use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ use crate::cluster::OutputExt;
 use crate::cluster::TEST_TIMEOUT;
 use crate::cluster::client;
 use crate::cluster::command;
-use crate::cluster::wait_for;
+use crate::cluster::eventually;
 
 const CORRECT_MIN: usize = 18;
 /// The time limit for diagnosing a fault. The slowest diagnosis takes the minimum invisible
@@ -230,7 +230,7 @@ const REPLICAS: &[Case] = &[
     Case {
         fault: "a follower hangs (SIGSTOP)",
         inject: |scenario| {
-            wait_for("node 1 is the leader", || {
+            eventually("node 1 is the leader", || {
                 scenario.cluster.cli("cluster transfer-leader --to 1");
                 (scenario.cluster.leader() == 0).then_some(())
             });
@@ -336,20 +336,9 @@ fn run_scenario(nodes: u64, cases: &'static [Case], timeout: Duration) -> Vec<Ve
 
 /// A name server, a broker group with the topic `t`, and clients.
 struct Scenario {
-    clients: Vec<KillOnDrop>,
+    clients: Vec<Process>,
     cluster: Cluster,
     name_server: Cluster,
-}
-
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // The process may already have exited.
-        let _killed = self.0.kill();
-        self.0.wait().unwrap();
-    }
 }
 
 impl Scenario {
@@ -418,7 +407,7 @@ impl Scenario {
     fn spawn_client(&mut self, line: &str) {
         let mut process = command(&Vec::from_iter(line.split_whitespace()));
         process.args(["--endpoint", &self.endpoint()]).stdout(Stdio::null()).stderr(Stdio::null());
-        self.clients.push(KillOnDrop(process.spawn().unwrap()));
+        self.clients.push(Process::spawn(line, &mut process).unwrap());
     }
 
     /// Sets the clock offset and flush delay of the fault injection shim. Returns the environment
