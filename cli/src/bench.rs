@@ -42,11 +42,7 @@ Examples:
   raftmq bench send --topic later --due-in-seconds 20   all due within one second, 20 s from now
   raftmq bench end-to-end --rate 5000 --output json     latency from send to receive
   raftmq bench receive --group bench                    drain the backlog
-  raftmq bench scale topics --alone 127.0.0.1:9081      small sends with and without many topics
   raftmq bench disk --dir ./data                        upper bound set by the disk
-  raftmq bench store --dir ./data                       upper bound set by the replicated log
-  raftmq bench echo-server --listen 127.0.0.1:9081 &    upper bound set by the network stack
-  raftmq bench send --endpoint 127.0.0.1:9081
 
 Percentiles are in microseconds. cpu_s is the CPU time of the benchmark process only.";
 
@@ -71,12 +67,15 @@ enum BenchCommand {
     /// Send and receive messages, and measure the latency from the intended send time to delivery
     EndToEnd(end_to_end::EndToEndArgs),
     /// Measure small sends under background load: many topics, groups, clients or messages
+    #[command(hide = true)]
     Scale(scale::ScaleArgs),
     /// Run a server that acknowledges sends without storing them, to measure the network stack
+    #[command(hide = true)]
     EchoServer(echo_server::EchoArgs),
     /// Measure the latency of durable appends and the sequential write throughput of a disk
     Disk(disk::DiskArgs),
     /// Measure the replicated log in isolation, on one node without clients or topics
+    #[command(hide = true)]
     Store(store::StoreArgs),
 }
 

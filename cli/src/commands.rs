@@ -7,7 +7,6 @@
 pub mod backup;
 mod body;
 pub mod broker;
-pub mod chaos;
 pub mod cluster;
 pub mod config;
 pub mod dev;
@@ -22,7 +21,6 @@ pub mod migrate;
 pub mod mirror;
 pub mod namesrv;
 pub mod policy;
-mod recovery;
 pub mod topic;
 pub mod transaction;
 pub mod user;
@@ -111,11 +109,6 @@ fn queue_name(broker_group: &str, queue_id: u32) -> String {
     } else {
         format!("{broker_group}:{queue_id}")
     }
-}
-
-/// Returns `address` without its port.
-fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 /// Formats a rate limit for use inside a sentence. A `max` of 0 means unlimited.

@@ -1,9 +1,9 @@
 //! Server configuration. Each setting is a key in a TOML file, an environment variable and a flag.
 //!
 //! In increasing order of precedence, a value comes from the default, the file, an environment
-//! variable or a flag. The settings of a server are one struct of optional fields, which `clap`
-//! fills from flags and environment variables and `serde` fills from the file. Unknown keys in the
-//! file are errors. Names include the unit: `_ms`, `_bytes`.
+//! variable or a flag. `declare_settings!` turns the table of a server's settings into one struct
+//! of optional fields, which `clap` fills from flags and environment variables and `serde` fills
+//! from the file. Unknown keys in the file are errors. Names include the unit: `_ms`, `_bytes`.
 
 mod broker;
 mod namesrv;
@@ -14,6 +14,10 @@ use std::net::Ipv6Addr;
 use std::net::UdpSocket;
 use std::path::Path;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use clap::Args;
 use clap::ValueEnum;
@@ -22,6 +26,8 @@ use raftmq_transport::Tls;
 use serde::Deserialize;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Map;
+use serde_json::Value;
 
 use crate::exit::Failure;
 
@@ -68,21 +74,21 @@ pub enum PlaintextMode {
     Nobody,
 }
 
-impl PlaintextMode {
-    pub fn plaintext(self) -> Plaintext {
-        match self {
+impl SettingValue<Option<Plaintext>> for PlaintextMode {
+    fn to_field(&self) -> Option<Plaintext> {
+        Some(match self {
             Self::Everybody => Plaintext::Everybody,
             Self::Clients => Plaintext::Clients,
             Self::Nobody => Plaintext::Nobody,
-        }
+        })
     }
 
-    fn from_plaintext(plaintext: Plaintext) -> Self {
-        match plaintext {
+    fn from_field(field: &Option<Plaintext>) -> Option<Self> {
+        field.map(|plaintext| match plaintext {
             Plaintext::Everybody => Self::Everybody,
             Plaintext::Clients => Self::Clients,
             Plaintext::Nobody => Self::Nobody,
-        }
+        })
     }
 }
 
@@ -111,14 +117,136 @@ impl fmt::Debug for SecretString {
     }
 }
 
-/// Merges two structs of optional fields, preferring the first. The struct literal must list every
-/// field, so a forgotten field is a compile error.
-macro_rules! first_set {
-    ($first:expr, $second:expr; $($field:ident),+ $(,)?) => {
-        Self { $($field: $first.$field.or($second.$field)),+ }
+/// Declares the settings struct of a server from a table in the format of
+/// `raftmq_broker::broker_settings!`. The `=>` parts name fields of the `Config` that is in scope.
+macro_rules! declare_settings {
+    ($name:ident; $(
+        $(#[$($attribute:tt)+])*
+        $key:ident($value_name:literal): $value_type:ty, $help:literal
+        $(=> $field:ident $(.$nested:ident)? $(: $field_type:ty = $default:expr)?)?;
+    )+) => {
+        /// The settings of a server. Unset settings take their default values.
+        #[derive(clap::Args, Clone, Debug, Default, serde::Deserialize, serde::Serialize)]
+        #[serde(deny_unknown_fields)]
+        pub struct $name {$(
+            #[arg(long, value_name = $value_name, help = Self::help(stringify!($key), $help))]
+            #[arg(env = concat!("RAFTMQ_", stringify!($key)).to_uppercase())]
+            $(#[$($attribute)+])*
+            $key: Option<$value_type>,
+        )+}
+
+        impl $name {
+            /// Fills the unset settings from the configuration file.
+            pub fn with_file(self, args: &$crate::config::ConfigArgs) -> Result<Self, Failure> {
+                let file: Self = $crate::config::read_file(args.config.as_deref())?;
+                Ok(Self { $($key: self.$key.or(file.$key)),+ })
+            }
+
+            /// Returns the default `Config`, overridden by the settings that have a `=>` part.
+            fn to_fields(&self) -> Config {
+                let mut config = Config::default();
+                $($(if let Some(value) = &self.$key {
+                    config.$field$(.$nested)? = $crate::config::SettingValue::to_field(value);
+                })?)+
+                config
+            }
+
+            /// Reads the settings that have a `=>` part from `config`, and leaves the others unset.
+            fn from_fields(config: &Config) -> Self {
+                use $crate::config::SettingValue;
+                Self {
+                    $($($key: SettingValue::from_field(&config.$field$(.$nested)?),)?)+
+                    ..Self::default()
+                }
+            }
+
+            /// Appends the default of the setting `key` to `text`, unless `text` describes it.
+            fn help(key: &str, text: &str) -> String {
+                use $crate::config::Fields;
+                static DEFAULTS: std::sync::LazyLock<Fields> = std::sync::LazyLock::new(|| {
+                    $crate::config::fields(&$name::from_config(&Config::default()))
+                });
+                if text.contains("[default: ") {
+                    return text.to_owned();
+                }
+                let default = DEFAULTS.get(key).unwrap_or(&serde_json::Value::Null);
+                format!("{text} [default: {}]", $crate::config::format_value(default))
+            }
+        }
     };
 }
-use first_set;
+use declare_settings;
+
+/// The value of a setting as the user writes it, which a server's `Config` stores as a `Field`.
+trait SettingValue<Field>: Sized {
+    fn to_field(&self) -> Field;
+
+    /// Returns `None` if the field is unset.
+    fn from_field(field: &Field) -> Option<Self>;
+}
+
+impl<T: Clone> SettingValue<T> for T {
+    fn to_field(&self) -> T {
+        self.clone()
+    }
+
+    fn from_field(field: &T) -> Option<T> {
+        Some(field.clone())
+    }
+}
+
+impl<T: Clone> SettingValue<Option<T>> for T {
+    fn to_field(&self) -> Option<T> {
+        Some(self.clone())
+    }
+
+    fn from_field(field: &Option<T>) -> Option<T> {
+        field.clone()
+    }
+}
+
+/// Durations are written in milliseconds and capped at `i64::MAX`, the largest TOML integer. A
+/// larger value would overflow when added to a timestamp.
+impl SettingValue<Duration> for u64 {
+    fn to_field(&self) -> Duration {
+        Duration::from_millis((*self).min(i64::MAX as u64))
+    }
+
+    fn from_field(field: &Duration) -> Option<u64> {
+        Some(u64::try_from(field.as_millis()).unwrap_or(u64::MAX))
+    }
+}
+
+impl SettingValue<Arc<AtomicU64>> for u64 {
+    fn to_field(&self) -> Arc<AtomicU64> {
+        Arc::new(AtomicU64::new(*self))
+    }
+
+    fn from_field(field: &Arc<AtomicU64>) -> Option<u64> {
+        Some(field.load(Relaxed))
+    }
+}
+
+/// Setting values by name. An unset setting is null.
+type Fields = Map<String, Value>;
+
+fn fields(settings: &impl Serialize) -> Fields {
+    match serde_json::to_value(settings) {
+        Ok(Value::Object(fields)) => fields,
+        // Serialization fails if a path is not valid UTF-8.
+        _ => Fields::new(),
+    }
+}
+
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::Null => "none".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(items) if items.is_empty() => "none".to_owned(),
+        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(","),
+        other => other.to_string(),
+    }
+}
 
 /// Reads the settings from the TOML file at `path`. All settings are unset if there is no path.
 fn read_file<T: DeserializeOwned + Default>(path: Option<&Path>) -> Result<T, Failure> {
@@ -201,10 +329,10 @@ fn is_wildcard(host: &str) -> bool {
 
 /// Returns the address to bind. The dual-stack wildcard `[::]` falls back to `0.0.0.0` if the
 /// kernel has no IPv6 support.
-fn bind_address(address: String) -> String {
+fn bind_address(address: &str) -> String {
     match address.strip_prefix("[::]:") {
         Some(port) if UdpSocket::bind("[::]:0").is_err() => format!("0.0.0.0:{port}"),
-        _ => address,
+        _ => address.to_owned(),
     }
 }
 
@@ -212,28 +340,6 @@ fn bind_address(address: String) -> String {
 /// produces.
 fn without_blanks(list: Vec<String>) -> Vec<String> {
     list.into_iter().map(|item| item.trim().to_owned()).filter(|item| !item.is_empty()).collect()
-}
-
-/// Asserts that every setting has a flag, an environment variable, and the actual default in its
-/// help text.
-#[cfg(test)]
-fn assert_documented<K: Args>(defaults_toml: &str) {
-    let command = K::augment_args(clap::Command::new("keys"));
-    let defaults: toml::Table = toml::from_str(defaults_toml).unwrap();
-    for argument in command.get_arguments() {
-        let key = argument.get_id().as_str();
-        assert_eq!(argument.get_long(), Some(&*key.replace('_', "-")));
-        let variable = format!("RAFTMQ_{}", key.to_uppercase());
-        assert_eq!(argument.get_env().and_then(|name| name.to_str()), Some(&*variable));
-        let help = argument.get_help().unwrap().to_string();
-        let documented = match defaults.get(key) {
-            Some(toml::Value::String(text)) => format!("[default: {text}]"),
-            Some(toml::Value::Array(list)) if list.is_empty() => "[default: none]".to_owned(),
-            Some(toml::Value::Array(_)) | None => "[default: ".to_owned(),
-            Some(value) => format!("[default: {value}]"),
-        };
-        assert!(help.contains(&documented), "{key}: {documented} is not in {help:?}");
-    }
 }
 
 #[cfg(test)]
@@ -288,6 +394,15 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
     }
 
     #[test]
+    fn flag_variable_and_help_are_derived_from_the_declaration() {
+        let command = BrokerSettings::augment_args(clap::Command::new("keys"));
+        let argument = command.get_arguments().find(|arg| arg.get_id() == "retention_ms").unwrap();
+        assert_eq!(argument.get_long(), Some("retention-ms"));
+        assert_eq!(argument.get_env().unwrap(), "RAFTMQ_RETENTION_MS");
+        assert!(argument.get_help().unwrap().to_string().ends_with(" [default: 259200000]"));
+    }
+
+    #[test]
     fn tls_files_must_match_the_tls_mode() {
         let file = || Some(PathBuf::from("x.pem"));
         let resolve = |mode, files| tls(mode, files, None);
@@ -310,10 +425,10 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
 
     #[test]
     fn ipv6_wildcard_accepts_ipv4_on_every_kernel() {
-        let listener = std::net::TcpListener::bind(bind_address("[::]:0".to_owned())).unwrap();
+        let listener = std::net::TcpListener::bind(bind_address("[::]:0")).unwrap();
         let port = listener.local_addr().unwrap().port();
         std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
-        assert_eq!(bind_address("0.0.0.0:1".to_owned()), "0.0.0.0:1");
+        assert_eq!(bind_address("0.0.0.0:1"), "0.0.0.0:1");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! signal, log through background threads, and abort on a panic.
 //!
 //! - `commands` and `bench` implement the subcommands.
+//! - `backup`, `copy` and `diagnose` are the engines behind the larger commands.
 //! - `config` merges flags, environment variables and the TOML file into a server configuration.
 //! - `output` prints results to standard output as text or JSON. Logs, progress bars and errors go
 //!   to standard error.
@@ -14,16 +15,20 @@
 
 #![allow(rustdoc::invalid_html_tags, reason = "the doc comments of arguments are `--help` text")]
 
+mod backup;
 mod bench;
 mod commands;
 mod config;
+mod copy;
 mod descriptors;
+mod diagnose;
 mod exit;
 mod logging;
 mod output;
 mod parse;
 mod progress;
 mod recorder;
+mod status;
 mod stop;
 
 use std::io;
@@ -90,7 +95,6 @@ enum Command {
     Log(commands::log::LogArgs),
     Migrate(commands::migrate::MigrateArgs),
     Mirror(commands::mirror::MirrorArgs),
-    Chaos(commands::chaos::ChaosArgs),
     Bench(bench::BenchArgs),
 }
 
@@ -104,7 +108,7 @@ impl Command {
     /// restored while those files are missing.
     fn connects(&self) -> bool {
         match self {
-            Command::InitSecurity(_) | Command::Log(_) | Command::Chaos(_) => false,
+            Command::InitSecurity(_) | Command::Log(_) => false,
             Command::Backup(args) => args.connects(),
             _ => !self.is_server(),
         }
@@ -164,7 +168,6 @@ async fn run(command: Command) -> Result<(), Failure> {
         Command::Log(args) => commands::log::run(args),
         Command::Migrate(args) => Box::pin(commands::migrate::run(args)).await,
         Command::Mirror(args) => Box::pin(commands::mirror::run(args)).await,
-        Command::Chaos(args) => commands::chaos::run(args),
         Command::Bench(args) => Box::pin(bench::run(args)).await,
     }
 }
@@ -200,8 +203,6 @@ mod tests {
                 count += 1;
                 // With `--help`, clap stops before it checks for missing required arguments.
                 let parsed = Cli::try_parse_from(words.iter().copied().chain(["--help"]));
-                // Only `raftmq chaos` parses successfully, because it forwards all its arguments to
-                // another program.
                 let Err(error) = parsed else { continue };
                 let has_placeholder =
                     words.iter().any(|word| word.chars().all(|letter| letter.is_ascii_uppercase()));

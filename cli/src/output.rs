@@ -8,8 +8,11 @@ use std::io::Write;
 use std::time::Duration;
 use std::time::SystemTime;
 
+use bytesize::ByteSize;
 use clap::Args;
 use clap::ValueEnum;
+use comfy_table::CellAlignment;
+use comfy_table::presets;
 use serde::Serialize;
 
 use crate::exit::Failure;
@@ -96,52 +99,36 @@ fn write(text: &str) -> Result<bool, Failure> {
 /// A text table in which each column is as wide as its widest cell.
 ///
 /// A heading that starts with `>` marks a right-aligned numeric column. The `>` is not printed.
-pub struct Table {
-    headings: Vec<&'static str>,
-    rows: Vec<Vec<String>>,
-}
+pub struct Table(comfy_table::Table);
 
 impl Table {
     pub fn new<const N: usize>(headings: [&'static str; N]) -> Self {
-        Self { headings: headings.to_vec(), rows: Vec::new() }
+        let mut table = comfy_table::Table::new();
+        table.load_style(presets::NOTHING);
+        table.set_header(headings.map(|heading| heading.trim_start_matches('>')));
+        for (column, heading) in table.column_iter_mut().zip(headings) {
+            column.set_padding((0, 2));
+            if heading.starts_with('>') {
+                column.set_cell_alignment(CellAlignment::Right);
+            }
+        }
+        Self(table)
     }
 
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        debug_assert_eq!(N, self.headings.len(), "a row must have one cell per heading");
-        self.rows.push(cells.to_vec());
+        debug_assert_eq!(N, self.0.column_iter().len(), "a row must have one cell per heading");
+        self.0.add_row(cells);
     }
 
     /// Renders the table, or returns `empty_text` if it has no rows.
     pub fn text_or(&self, empty_text: &str) -> String {
-        match self.rows.is_empty() {
-            true => empty_text.to_owned(),
-            false => self.to_string(),
-        }
+        if self.0.is_empty() { empty_text.to_owned() } else { self.to_string() }
     }
 }
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let headings = self.headings.iter().map(|heading| heading.trim_start_matches('>'));
-        let headings: Vec<String> = headings.map(str::to_owned).collect();
-        let lines = || std::iter::once(&headings).chain(&self.rows);
-        let width = |column: usize| {
-            lines().filter_map(|line| line.get(column)).map(|cell| cell.chars().count()).max()
-        };
-        let widths: Vec<usize> =
-            (0..headings.len()).map(|column| width(column).unwrap_or_default()).collect();
-        for line in lines() {
-            let mut text = String::new();
-            for ((cell, heading), &width) in line.iter().zip(&self.headings).zip(&widths) {
-                let cell = match heading.starts_with('>') {
-                    true => format!("{cell:>width$}  "),
-                    false => format!("{cell:<width$}  "),
-                };
-                text.push_str(&cell);
-            }
-            writeln!(f, "{}", text.trim_end())?;
-        }
-        Ok(())
+        writeln!(f, "{}", self.0.trim_fmt())
     }
 }
 
@@ -165,21 +152,7 @@ pub fn duration_ms(ms: u64) -> String {
 
 /// Formats a size in binary units, such as `512 B` or `1.5 GiB`.
 pub fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut size = bytes as f64 / 1024.0;
-    let mut units = UNITS.into_iter();
-    let mut unit = units.next().unwrap_or_default();
-    for larger in units {
-        if size < 1024.0 {
-            break;
-        }
-        size /= 1024.0;
-        unit = larger;
-    }
-    format!("{size:.1} {unit}")
+    ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats `time` as an RFC 3339 timestamp in UTC.
@@ -214,7 +187,7 @@ mod tests {
         assert_eq!(duration(Duration::from_secs(72 * 3600)), "3.0 d");
         assert_eq!(bytes(1023), "1023 B");
         assert_eq!(bytes(3 << 29), "1.5 GiB");
-        assert_eq!(bytes(u64::MAX), "16384.0 PiB");
+        assert_eq!(bytes(u64::MAX), "16.0 EiB");
         assert_eq!(time_ms(1_609_459_200_000), "2021-01-01T00:00:00Z");
     }
 }

@@ -3,45 +3,37 @@
 //! The bar is drawn on standard error, so it does not mix with the command's output. It is hidden
 //! unless standard error is a terminal.
 
-use std::io;
-use std::io::IsTerminal;
-use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 
+use indicatif::ProgressBar;
+use indicatif::ProgressStyle;
 use raftmq_raft_store::commit_log::inspect::InspectedEntry;
 
 use crate::output::Format;
 use crate::output::OutputArgs;
 
-const BAR_WIDTH: u64 = 30;
+const TEMPLATE: &str = "[{bar:30}] {percent:>3} %  {msg}";
 
 /// A progress bar that erases its line when dropped.
-pub struct Progress {
-    total: u64,
-    visible: bool,
-}
+pub struct Progress(ProgressBar);
 
 impl Progress {
     /// Creates a bar for `total` steps. The bar is hidden with `--output json`.
     pub fn new(output: OutputArgs, total: u64) -> Self {
-        let visible = output.output == Format::Text && io::stderr().is_terminal();
-        Self { total, visible }
+        let bar = match output.output {
+            // A bar of length 0 would be drawn as complete.
+            Format::Text => ProgressBar::new(total.max(1)),
+            Format::Json => ProgressBar::hidden(),
+        };
+        let style = ProgressStyle::with_template(TEMPLATE).expect("the template is valid");
+        Self(bar.with_style(style.progress_chars("#.")))
     }
 
     /// Redraws the bar with `done` steps completed, followed by `text`.
     pub fn show(&mut self, done: u64, text: &str) {
-        if self.visible {
-            write(&format!("\r{}\x1b[K", line(done, self.total, text)));
-        }
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if self.visible {
-            write("\r\x1b[K");
-        }
+        self.0.set_position(done);
+        self.0.set_message(text.to_owned());
     }
 }
 
@@ -70,30 +62,18 @@ impl LogProgress {
     }
 }
 
-fn write(text: &str) {
-    let mut err = io::stderr().lock();
-    // Progress output is best effort.
-    let _written = err.write_all(text.as_bytes()).and_then(|()| err.flush());
-}
-
-fn line(done: u64, total: u64, text: &str) -> String {
-    let total = total.max(1);
-    let done = u128::from(done.min(total));
-    let scaled = |scale: u64| (done * u128::from(scale) / u128::from(total)) as usize;
-    let bar = "#".repeat(scaled(BAR_WIDTH));
-    format!("[{bar:.<width$}] {:>3} %  {text}", scaled(100), width = BAR_WIDTH as usize)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn bar_length_is_proportional_to_progress() {
-        assert_eq!(line(0, 10, "x"), format!("[{}]   0 %  x", ".".repeat(30)));
-        assert_eq!(line(5, 10, "x"), format!("[{}{}]  50 %  x", "#".repeat(15), ".".repeat(15)));
-        assert_eq!(line(11, 10, "x"), format!("[{}] 100 %  x", "#".repeat(30)));
-        assert_eq!(line(0, 0, ""), format!("[{}]   0 %  ", ".".repeat(30)));
-        assert!(line(u64::MAX, u64::MAX, "").contains("100 %"));
+        for (done, total, expected) in
+            [(0, 10, 0.0), (5, 10, 0.5), (11, 10, 1.0), (0, 0, 0.0), (u64::MAX, u64::MAX, 1.0)]
+        {
+            let mut progress = Progress::new(OutputArgs { output: Format::Text }, total);
+            progress.show(done, "x");
+            progress.0.update(|state| assert_eq!(state.fraction(), expected, "{done}/{total}"));
+        }
     }
 }

@@ -1,6 +1,8 @@
-//! The configuration of a broker node and its defaults.
+//! The settings of a broker node, and the [`Config`] that holds their values.
 //!
-//! The `raftmq` binary builds a [`Config`] from the configuration file, flags and environment.
+//! The `broker_settings!` table declares each setting once. This module expands the table into the
+//! fields and defaults of [`Config`]. The `raftmq` binary expands it into flags, environment
+//! variables and keys of the configuration file (`cli/src/config.rs`), and validates the values.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,96 +19,253 @@ use raftmq_transport::is_loopback;
 
 use raftmq_state::command::FEATURE_LEVEL;
 
-/// The configuration of one node of a broker group.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The name of the cluster, which is also the `cluster` label of every metric.
-    pub cluster: String,
-    /// The name of the broker group, for example `broker-a`.
-    pub broker_group: String,
-    /// The ID of this node within its broker group. It must be at least 1 and is never reused.
-    pub node_id: u64,
-    /// The directory that stores all durable data of this node.
-    pub data_dir: PathBuf,
-    /// The initial members of the broker group, including this node.
-    pub members: Vec<Member>,
-    /// The listen address of the client port.
-    pub client_listen: String,
-    /// The `host:port` that routes advertise to clients for this node.
-    pub client_advertise: String,
-    /// The listen address of the first remoting port. The node listens on three ports, 3 apart, one
-    /// for each broker name of the group. If `None`, remoting clients use `client_listen`, which
-    /// requires client version 5.0 or later.
-    pub remoting_listen: Option<String>,
-    /// The first remoting port as advertised to clients, for use with port forwarding. If `None`,
-    /// the port of `remoting_listen` is advertised.
-    pub remoting_advertise_port: Option<u16>,
-    /// The listen address of the peer port, used by the other nodes of the broker group.
-    pub peer_listen: String,
-    /// The listen address of the admin port.
-    pub admin_listen: String,
-    /// The listen address of the HTTP port, which serves the console, metrics and probes.
-    pub http_listen: String,
-    /// The `host:port` of each name server. Host names are resolved again on every reconnect.
-    pub name_servers: Vec<String>,
-    /// The TLS identity of this node and the CA that verifies the certificates of other parties.
-    pub tls: Tls,
-    /// The callers that may connect without TLS. If `None`, only clients may when a CA is
-    /// configured, and all callers may otherwise.
-    pub plaintext: Option<Plaintext>,
-    /// The durability required before a message is acknowledged.
-    pub flush: FlushMode,
-    /// The size at which a commit log segment is sealed. The size is reduced if the disk cannot
-    /// hold 64 segments.
-    pub segment_bytes: u64,
-    /// The time for which messages are retained, consumed or not. Zero means unlimited.
-    pub retention: Duration,
-    /// The maximum size of the commit log on disk. The oldest segments are deleted first. Zero
-    /// means unlimited.
-    pub retention_bytes: u64,
-    /// The interval between retention checks.
-    pub retention_interval: Duration,
-    /// The rate limit for sending snapshots and old log entries to another node. Zero means
-    /// unlimited. The limit can be changed at runtime.
-    pub transfer_bytes_per_second: Arc<AtomicU64>,
-    /// The period in which the scrubber reads the whole commit log once to detect corruption.
-    pub scrub_interval: Duration,
-    /// The destination for tiered storage: a directory or a bucket URL. If `None`, old messages
-    /// stay on the local disks.
-    pub tier_to: Option<String>,
-    /// The age at which messages move to tiered storage.
-    pub tier_after: Duration,
-    /// The capacity of the in-memory cache for messages read from tiered storage.
-    pub tier_cache_bytes: u64,
-    /// The maximum delivery delay of a message.
-    pub delay_max: Duration,
-    /// The time until the first transaction check of a half message, unless the producer sets one.
-    pub transaction_timeout: Duration,
-    /// The interval between transaction checks of a half message.
-    pub transaction_check_interval: Duration,
-    /// The number of unresolved transaction checks after which a half message is rolled back. Zero
-    /// means unlimited.
-    pub transaction_check_max: u32,
-    /// Whether topics are created on first use.
-    pub auto_create_topics: bool,
-    /// Whether consumer groups are created on first use.
-    pub auto_create_groups: bool,
-    /// Whether client and admin requests must be authenticated and authorized by ACL policies.
-    pub require_auth: bool,
-    /// The super user to create if the broker group has none.
-    pub first_user: Option<Credentials>,
-    /// The file descriptor budget of this node. The ports share the descriptors that are not
-    /// reserved for files.
-    pub descriptors: usize,
-    /// The highest feature level that this node uses, from 1 up to the level that this version
-    /// supports. Tests may set [`raftmq_state::command::TEST_FEATURE_LEVEL`].
-    pub feature_level: u32,
-    /// The Raft heartbeat interval and election timeouts.
-    pub timing: Timing,
-    /// The provider of the settings that the admin API lists and changes. If `None`, no settings
-    /// are exposed.
-    pub settings: Option<Arc<dyn Settings>>,
+/// Invokes the macro `$declare` with `$name` and the table of all broker settings.
+///
+/// ```text
+/// key("VALUE NAME"): type of the value that the user writes,
+///     "Help text"
+///     => field of Config: type of the field = default;
+/// ```
+///
+/// The key also names the flag and the environment variable. The default is appended to the help
+/// text, unless the text already describes it. Attributes and the type of the value are resolved in
+/// the binary, which also converts the settings that have no `=>` part.
+#[macro_export]
+macro_rules! broker_settings {
+    ($declare:ident, $name:ident) => { $declare! {
+        $name;
+
+        // Also the `cluster` label of every metric.
+        cluster("NAME"): String,
+            "Name of the cluster, which is the same for all its broker groups"
+            => cluster: String = "DefaultCluster".to_owned();
+
+        group("NAME"): String,
+            "Name of this node's broker group (the nodes that replicate one log)"
+            => broker_group: String = "broker-a".to_owned();
+
+        node_id("NUMBER"): u64,
+            "ID of this node within its broker group, 1 or greater; never reuse an ID for another \
+             node"
+            => node_id: u64 = 1;
+
+        data_dir("DIR"): PathBuf,
+            "Data directory of this node"
+            => data_dir: PathBuf = "./data".into();
+
+        #[arg(value_delimiter = ',')]
+        members("ID=HOST:PORT"): Vec<String>,
+            "IDs and peer addresses of the nodes of this broker group, including this node \
+             [default: this node alone]";
+
+        client_listen("HOST:PORT"): String,
+            "Listen address for producers and consumers"
+            => client_listen: String = "127.0.0.1:8081".to_owned();
+
+        client_advertise("HOST:PORT"): String,
+            "Address of this node that is advertised to clients in routes [default: same as \
+             client_listen]"
+            => client_advertise: String = "127.0.0.1:8081".to_owned();
+
+        // There is one port for each broker name of the group.
+        remoting_listen("HOST:PORT"): String,
+            "Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this \
+             port, port+3 and port+6. Clients of version 5.0 or later can use client_listen \
+             instead"
+            => remoting_listen: Option<String> = None;
+
+        remoting_advertise_port("PORT"): u16,
+            "First remoting port to advertise to clients, if it differs from the port of \
+             remoting_listen"
+            => remoting_advertise_port: Option<u16> = None;
+
+        peer_listen("HOST:PORT"): String,
+            "Listen address for the other nodes of the broker group"
+            => peer_listen: String = "127.0.0.1:8082".to_owned();
+
+        admin_listen("HOST:PORT"): String,
+            "Listen address for admin commands"
+            => admin_listen: String = "127.0.0.1:8083".to_owned();
+
+        http_listen("HOST:PORT"): String,
+            "Listen address for the web console, metrics and health probes"
+            => http_listen: String = "127.0.0.1:8084".to_owned();
+
+        // Host names are resolved again on every reconnect.
+        #[arg(value_delimiter = ',')]
+        name_servers("HOST:PORT"): Vec<String>,
+            "Addresses of all name servers"
+            => name_servers: Vec<String> = Vec::new();
+
+        tls("MODE"): TlsMode,
+            "TLS mode, which selects the source of the server certificate";
+
+        tls_certificate("FILE"): PathBuf,
+            "PEM file with the server's certificate chain";
+
+        tls_key("FILE"): PathBuf,
+            "PEM file with the server's private key";
+
+        tls_ca("FILE"): PathBuf,
+            "PEM file with the CA certificate that the certificates of other servers and admins \
+             are verified against";
+
+        plaintext("MODE"): PlaintextMode,
+            "Callers that may connect without TLS [default: clients if tls_ca is set, otherwise \
+             everybody]"
+            => plaintext: Option<Plaintext> = None;
+
+        flush("MODE"): Flush,
+            "Flush mode: acknowledge a message once a quorum has it on disk (sync) or in memory \
+             (async)"
+            => flush: FlushMode = FlushMode::Sync;
+
+        segment_bytes("BYTES"): u64,
+            "Size at which a commit log segment is closed, capped at 1/64 of the disk size"
+            => segment_bytes: u64 = 64 << 20;
+
+        retention_ms("MS"): u64,
+            "Retention time of messages, whether consumed or not; 0 means unlimited"
+            => retention: Duration = Duration::from_secs(72 * 3600);
+
+        retention_bytes("BYTES"): u64,
+            "Maximum size of the commit log, above which the oldest messages are deleted; 0 means \
+             unlimited"
+            => retention_bytes: u64 = 0;
+
+        retention_interval_ms("MS"): u64,
+            "Interval between retention runs, which delete old messages"
+            => retention_interval: Duration = Duration::from_secs(30);
+
+        // Applies to snapshots and old log entries. `raftmq config set` changes it at run time.
+        transfer_bytes_per_second("BYTES"): u64,
+            "Maximum rate at which this node sends data to a node that is joining or far behind; 0 \
+             means unlimited"
+            => transfer_bytes_per_second: Arc<AtomicU64> = Arc::new(AtomicU64::new(100 << 20));
+
+        scrub_interval_ms("MS"): u64,
+            "Time over which the scrubber reads the whole commit log once to detect corruption"
+            => scrub_interval: Duration = Duration::from_secs(7 * 86_400);
+
+        tier_to("LOCATION"): String,
+            "Location of tiered storage for old messages: a directory, or a URL such as \
+             s3://bucket/folder"
+            => tier_to: Option<String> = None;
+
+        tier_after_ms("MS"): u64,
+            "Age at which messages move to tiered storage; 0 moves them as soon as their segment \
+             is closed"
+            => tier_after: Duration = Duration::from_secs(86_400);
+
+        tier_cache_bytes("BYTES"): u64,
+            "Size of the memory cache for messages read from tiered storage; 0 keeps only the last \
+             object and disables prefetching"
+            => tier_cache_bytes: u64 = 256 << 20;
+
+        transaction_timeout_ms("MS"): u64,
+            "Delay before the first transaction check is sent to the producer, unless the message \
+             sets its own"
+            => transaction_timeout: Duration = Duration::from_secs(6);
+
+        transaction_check_interval_ms("MS"): u64,
+            "Interval between checks of an undecided transaction"
+            => transaction_check_interval: Duration = Duration::from_secs(30);
+
+        transaction_check_max("COUNT"): u32,
+            "Maximum number of transaction checks before the transaction is rolled back; 0 means \
+             unlimited"
+            => transaction_check_max: u32 = 15;
+
+        delay_max_ms("MS"): u64,
+            "Maximum delay of a delayed message"
+            => delay_max: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        auto_create_topics("BOOL"): bool,
+            "Create topics automatically on first use"
+            => auto_create_topics: bool = false;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        auto_create_groups("BOOL"): bool,
+            "Create consumer groups automatically on first use"
+            => auto_create_groups: bool = false;
+
+        #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        require_auth("BOOL"): bool,
+            "Require clients and admins to authenticate, and enforce their access policies"
+            => require_auth: bool = false;
+
+        #[arg(hide_env_values = true)]
+        #[serde(skip_serializing)]
+        first_user("NAME:SECRET_KEY"): SecretString,
+            "Super user to create if none exists; @FILE reads the value from a file";
+
+        // Tests may set `TEST_FEATURE_LEVEL`.
+        feature_level("LEVEL"): u32,
+            "Highest feature level that this node uses; set it to the level of an older version to \
+             keep a downgrade to that version possible"
+            => feature_level: u32 = FEATURE_LEVEL;
+
+        heartbeat_ms("MS"): u64,
+            "Interval between the leader's Raft heartbeats"
+            => timing.heartbeat;
+
+        election_min_ms("MS"): u64,
+            "Minimum election timeout, counted from the expiry of the leader lease until a \
+             follower starts an election"
+            => timing.election_min;
+
+        election_max_ms("MS"): u64,
+            "Maximum election timeout, which is also the leader lease duration"
+            => timing.election_max;
+    } };
 }
+
+/// Declares the configuration struct and its defaults from the `broker_settings!` table.
+macro_rules! declare_config {
+    ($name:ident; $(
+        $(#[$attribute:meta])*
+        $key:ident($value_name:literal): $value_type:ty, $help:literal
+        $(=> $field:ident $(.$nested:ident)? $(: $field_type:ty = $default:expr)?)?;
+    )+) => {
+        /// The configuration of one node of a broker group.
+        #[derive(Clone, Debug)]
+        pub struct $name {
+            $($($(#[doc = $help] pub $field: $field_type,)?)?)+
+            /// The initial members of the broker group, including this node.
+            pub members: Vec<Member>,
+            /// The TLS identity of this node and the CA that verifies other certificates.
+            pub tls: Tls,
+            /// The super user to create if the broker group has none.
+            pub first_user: Option<Credentials>,
+            /// The Raft heartbeat interval and election timeouts.
+            pub timing: Timing,
+            /// The file descriptor budget of this node. The ports share the descriptors that are
+            /// not reserved for files.
+            pub descriptors: usize,
+            /// The provider of the settings that the admin API lists and changes. If `None`, no
+            /// settings are exposed.
+            pub settings: Option<Arc<dyn Settings>>,
+        }
+
+        impl Default for $name {
+            /// Returns the configuration of a single-node broker group on the standard ports.
+            fn default() -> Self {
+                Self {
+                    $($($($field: $default,)?)?)+
+                    members: vec![Member { node_id: 1, peer_address: "127.0.0.1:8082".to_owned() }],
+                    tls: Tls::SelfSigned,
+                    first_user: None,
+                    timing: Timing::default(),
+                    descriptors: 1 << 16,
+                    settings: None,
+                }
+            }
+        }
+    };
+}
+
+broker_settings!(declare_config, Config);
 
 /// Admin access to the settings of a running node, excluding secrets. The program that starts the
 /// node implements this trait, because it loads the settings.
@@ -155,47 +314,9 @@ impl Default for Timing {
 }
 
 impl Config {
-    /// Returns the default configuration of a single-node broker group on the standard ports.
+    /// Returns the default configuration of a single-node broker group with data in `data_dir`.
     pub fn single(data_dir: PathBuf) -> Self {
-        Self {
-            cluster: "DefaultCluster".to_owned(),
-            broker_group: "broker-a".to_owned(),
-            node_id: 1,
-            data_dir,
-            members: vec![Member { node_id: 1, peer_address: "127.0.0.1:8082".to_owned() }],
-            client_listen: "127.0.0.1:8081".to_owned(),
-            client_advertise: "127.0.0.1:8081".to_owned(),
-            remoting_listen: None,
-            remoting_advertise_port: None,
-            peer_listen: "127.0.0.1:8082".to_owned(),
-            admin_listen: "127.0.0.1:8083".to_owned(),
-            http_listen: "127.0.0.1:8084".to_owned(),
-            name_servers: Vec::new(),
-            tls: Tls::SelfSigned,
-            plaintext: None,
-            flush: FlushMode::Sync,
-            segment_bytes: 64 << 20,
-            retention: Duration::from_secs(72 * 3600),
-            retention_bytes: 0,
-            retention_interval: Duration::from_secs(30),
-            transfer_bytes_per_second: Arc::new(AtomicU64::new(100 << 20)),
-            scrub_interval: Duration::from_secs(7 * 86_400),
-            tier_to: None,
-            tier_after: Duration::from_secs(86_400),
-            tier_cache_bytes: 256 << 20,
-            delay_max: Duration::from_secs(10 * 365 * 86_400),
-            transaction_timeout: Duration::from_secs(6),
-            transaction_check_interval: Duration::from_secs(30),
-            transaction_check_max: 15,
-            auto_create_topics: false,
-            auto_create_groups: false,
-            require_auth: false,
-            first_user: None,
-            descriptors: 1 << 16,
-            feature_level: FEATURE_LEVEL,
-            timing: Timing::default(),
-            settings: None,
-        }
+        Self { data_dir, ..Self::default() }
     }
 
     /// Returns the first remoting listen port, or 0 if none is configured.

@@ -232,7 +232,7 @@ impl Run {
 
     async fn receive(&self, consumer: &Consumer) {
         while !self.stopped.load(Ordering::Relaxed) {
-            let Ok(received) = consumer.options(ReceiveOptions::default()).await else {
+            let Ok(received) = consumer.receive(ReceiveOptions::default()).await else {
                 // During a failover, the client tries another broker on the next receive.
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;

@@ -173,7 +173,7 @@ impl Drain {
         receive: ReceiveOptions,
     ) -> Result<usize, RpcError> {
         let requested_at = Instant::now();
-        let deliveries = consumer.options(receive).await?.deliveries;
+        let deliveries = consumer.receive(receive).await?.deliveries;
         let received_at = Instant::now();
         if deliveries.is_empty() {
             return Ok(0);

@@ -441,7 +441,7 @@ impl Scale {
                 // Wait for the first redelivery, because a dead consumer causes no load before
                 // then.
                 let next = Consumer::start(self.consumer_options("scale-dead")).await?;
-                while next.options(ReceiveOptions::default()).await?.deliveries.is_empty() {}
+                while next.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
             }
             BackgroundLoad::PoisonedGroup => {
                 let message_types = vec![MessageType::Fifo.into()];
@@ -455,7 +455,7 @@ impl Scale {
                     invisible: INVISIBLE_DURATION,
                     ..Default::default()
                 };
-                dead.options(first).await?;
+                dead.receive(first).await?;
             }
             _ => (),
         }
@@ -488,7 +488,7 @@ impl Scale {
                 let clients = connect(iter::repeat_n(client.clone(), count)).await?;
                 run_concurrently(count, async |number| {
                     for _ in 0..RECEIVES_PER_CLIENT {
-                        clients[number].options(ReceiveOptions::default()).await?;
+                        clients[number].receive(ReceiveOptions::default()).await?;
                     }
                     Ok::<(), Failure>(())
                 })
@@ -604,7 +604,7 @@ impl Scale {
         let consumers =
             connect(iter::repeat_n(self.auto_renew_options(name), CONSUMERS as usize)).await?;
         let received = consumers.iter().map(async |consumer| {
-            while !consumer.options(ReceiveOptions::default()).await?.deliveries.is_empty() {}
+            while !consumer.receive(ReceiveOptions::default()).await?.deliveries.is_empty() {}
             Ok::<(), Failure>(())
         });
         try_join_all(received).await?;
@@ -710,12 +710,12 @@ async fn stop(running: Vec<AbortHandle>) {
 
 fn spawn_long_poll(consumer: Consumer) -> AbortHandle {
     let receive = ReceiveOptions { wait: Duration::from_secs(20), ..Default::default() };
-    spawn(async move { while consumer.options(receive).await.is_ok() {} })
+    spawn(async move { while consumer.receive(receive).await.is_ok() {} })
 }
 
 /// Receives and acknowledges messages as fast as possible.
 async fn catch_up(consumer: Consumer, done: Arc<AtomicU64>) {
-    while let Ok(received) = consumer.options(ReceiveOptions::default()).await {
+    while let Ok(received) = consumer.receive(ReceiveOptions::default()).await {
         if consumer.ack(&received.deliveries).await.is_err() {
             return;
         }

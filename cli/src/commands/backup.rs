@@ -1,18 +1,6 @@
 //! `raftmq backup`: creates, lists, verifies and restores backups of a broker group.
-//!
-//! A backup is a manifest (`manifest`) that refers to files in a directory or object store
-//! (`store`). Backups in the same location share files, so only the first one is a full copy.
-//! Restoring a backup creates a new single-node broker group.
-
-mod create;
-mod manifest;
-mod restore;
-mod store;
 
 use std::path::PathBuf;
-use std::pin::pin;
-use std::time::Duration;
-use std::time::Instant;
 use std::time::SystemTime;
 
 use clap::Args;
@@ -20,23 +8,24 @@ use clap::Subcommand;
 use raftmq_proto::names;
 use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
-use raftmq_raft_store::offline::Target;
 use serde::Serialize;
 
-use self::manifest::Manifest;
-use self::restore::RestorePlan;
-pub(super) use self::store::BackupStore;
 use super::AdminArgs;
-use super::recovery::MissingView;
-use super::recovery::ScratchDir;
-use crate::exit::Exit;
+use crate::backup;
+use crate::backup::BackupStore;
+use crate::backup::RestorePlan;
+use crate::backup::TransferMeter;
+use crate::backup::manifest;
+use crate::backup::manifest::Manifest;
+use crate::backup::recovery::MissingView;
+use crate::backup::recovery::ScratchDir;
+use crate::backup::recovery::until_interrupted;
 use crate::exit::Failure;
 use crate::output;
 use crate::output::COMMON_OPTIONS;
 use crate::output::OutputArgs;
 use crate::output::Table;
 use crate::parse;
-use crate::progress::Progress;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -143,28 +132,28 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
     let output = args.output;
     let meter = TransferMeter::new(output, args.bytes_per_second);
     match args.command {
-        BackupCommand::Create { location: at, skip_tiered } => {
-            let store = BackupStore::open(&at.place)?;
-            let backup = create::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
+        BackupCommand::Create { location, skip_tiered } => {
+            let store = BackupStore::open(&location.place)?;
+            let backup = backup::create(&args.admin.admin(), &store, skip_tiered, meter).await?;
             output.print(&BackupView::from(backup), |view| {
                 format!("{}: backed up everything up to entry {}", view.name, view.last_index)
             })
         }
-        BackupCommand::List { location: at } => {
-            let backups = manifest::all(&BackupStore::open(&at.place)?).await?;
+        BackupCommand::List { location } => {
+            let backups = manifest::all(&BackupStore::open(&location.place)?).await?;
             let backups = Vec::from_iter(backups.into_iter().map(BackupView::from));
             output.print(&backups, |backups| text(backups))
         }
-        BackupCommand::Verify { location: at, selection: choice, scratch, tier_to } => {
-            let store = BackupStore::open(&at.place)?;
+        BackupCommand::Verify { location, selection, scratch, tier_to } => {
+            let store = BackupStore::open(&location.place)?;
             let tier = tier_to.as_deref().map(BackupStore::open).transpose()?;
-            let backups = manifest::list_for_restore(&store, choice.backup.as_deref()).await?;
+            let backups = manifest::list_for_restore(&store, selection.backup.as_deref()).await?;
             let plan = RestorePlan::new(&backups, u64::MAX)?;
             let verify = async {
                 let scratch = ScratchDir::new(scratch)?;
                 plan.verify(&store, tier.as_ref(), &scratch.0, meter).await
             };
-            let report = super::recovery::until_interrupted(verify).await?;
+            let report = until_interrupted(verify).await?;
             let count = report.objects.len();
             let view = VerifiedView {
                 restored: RestoredView::new(&backups, &report, None),
@@ -173,16 +162,9 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
             };
             output.print(&view, VerifiedView::text)
         }
-        BackupCommand::Restore {
-            location: at,
-            selection: choice,
-            data_dir,
-            until,
-            tier_to,
-            accept_damage,
-        } => {
-            let store = BackupStore::open(&at.place)?;
-            let backups = manifest::list_for_restore(&store, choice.backup.as_deref()).await?;
+        BackupCommand::Restore { location, selection, data_dir, until, tier_to, accept_damage } => {
+            let store = BackupStore::open(&location.place)?;
+            let backups = manifest::list_for_restore(&store, selection.backup.as_deref()).await?;
             let until_ms = until.map(parse::unix_time_ms).transpose();
             let until_ms = until_ms.map_err(Failure::usage)?.unwrap_or(u64::MAX);
             let plan = RestorePlan::new(&backups, until_ms)?;
@@ -206,108 +188,6 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
                 )
             })
         }
-    }
-}
-
-/// Adds the newest backup of a broker group in `place` to `recovery`, and returns its size in
-/// bytes.
-pub(super) async fn add_newest(
-    recovery: &mut Recovery,
-    url: &str,
-    broker_group_id: &str,
-    target: &Target,
-    output: OutputArgs,
-) -> Result<u64, Failure> {
-    let store = BackupStore::open(url)?;
-    store.check_directory()?;
-    let missing = || {
-        Failure::new(
-            Exit::NotFound,
-            format!("{url} has no backup of broker group {broker_group_id}"),
-        )
-    };
-    let plan = RestorePlan::new(
-        &[manifest::newest_for_group(&store, broker_group_id).await?.ok_or_else(missing)?],
-        u64::MAX,
-    )?;
-    plan.add_to(recovery, &store, target, &mut TransferMeter::new(output, 0)).await?;
-    Ok(plan.bytes())
-}
-
-/// The maximum backlog, in time, that a throttled copy may make up for by exceeding its rate limit.
-const MAX_CATCH_UP: Duration = Duration::from_secs(1);
-/// The interval at which the rate of a long transfer is refreshed.
-const RATE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Reports the progress of a copy and enforces its rate limit.
-pub struct TransferMeter {
-    output: OutputArgs,
-    progress: Progress,
-    total_bytes: u64,
-    bytes: u64,
-    /// The rate of the latest transfer to or from the backup store, in bytes per second.
-    rate: u64,
-    bytes_per_second: u64,
-    /// The earliest time at which the rate limit allows the bytes copied so far.
-    due: Instant,
-}
-
-impl TransferMeter {
-    fn new(output: OutputArgs, bytes_per_second: u64) -> Self {
-        let (progress, due) = (Progress::new(output, 1), Instant::now());
-        Self { output, progress, total_bytes: 0, bytes: 0, rate: 0, bytes_per_second, due }
-    }
-
-    /// Sets the approximate number of bytes to copy.
-    fn set_total(&mut self, total_bytes: u64) {
-        self.total_bytes = total_bytes;
-        self.progress = Progress::new(self.output, total_bytes);
-    }
-
-    /// Counts bytes as done without throttling.
-    fn advance(&mut self, bytes: u64) {
-        self.bytes += bytes;
-        let text = self.text();
-        self.progress.show(self.bytes, &text);
-    }
-
-    fn text(&self) -> String {
-        let [so_far, total, rate] = [self.bytes, self.total_bytes, self.rate].map(output::bytes);
-        format!("{so_far} of about {total}, {rate}/s")
-    }
-
-    /// Awaits `transfer`, which reads or writes a file in `store`, and keeps showing its rate,
-    /// because it can take minutes.
-    async fn watch<T>(&mut self, store: &BackupStore, transfer: impl Future<Output = T>) -> T {
-        let (started_at, before) = (Instant::now(), store.moved_bytes());
-        let mut transfer = pin!(transfer);
-        loop {
-            let done = tokio::time::timeout(RATE_INTERVAL, &mut transfer).await;
-            let moved = store.moved_bytes() - before;
-            // Deduplicated content is not transferred, so it must not affect the rate.
-            if moved > 0 {
-                self.rate = (moved as f64 / started_at.elapsed().as_secs_f64()) as u64;
-            }
-            match done {
-                Ok(done) => return done,
-                Err(_) => self.advance(0),
-            }
-        }
-    }
-
-    async fn advance_throttled(&mut self, bytes: usize) {
-        self.advance(bytes as u64);
-        if self.bytes_per_second > 0 {
-            let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
-            tokio::time::sleep(self.throttle_delay(cost, Instant::now())).await;
-        }
-    }
-
-    /// Returns how long to sleep after a chunk that takes `cost` at the rate limit. Idle time
-    /// earns at most [`MAX_CATCH_UP`] of credit.
-    fn throttle_delay(&mut self, cost: Duration, now: Instant) -> Duration {
-        self.due = self.due.max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now)) + cost;
-        self.due.saturating_duration_since(now)
     }
 }
 
@@ -403,32 +283,4 @@ fn text(backups: &[BackupView]) -> String {
         ]);
     }
     table.text_or("there are no backups")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn progress_shows_the_transfer_rate() {
-        let directory = tempfile::tempdir().unwrap();
-        let store = BackupStore::open(directory.path().to_str().unwrap()).unwrap();
-        let mut meter = TransferMeter::new(OutputArgs { output: output::Format::Json }, 0);
-        assert_eq!(meter.text(), "0 B of about 0 B, 0 B/s");
-        let content = vec![0; 1 << 20];
-        meter.watch(&store, store.put(&content)).await.unwrap();
-        assert!(meter.rate > 0, "{}", meter.text());
-    }
-
-    #[test]
-    fn idle_time_does_not_allow_a_long_burst() {
-        let mut meter = TransferMeter::new(OutputArgs { output: output::Format::Json }, 1);
-        let [second, hour] = [1, 3600].map(Duration::from_secs);
-        let start = meter.due;
-        assert_eq!(meter.throttle_delay(second, start), second);
-        // An hour passes without copying, for example while files of earlier backups are checked.
-        let later = start + hour;
-        assert_eq!(meter.throttle_delay(second, later), Duration::ZERO);
-        assert_eq!(meter.throttle_delay(second, later), second);
-    }
 }

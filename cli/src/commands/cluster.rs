@@ -12,18 +12,15 @@ use std::time::Instant;
 
 use clap::Args;
 use clap::Subcommand;
-use futures::future::join_all;
 use raftmq_client::Admin;
 use raftmq_client::AdminError;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::AddNodeRequest;
-use raftmq_proto::raftmq::BrokerGroup;
 use raftmq_proto::raftmq::ClusterStatusRequest;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::ListGroupsRequest;
 use raftmq_proto::raftmq::ListTopicsRequest;
 use raftmq_proto::raftmq::MemberStatus;
-use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_proto::raftmq::RemoveNodeRequest;
 use raftmq_proto::raftmq::TransferLeaderCommand;
 use raftmq_proto::raftmq::TriggerSnapshotRequest;
@@ -31,7 +28,6 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::route;
 use serde::Serialize;
 use serde_json::json;
-use tracing::warn;
 
 use super::AdminArgs;
 use crate::exit::Exit;
@@ -41,6 +37,10 @@ use crate::output::OutputArgs;
 use crate::output::Table;
 use crate::parse;
 use crate::progress::Progress;
+use crate::status::has_quorum;
+use crate::status::leader;
+use crate::status::status_of_all_groups;
+use crate::status::statuses;
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -412,81 +412,6 @@ fn tolerate_transient(
     Err(error.into())
 }
 
-/// Queries every admin address and returns one status per broker group, taken from the node that
-/// reaches the most members.
-pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
-    let query = |address: &String| {
-        let node = Admin::new(vec![address.clone()]);
-        async move {
-            let request = ClusterStatusRequest {};
-            node.call(request, AdminClient::cluster_status).await
-        }
-    };
-    let mut responses = Vec::new();
-    let mut causes = Vec::new();
-    let mut failure = None;
-    for response in join_all(admin.addresses().iter().map(query)).await {
-        match response {
-            Ok(status) => responses.push(status),
-            Err(AdminError::Unreachable(tried)) => causes.extend(tried),
-            Err(error) => failure = Some(error),
-        }
-    }
-    match (responses.is_empty(), failure) {
-        (false, _) => Ok(by_broker_group(responses)),
-        (true, Some(error)) => Err(error.into()),
-        (true, None) => Err(AdminError::Unreachable(causes).into()),
-    }
-}
-
-/// Keeps, for each broker group, the status from the node that reaches the most members. Groups
-/// that share a name by mistake are kept apart by their ids.
-fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
-    let reached = |status: &ClusterStatusResponse| {
-        status.members.iter().filter(|member| member.unreachable.is_empty()).count()
-    };
-    let mut broker_groups: BTreeMap<(String, String, u64), ClusterStatusResponse> = BTreeMap::new();
-    for status in responses {
-        let key = (status.cluster.clone(), status.group.clone(), status.group_id);
-        if broker_groups.get(&key).is_none_or(|known| reached(known) < reached(&status)) {
-            broker_groups.insert(key, status);
-        }
-    }
-    let mut broker_groups = Vec::from_iter(broker_groups.into_values());
-    // A node that has not joined yet reports group id 0 and sorts first. Prefer the more complete
-    // status of the group that it is about to join.
-    broker_groups.dedup_by(|next, known| {
-        let joins =
-            known.group_id == 0 && (&known.cluster, &known.group) == (&next.cluster, &next.group);
-        if joins {
-            std::mem::swap(next, known);
-        }
-        joins
-    });
-    broker_groups
-}
-
-/// Returns the status of every reachable broker group, including groups known only through name
-/// servers, and the name servers' list of broker groups.
-pub async fn status_of_all_groups(
-    admin: &Admin,
-) -> Result<(Vec<ClusterStatusResponse>, Vec<BrokerGroup>), Failure> {
-    let mut broker_groups = status(admin).await?;
-    let listed = admin.broker_groups().await;
-    let is_new = |name: &String| !broker_groups.iter().any(|known| known.group == *name);
-    let names = listed.iter().map(|group| group.name.clone()).filter(is_new);
-    let others = names.collect::<Vec<_>>().into_iter().map(async |name| {
-        let request = ClusterStatusRequest {};
-        let broker_group = admin.for_broker_group(name.as_str());
-        let status = broker_group.call(request, AdminClient::cluster_status).await;
-        status.inspect_err(|error| {
-            warn!(broker_group = name, %error, "failed to query a broker group; omitting it");
-        })
-    });
-    broker_groups.extend(join_all(others).await.into_iter().flatten());
-    Ok((broker_groups, listed))
-}
-
 /// Returns a view of every selected broker group, including the metadata that it is missing.
 async fn cluster_view(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
     let (broker_groups, listed) = status_of_all_groups(admin).await?;
@@ -538,46 +463,6 @@ async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroup
         broker_group.missing =
             own.map_or_else(Vec::new, |own| all.difference(own).cloned().collect());
     }
-}
-
-/// Returns the leader's status, or `None` if no reachable node is the leader or a quorum is
-/// unreachable.
-pub fn leader(broker_group: &ClusterStatusResponse) -> Option<&NodeStatusResponse> {
-    if !has_quorum(broker_group) {
-        return None;
-    }
-    statuses(broker_group).filter(|status| status.role == "leader").max_by_key(|status| status.term)
-}
-
-/// Returns whether enough nodes are reachable to elect a leader.
-fn has_quorum(broker_group: &ClusterStatusResponse) -> bool {
-    statuses(broker_group).count() * 2 > broker_group.voter_count as usize
-}
-
-/// Returns the self-reported status of each reachable node.
-pub fn statuses(broker_group: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatusResponse> {
-    broker_group.members.iter().filter_map(|member| member.status.as_ref())
-}
-
-/// Returns a sentence that describes a leaderless broker group and names its unreachable nodes.
-pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
-    let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
-    let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
-    let name = &broker_group.group;
-    let reason = match (missing.is_empty(), has_quorum(broker_group)) {
-        (true, _) => {
-            return format!(
-                "broker group {name} has no leader, although all its nodes are reachable"
-            );
-        }
-        (false, true) => "the others have not elected one yet, which takes two seconds".to_owned(),
-        (false, false) => format!("a majority of {} voters is needed", broker_group.voter_count),
-    };
-    let unreachable_nodes = match &*missing {
-        [one] => format!("node {one} is unreachable"),
-        all => format!("nodes {} are unreachable", all.join(", ")),
-    };
-    format!("broker group {name} has no leader: {unreachable_nodes}, and {reason}")
 }
 
 #[derive(Serialize)]
@@ -821,6 +706,9 @@ fn feature_level_text(broker_group: &BrokerGroupView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::no_leader_text;
+    use crate::status::status;
+    use raftmq_proto::raftmq::NodeStatusResponse;
 
     fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {
         let status = NodeStatusResponse {

@@ -21,7 +21,6 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::create::BackoffView;
-pub use self::describe::LagView;
 use super::AdminArgs;
 use super::ReadArgs;
 use super::messages_per_second;

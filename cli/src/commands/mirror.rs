@@ -1,35 +1,15 @@
 //! `raftmq mirror`: keeps the messages, topics, consumer groups and offsets of two RaftMQ clusters
 //! in sync.
-//!
-//! The mirror runs the queue copier of `raftmq migrate` in both directions. Each copy is marked
-//! with the id of its source topic and is never copied back. One task per queue pair copies
-//! messages, and the main loop periodically discovers topics, copies consumer offsets and reports
-//! the lag.
 
-mod groups;
-mod offset_sync;
-mod pair;
-
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
 use clap::Args;
-use futures::future::join_all;
 use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
-use serde::Serialize;
 use serde_json::json;
-use tokio::task::JoinSet;
 
-use self::pair::Lag;
-use self::pair::QueuePair;
-use super::migrate::metadata;
-use crate::commands::migrate::check_distinct;
+use crate::copy::mirror::Mirror;
+use crate::copy::mirror::Report;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse;
@@ -75,267 +55,52 @@ pub struct MirrorArgs {
     output: OutputArgs,
 }
 
-/// The mirroring progress of one topic.
-#[derive(Serialize)]
-struct Report<'a> {
-    topic: &'a str,
-    /// The lag from the first cluster to the second.
-    there: Lag,
-    back: Lag,
-    /// The error or warning for this topic, if any.
-    trouble: Option<String>,
-}
-
-/// A mirrored topic and its copy tasks. Dropping it aborts the tasks.
-#[derive(Default)]
-struct MirroredTopic {
-    /// The queue pairs. Empty if the topic cannot be mirrored.
-    pairs: Vec<Arc<QueuePair>>,
-    tasks: JoinSet<()>,
-    /// The reason why the topic, or some of its queues, cannot be mirrored.
-    error: Option<String>,
-    /// The reason why a switchover would reorder message groups. The topic is still mirrored,
-    /// because it may not use message groups.
-    ordering_warning: Option<String>,
-}
-
-struct Mirror {
-    clusters: [Arc<Cluster>; 2],
-    /// The topics to mirror. Empty means all topics.
-    selected_topics: BTreeSet<String>,
-    topics: BTreeMap<String, MirroredTopic>,
-    groups: BTreeSet<String>,
-}
-
 pub async fn run(args: MirrorArgs) -> Result<(), Failure> {
     let stop = stop::requested()?;
-    let clusters = [args.one, args.other].map(|address| Arc::new(Cluster::new(address)));
-    let chosen = args.topics.into_iter().collect();
-    let (topics, groups) = Default::default();
-    let mut mirror = Mirror { clusters, selected_topics: chosen, topics, groups };
     tokio::select! {
-        result = mirror.run(args.interval, args.output) => result,
+        result = mirror(args) => result,
         () = stop => Ok(()),
     }
 }
 
-impl Mirror {
-    async fn run(&mut self, interval: Duration, output: OutputArgs) -> Result<(), Failure> {
-        check_distinct(&self.clusters[0], &self.clusters[1]).await?;
-        self.discover().await?;
-        self.report_exclusions(output)?;
-        let discovery_interval =
-            interval.saturating_mul(REPORTS_PER_DISCOVERY).min(DISCOVERY_INTERVAL_MAX);
-        let mut last_discovery = Instant::now();
-        loop {
-            tokio::time::sleep(interval).await;
-            if last_discovery.elapsed() >= discovery_interval {
-                last_discovery = Instant::now();
-                if let Err(error) = self.discover().await {
-                    tracing::warn!(%error, "failed to discover new topics and groups");
-                }
+async fn mirror(args: MirrorArgs) -> Result<(), Failure> {
+    let MirrorArgs { one, other, topics, interval, output } = args;
+    let mut mirror =
+        Mirror::start([one, other].map(Cluster::new), topics.into_iter().collect()).await?;
+    report_exclusions(&mirror, output)?;
+    let discovery_interval =
+        interval.saturating_mul(REPORTS_PER_DISCOVERY).min(DISCOVERY_INTERVAL_MAX);
+    let mut last_discovery = Instant::now();
+    loop {
+        tokio::time::sleep(interval).await;
+        if last_discovery.elapsed() >= discovery_interval {
+            last_discovery = Instant::now();
+            if let Err(error) = mirror.discover().await {
+                tracing::warn!(%error, "failed to discover new topics and groups");
             }
-            self.report(output).await?;
         }
-    }
-
-    /// Finds topics and consumer groups that exist in only one cluster, and creates them in the
-    /// other.
-    async fn discover(&mut self) -> Result<(), RemotingError> {
-        let [one, other] = &self.clusters;
-        let mut names = self.selected_topics.clone();
-        if names.is_empty() {
-            let (first, second) = tokio::try_join!(metadata::topics(one), metadata::topics(other))?;
-            names.extend(first.into_iter().chain(second));
-            names.retain(|name| !metadata::is_dead_letter_topic(name));
-        }
-        // Forget topics that were deleted in both clusters, and failed topics so that they are
-        // retried.
-        self.topics.retain(|name, topic| names.contains(name) && !topic.pairs.is_empty());
-        let (first, second) =
-            tokio::try_join!(metadata::queues_of_all(one), metadata::queues_of_all(other))?;
-        let queues = [first, second];
-        for (name, topic) in &mut self.topics {
-            topic.discover_queues(&self.clusters, name, &queues);
-        }
-        names.retain(|name| !self.topics.contains_key(name));
-        let started =
-            join_all(names.iter().map(|name| MirroredTopic::start(&self.clusters, name))).await;
-        self.topics.extend(names.into_iter().zip(started));
-        metadata::copy_groups(one, other).await?;
-        metadata::copy_groups(other, one).await?;
-        let groups = metadata::application_groups(one).await?;
-        self.groups = groups.into_iter().map(|(name, _)| name).collect();
-        Ok(())
-    }
-
-    /// Prints the features and topics that the other cluster will lack after a switchover.
-    fn report_exclusions(&self, output: OutputArgs) -> Result<(), Failure> {
-        let topics = self.topics.iter().filter(|(_, topic)| topic.error.is_some());
-        let topics = Vec::from_iter(topics.map(|(name, _)| name.as_str()));
-        output.report(&json!({ "not_copied": NOT_COPIED, "topics_left_out": topics }), |_| {
-            let names = if topics.is_empty() { "none".to_owned() } else { topics.join(", ") };
-            format!("not copied: {NOT_COPIED}; topics left out: {names}")
-        })
-    }
-
-    async fn report(&self, output: OutputArgs) -> Result<(), Failure> {
-        let pairs = self.topics.values().flat_map(|topic| &topic.pairs);
-        join_all(pairs.map(|pair| pair.refresh_offset_syncs())).await;
-        let copied = groups::copy_all(&self.clusters, &self.groups, &self.topics).await;
-        for (name, topic) in &self.topics {
-            output.report(&topic.report(name), text)?;
-        }
-        let (groups, error_text) = (self.groups.len(), copied.err().map(|error| error.to_string()));
-        output.report(&json!({ "groups": groups, "trouble": error_text }), |_| {
-            format!("offsets of {groups} groups{}", error_suffix(&error_text))
-        })
+        report(&mirror, output).await?;
     }
 }
 
-impl MirroredTopic {
-    async fn start(clusters: &[Arc<Cluster>; 2], name: &str) -> Self {
-        let mut topic = Self::default();
-        let found = async {
-            let queues = queues(clusters, name).await?;
-            topic.ordering_warning = check_ordering(clusters, name, &queues).await?;
-            Ok::<_, RemotingError>(queues)
-        };
-        let found = found.await;
-        match found {
-            Ok(queues) => topic.spawn_pairs(clusters, name, queues),
-            Err(error) => topic.error = Some(error.to_string()),
-        }
-        topic
-    }
-
-    fn spawn_pairs(&mut self, clusters: &[Arc<Cluster>; 2], name: &str, queues: [Vec<Queue>; 2]) {
-        let [first, second] = queues;
-        for (first, second) in first.into_iter().zip(second) {
-            let pair = Arc::new(QueuePair::new(clusters.clone(), name.to_owned(), [first, second]));
-            self.tasks.spawn(pair.clone().run());
-            self.pairs.push(pair);
-        }
-    }
-
-    /// Starts copying newly added queues. A topic that was deleted in one cluster is recreated only
-    /// by the next discovery, which leaves time to delete it in the other cluster too.
-    fn discover_queues(
-        &mut self,
-        clusters: &[Arc<Cluster>; 2],
-        name: &str,
-        queues: &[HashMap<String, Vec<Queue>>; 2],
-    ) {
-        if self.tasks.try_join_next().is_some() {
-            let text = format!(
-                "topic {name} was deleted in one cluster: it will be recreated there unless you \
-                 also delete it in the other cluster"
-            );
-            *self = Self { error: Some(text), ..Self::default() };
-            return;
-        }
-        let [first, second] = [0, 1].map(|side| {
-            let copied = BTreeSet::from_iter(self.pairs.iter().map(|pair| &pair.queues[side]));
-            let queues = queues[side].get(name).into_iter().flatten();
-            Vec::from_iter(queues.filter(|queue| !copied.contains(queue)).cloned())
-        });
-        let is_same = ids(&first) == ids(&second);
-        self.error = (!is_same).then(|| {
-            format!(
-                "topic {name} has {} new queues in one cluster and {} in the other, which are not \
-                 copied: set the same number in both with `raftmq topic update {} --queues N`",
-                first.len(),
-                second.len(),
-                raftmq_proto::names::shell_quote(name)
-            )
-        });
-        if is_same {
-            self.spawn_pairs(clusters, name, [first, second]);
-        }
-    }
-
-    fn report<'a>(&self, name: &'a str) -> Report<'a> {
-        let error = self.pairs.iter().find_map(|pair| pair.last_error());
-        Report {
-            topic: name,
-            there: self.lag(0),
-            back: self.lag(1),
-            trouble: error.or_else(|| self.error.clone()).or_else(|| self.ordering_warning.clone()),
-        }
-    }
-
-    fn lag(&self, side: usize) -> Lag {
-        let lags = Vec::from_iter(self.pairs.iter().map(|pair| pair.lag(side)));
-        Lag {
-            copied: lags.iter().map(|lag| lag.copied).sum(),
-            // The lag of a topic that is not copied is unknown.
-            lag_messages: match self.error {
-                Some(_) => None,
-                None => lags.iter().map(|lag| lag.lag_messages).sum(),
-            },
-            lag_seconds: lags.iter().map(|lag| lag.lag_seconds).max().unwrap_or(0),
-            missed: lags.iter().map(|lag| lag.missed).sum(),
-        }
-    }
+/// Prints the features and topics that the other cluster will lack after a switchover.
+fn report_exclusions(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
+    let topics = mirror.excluded_topics();
+    output.report(&json!({ "not_copied": NOT_COPIED, "topics_left_out": topics }), |_| {
+        let names = if topics.is_empty() { "none".to_owned() } else { topics.join(", ") };
+        format!("not copied: {NOT_COPIED}; topics left out: {names}")
+    })
 }
 
-/// Returns a topic's queues in both clusters, creating the topic where it is missing.
-async fn queues(
-    clusters: &[Arc<Cluster>; 2],
-    topic: &str,
-) -> Result<[Vec<Queue>; 2], RemotingError> {
-    let [one, other] = clusters;
-    let (mut first, mut second) =
-        tokio::try_join!(metadata::queues(one, topic), metadata::queues(other, topic))?;
-    match (first.is_empty(), second.is_empty()) {
-        (true, true) => {
-            return Err(RemotingError::Permanent(format!(
-                "topic {topic} exists in neither cluster"
-            )));
-        }
-        (false, true) => second = metadata::create_mirror_topic(one, other, topic, &first).await?,
-        (true, false) => first = metadata::create_mirror_topic(other, one, topic, &second).await?,
-        (false, false) => (),
+async fn report(mirror: &Mirror, output: OutputArgs) -> Result<(), Failure> {
+    let error_text = mirror.sync_offsets().await.err().map(|error| error.to_string());
+    for report in mirror.reports() {
+        output.report(&report, text)?;
     }
-    if ids(&first) != ids(&second) {
-        return Err(RemotingError::Permanent(format!(
-            "topic {topic} has {} queues in one cluster and {} in the other, or is spread over a \
-             different number of broker groups: add the missing queues or broker groups. \
-             Alternatively, let its consumers read it to the end in one cluster, and only then \
-             delete it there; the mirror recreates and refills it",
-            first.len(),
-            second.len()
-        )));
-    }
-    Ok([first, second])
-}
-
-/// Returns a warning if the clusters map message groups to different queues. Message groups use
-/// only the queues that a topic was created with.
-async fn check_ordering(
-    clusters: &[Arc<Cluster>; 2],
-    topic: &str,
-    queues: &[Vec<Queue>; 2],
-) -> Result<Option<String>, RemotingError> {
-    let first = metadata::message_group_queue_counts(&clusters[0], topic, &queues[0]).await?;
-    let second = metadata::message_group_queue_counts(&clusters[1], topic, &queues[1]).await?;
-    let differs = !first.is_empty() && !second.is_empty() && first != second;
-    Ok(differs.then(|| {
-        format!(
-            "topic {topic} has message groups in {} queues in one cluster and in {} in the other, \
-             so a switchover breaks their order: delete it in the cluster that applications do \
-             not use, once the report shows nothing left to copy from there. The mirror recreates \
-             and refills it",
-            first.iter().sum::<u32>(),
-            second.iter().sum::<u32>()
-        )
-    }))
-}
-
-/// Returns the queue ids, which must match in both clusters because the queue count determines each
-/// message group's queue.
-fn ids(queues: &[Queue]) -> Vec<u32> {
-    queues.iter().map(|queue| queue.id).collect()
+    let groups = mirror.group_count();
+    output.report(&json!({ "groups": groups, "trouble": error_text }), |_| {
+        format!("offsets of {groups} groups{}", error_suffix(&error_text))
+    })
 }
 
 fn text(report: &Report<'_>) -> String {
@@ -356,36 +121,4 @@ fn text(report: &Report<'_>) -> String {
 
 fn error_suffix(error: &Option<String>) -> String {
     error.as_ref().map_or(String::new(), |text| format!("; {text}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use raftmq_proto::remoting::codes;
-
-    use super::*;
-    use crate::commands::migrate::fake::cluster;
-
-    #[tokio::test]
-    async fn a_topic_that_began_with_fewer_queues_in_one_cluster_is_reported() {
-        // Both brokers have two queues.
-        let with = |attributes: serde_json::Value| {
-            let settings = json!({ "attributes": attributes, "readQueueNums": 2 }).to_string();
-            cluster(move |request| request.response(codes::SUCCESS).with_body(settings.clone()))
-        };
-        let topic_queues = ["a", "b"].map(|broker| Queue { broker: broker.to_owned(), id: 0 });
-        let queues = [topic_queues.to_vec(), topic_queues.to_vec()];
-        for (first, differs) in [("4", false), ("1", true)] {
-            let grown = json!({ "message.type": "MIXED", "raftmq.messageGroupQueueCount": first });
-            let clusters = [with(grown).await, with(json!({ "message.type": "MIXED" })).await];
-            let warning = check_ordering(&clusters.map(Arc::new), "t", &queues).await.unwrap();
-            assert_eq!(warning.is_some(), differs, "{warning:?}");
-        }
-    }
-
-    #[test]
-    fn the_lag_of_a_topic_that_is_not_copied_is_unknown() {
-        let topic =
-            MirroredTopic { error: Some("it was deleted".to_owned()), ..MirroredTopic::default() };
-        assert_eq!(topic.report("t").there.lag_messages, None);
-    }
 }

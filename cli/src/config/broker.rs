@@ -1,17 +1,15 @@
-//! The settings of a broker node, with their validation.
+//! Converts and validates the settings of a broker node, which `broker_settings!` declares.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use clap::Args;
 use clap::ValueEnum;
 use raftmq_broker::Config;
 use raftmq_broker::FlushMode;
 use raftmq_broker::Member;
 use raftmq_broker::Timing;
+use raftmq_broker::broker_settings;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
 use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
 use raftmq_proto::names;
@@ -21,15 +19,14 @@ use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::ConfigArgs;
 use super::PlaintextMode;
 use super::SecretString;
+use super::SettingValue;
 use super::TlsMode;
 use super::bind_address;
-use super::first_set;
+use super::declare_settings;
 use super::host;
 use super::is_wildcard;
-use super::read_file;
 use super::tls;
 use super::to_toml;
 use super::without_blanks;
@@ -39,197 +36,7 @@ use crate::exit::Failure;
 /// above it.
 const REMOTING_PORTS: RangeInclusive<u16> = 3..=u16::MAX - 6;
 
-/// The settings of a broker node. With all of them unset, it forms a single-node broker group on
-/// loopback.
-#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct BrokerSettings {
-    /// Name of the cluster, which is the same for all its broker groups [default: DefaultCluster]
-    #[arg(long, env = "RAFTMQ_CLUSTER", value_name = "NAME")]
-    pub cluster: Option<String>,
-
-    /// Name of this node's broker group (the nodes that replicate one log) [default: broker-a]
-    #[arg(id = "group", long = "group", env = "RAFTMQ_GROUP", value_name = "NAME")]
-    #[serde(rename = "group")]
-    pub broker_group: Option<String>,
-
-    /// ID of this node within its broker group, 1 or greater; never reuse an ID for another node
-    /// [default: 1]
-    #[arg(long, env = "RAFTMQ_NODE_ID", value_name = "NUMBER")]
-    pub node_id: Option<u64>,
-
-    /// Data directory of this node [default: ./data]
-    #[arg(long, env = "RAFTMQ_DATA_DIR", value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-
-    /// IDs and peer addresses of the nodes of this broker group, including this node [default: this
-    /// node alone]
-    #[arg(long, env = "RAFTMQ_MEMBERS", value_name = "ID=HOST:PORT", value_delimiter = ',')]
-    pub members: Option<Vec<String>>,
-
-    /// Listen address for producers and consumers [default: 127.0.0.1:8081]
-    #[arg(long, env = "RAFTMQ_CLIENT_LISTEN", value_name = "HOST:PORT")]
-    pub client_listen: Option<String>,
-
-    /// Address of this node that is advertised to clients in routes [default: same as
-    /// client_listen]
-    #[arg(long, env = "RAFTMQ_CLIENT_ADVERTISE", value_name = "HOST:PORT")]
-    pub client_advertise: Option<String>,
-
-    /// Listen address for RocketMQ 4 (remoting) clients; the broker serves them on this port,
-    /// port+3 and port+6. Clients of version 5.0 or later can use client_listen instead [default:
-    /// none]
-    #[arg(long, env = "RAFTMQ_REMOTING_LISTEN", value_name = "HOST:PORT")]
-    pub remoting_listen: Option<String>,
-
-    /// First remoting port to advertise to clients, if it differs from the port of remoting_listen
-    /// [default: none]
-    #[arg(long, env = "RAFTMQ_REMOTING_ADVERTISE_PORT", value_name = "PORT")]
-    pub remoting_advertise_port: Option<u16>,
-
-    /// Listen address for the other nodes of the broker group [default: 127.0.0.1:8082]
-    #[arg(long, env = "RAFTMQ_PEER_LISTEN", value_name = "HOST:PORT")]
-    pub peer_listen: Option<String>,
-
-    /// Listen address for admin commands [default: 127.0.0.1:8083]
-    #[arg(long, env = "RAFTMQ_ADMIN_LISTEN", value_name = "HOST:PORT")]
-    pub admin_listen: Option<String>,
-
-    /// Listen address for the web console, metrics and health probes [default: 127.0.0.1:8084]
-    #[arg(long, env = "RAFTMQ_HTTP_LISTEN", value_name = "HOST:PORT")]
-    pub http_listen: Option<String>,
-
-    /// Addresses of all name servers [default: none]
-    #[arg(long, env = "RAFTMQ_NAME_SERVERS", value_name = "HOST:PORT", value_delimiter = ',')]
-    pub name_servers: Option<Vec<String>>,
-
-    /// TLS mode, which selects the source of the server certificate [default: self-signed]
-    #[arg(long, env = "RAFTMQ_TLS", value_enum, value_name = "MODE")]
-    pub tls: Option<TlsMode>,
-
-    /// PEM file with the server's certificate chain [default: none]
-    #[arg(long, env = "RAFTMQ_TLS_CERTIFICATE", value_name = "FILE")]
-    pub tls_certificate: Option<PathBuf>,
-
-    /// PEM file with the server's private key [default: none]
-    #[arg(long, env = "RAFTMQ_TLS_KEY", value_name = "FILE")]
-    pub tls_key: Option<PathBuf>,
-
-    /// PEM file with the CA certificate that the certificates of other servers and admins are
-    /// verified against [default: none]
-    #[arg(long, env = "RAFTMQ_TLS_CA", value_name = "FILE")]
-    pub tls_ca: Option<PathBuf>,
-
-    /// Callers that may connect without TLS [default: clients if tls_ca is set, otherwise
-    /// everybody]
-    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "MODE")]
-    pub plaintext: Option<PlaintextMode>,
-
-    /// Flush mode: acknowledge a message once a quorum has it on disk (sync) or in memory (async)
-    /// [default: sync]
-    #[arg(long, env = "RAFTMQ_FLUSH", value_enum, value_name = "MODE")]
-    pub flush: Option<Flush>,
-
-    /// Size at which a commit log segment is closed, capped at 1/64 of the disk size [default:
-    /// 67108864]
-    #[arg(long, env = "RAFTMQ_SEGMENT_BYTES", value_name = "BYTES")]
-    pub segment_bytes: Option<u64>,
-
-    /// Retention time of messages, whether consumed or not; 0 means unlimited [default: 259200000]
-    #[arg(long, env = "RAFTMQ_RETENTION_MS", value_name = "MS")]
-    pub retention_ms: Option<u64>,
-
-    /// Maximum size of the commit log, above which the oldest messages are deleted; 0 means
-    /// unlimited [default: 0]
-    #[arg(long, env = "RAFTMQ_RETENTION_BYTES", value_name = "BYTES")]
-    pub retention_bytes: Option<u64>,
-
-    /// Interval between retention runs, which delete old messages [default: 30000]
-    #[arg(long, env = "RAFTMQ_RETENTION_INTERVAL_MS", value_name = "MS")]
-    pub retention_interval_ms: Option<u64>,
-
-    /// Maximum rate at which this node sends data to a node that is joining or far behind; 0 means
-    /// unlimited [default: 104857600]
-    #[arg(long, env = "RAFTMQ_TRANSFER_BYTES_PER_SECOND", value_name = "BYTES")]
-    pub transfer_bytes_per_second: Option<u64>,
-
-    /// Time over which the scrubber reads the whole commit log once to detect corruption [default:
-    /// 604800000]
-    #[arg(long, env = "RAFTMQ_SCRUB_INTERVAL_MS", value_name = "MS")]
-    pub scrub_interval_ms: Option<u64>,
-
-    /// Location of tiered storage for old messages: a directory, or a URL such as
-    /// s3://bucket/folder [default: none]
-    #[arg(long, env = "RAFTMQ_TIER_TO", value_name = "LOCATION")]
-    pub tier_to: Option<String>,
-
-    /// Age at which messages move to tiered storage; 0 moves them as soon as their segment is
-    /// closed [default: 86400000]
-    #[arg(long, env = "RAFTMQ_TIER_AFTER_MS", value_name = "MS")]
-    pub tier_after_ms: Option<u64>,
-
-    /// Size of the memory cache for messages read from tiered storage; 0 keeps only the last object
-    /// and disables prefetching [default: 268435456]
-    #[arg(long, env = "RAFTMQ_TIER_CACHE_BYTES", value_name = "BYTES")]
-    pub tier_cache_bytes: Option<u64>,
-
-    /// Delay before the first transaction check is sent to the producer, unless the message sets
-    /// its own [default: 6000]
-    #[arg(long, env = "RAFTMQ_TRANSACTION_TIMEOUT_MS", value_name = "MS")]
-    pub transaction_timeout_ms: Option<u64>,
-
-    /// Interval between checks of an undecided transaction [default: 30000]
-    #[arg(long, env = "RAFTMQ_TRANSACTION_CHECK_INTERVAL_MS", value_name = "MS")]
-    pub transaction_check_interval_ms: Option<u64>,
-
-    /// Maximum number of transaction checks before the transaction is rolled back; 0 means
-    /// unlimited [default: 15]
-    #[arg(long, env = "RAFTMQ_TRANSACTION_CHECK_MAX", value_name = "COUNT")]
-    pub transaction_check_max: Option<u32>,
-
-    /// Maximum delay of a delayed message [default: 315360000000]
-    #[arg(long, env = "RAFTMQ_DELAY_MAX_MS", value_name = "MS")]
-    pub delay_max_ms: Option<u64>,
-
-    /// Create topics automatically on first use [default: false]
-    #[arg(long, env = "RAFTMQ_AUTO_CREATE_TOPICS", value_name = "BOOL", num_args = 0..=1,
-          require_equals = true, default_missing_value = "true")]
-    pub auto_create_topics: Option<bool>,
-
-    /// Create consumer groups automatically on first use [default: false]
-    #[arg(long, env = "RAFTMQ_AUTO_CREATE_GROUPS", value_name = "BOOL", num_args = 0..=1,
-          require_equals = true, default_missing_value = "true")]
-    pub auto_create_groups: Option<bool>,
-
-    /// Require clients and admins to authenticate, and enforce their access policies [default:
-    /// false]
-    #[arg(long, env = "RAFTMQ_REQUIRE_AUTH", value_name = "BOOL", num_args = 0..=1,
-          require_equals = true, default_missing_value = "true")]
-    pub require_auth: Option<bool>,
-
-    /// Super user to create if none exists; @FILE reads the value from a file [default: none]
-    #[arg(long, env = "RAFTMQ_FIRST_USER", value_name = "NAME:SECRET_KEY", hide_env_values = true)]
-    #[serde(skip_serializing)]
-    pub first_user: Option<SecretString>,
-
-    /// Highest feature level that this node uses; set it to the level of an older version to keep a
-    /// downgrade to that version possible [default: 1]
-    #[arg(long, env = "RAFTMQ_FEATURE_LEVEL", value_name = "LEVEL")]
-    pub feature_level: Option<u32>,
-
-    /// Interval between the leader's Raft heartbeats [default: 150]
-    #[arg(long, env = "RAFTMQ_HEARTBEAT_MS", value_name = "MS")]
-    pub heartbeat_ms: Option<u64>,
-
-    /// Minimum election timeout, counted from the expiry of the leader lease until a follower
-    /// starts an election [default: 450]
-    #[arg(long, env = "RAFTMQ_ELECTION_MIN_MS", value_name = "MS")]
-    pub election_min_ms: Option<u64>,
-
-    /// Maximum election timeout, which is also the leader lease duration [default: 750]
-    #[arg(long, env = "RAFTMQ_ELECTION_MAX_MS", value_name = "MS")]
-    pub election_max_ms: Option<u64>,
-}
+broker_settings!(declare_settings, BrokerSettings);
 
 /// The durability that a message must reach before it is acknowledged.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
@@ -241,85 +48,43 @@ pub enum Flush {
     Async,
 }
 
-impl BrokerSettings {
-    /// Fills the unset settings from the configuration file.
-    pub fn with_file(self, config_args: &ConfigArgs) -> Result<Self, Failure> {
-        let file: Self = read_file(config_args.config.as_deref())?;
-        Ok(first_set!(self, file;
-            cluster, broker_group, node_id, data_dir, members,
-            client_listen, client_advertise, remoting_listen, remoting_advertise_port,
-            peer_listen, admin_listen, http_listen, name_servers,
-            tls, tls_certificate, tls_key, tls_ca, plaintext,
-            flush, segment_bytes, retention_ms, retention_bytes, retention_interval_ms,
-            transfer_bytes_per_second, scrub_interval_ms, tier_to, tier_after_ms, tier_cache_bytes,
-            transaction_timeout_ms, transaction_check_interval_ms, transaction_check_max,
-            delay_max_ms, auto_create_topics, auto_create_groups, require_auth, first_user,
-            feature_level, heartbeat_ms, election_min_ms, election_max_ms,
-        ))
+impl SettingValue<FlushMode> for Flush {
+    fn to_field(&self) -> FlushMode {
+        match self {
+            Self::Sync => FlushMode::Sync,
+            Self::Async => FlushMode::Async,
+        }
     }
 
+    fn from_field(field: &FlushMode) -> Option<Self> {
+        Some(match field {
+            FlushMode::Sync => Self::Sync,
+            FlushMode::Async => Self::Async,
+        })
+    }
+}
+
+impl BrokerSettings {
     /// Applies the defaults and validates everything that can be checked without starting the node.
     pub fn into_config(self) -> Result<Config, Failure> {
-        let data_dir = self.data_dir.unwrap_or_else(|| PathBuf::from("./data"));
-        let defaults = Config::single(data_dir);
-        let client_listen = bind_address(self.client_listen.unwrap_or(defaults.client_listen));
-        let client_advertise = advertised(self.client_advertise, &client_listen)?;
-        let peer_listen = bind_address(self.peer_listen.unwrap_or(defaults.peer_listen));
-        let node_id = self.node_id.unwrap_or(defaults.node_id);
-        let members = match self.members.map(without_blanks) {
-            Some(members) if !members.is_empty() => parse_members(&members, node_id)?,
-            _ => vec![single_member(node_id, &client_advertise, &peer_listen)?],
+        let mut config = self.to_fields();
+        config.client_listen = bind_address(&config.client_listen);
+        config.remoting_listen = config.remoting_listen.as_deref().map(bind_address);
+        config.peer_listen = bind_address(&config.peer_listen);
+        config.admin_listen = bind_address(&config.admin_listen);
+        config.http_listen = bind_address(&config.http_listen);
+        config.client_advertise = advertised(self.client_advertise, &config.client_listen)?;
+        config.members = match self.members.map(without_blanks) {
+            Some(members) if !members.is_empty() => parse_members(&members, config.node_id)?,
+            _ => {
+                vec![single_member(config.node_id, &config.client_advertise, &config.peer_listen)?]
+            }
         };
-        let config = Config {
-            cluster: self.cluster.unwrap_or(defaults.cluster),
-            broker_group: self.broker_group.unwrap_or(defaults.broker_group),
-            node_id,
-            data_dir: defaults.data_dir,
-            members,
-            client_listen,
-            client_advertise,
-            remoting_listen: self.remoting_listen.map(bind_address),
-            remoting_advertise_port: self.remoting_advertise_port,
-            peer_listen,
-            admin_listen: bind_address(self.admin_listen.unwrap_or(defaults.admin_listen)),
-            http_listen: bind_address(self.http_listen.unwrap_or(defaults.http_listen)),
-            name_servers: self.name_servers.map_or(defaults.name_servers, without_blanks),
-            tls: tls(self.tls, [self.tls_certificate, self.tls_key, self.tls_ca], self.plaintext)?,
-            plaintext: self.plaintext.map(PlaintextMode::plaintext),
-            flush: self.flush.map_or(defaults.flush, Flush::mode),
-            segment_bytes: self.segment_bytes.unwrap_or(defaults.segment_bytes),
-            retention: ms(self.retention_ms, defaults.retention),
-            retention_bytes: self.retention_bytes.unwrap_or(defaults.retention_bytes),
-            retention_interval: ms(self.retention_interval_ms, defaults.retention_interval),
-            transfer_bytes_per_second: self
-                .transfer_bytes_per_second
-                .map_or(defaults.transfer_bytes_per_second, |rate| Arc::new(rate.into())),
-            scrub_interval: ms(self.scrub_interval_ms, defaults.scrub_interval),
-            tier_to: self.tier_to.filter(|location| !location.is_empty()),
-            tier_after: ms(self.tier_after_ms, defaults.tier_after),
-            tier_cache_bytes: self.tier_cache_bytes.unwrap_or(defaults.tier_cache_bytes),
-            transaction_timeout: ms(self.transaction_timeout_ms, defaults.transaction_timeout),
-            transaction_check_interval: ms(
-                self.transaction_check_interval_ms,
-                defaults.transaction_check_interval,
-            ),
-            transaction_check_max: self
-                .transaction_check_max
-                .unwrap_or(defaults.transaction_check_max),
-            delay_max: ms(self.delay_max_ms, defaults.delay_max),
-            auto_create_topics: self.auto_create_topics.unwrap_or(defaults.auto_create_topics),
-            auto_create_groups: self.auto_create_groups.unwrap_or(defaults.auto_create_groups),
-            require_auth: self.require_auth.unwrap_or(defaults.require_auth),
-            first_user: self.first_user.as_ref().map(first_user).transpose()?,
-            descriptors: defaults.descriptors,
-            feature_level: self.feature_level.unwrap_or(defaults.feature_level),
-            timing: Timing {
-                heartbeat: ms(self.heartbeat_ms, defaults.timing.heartbeat),
-                election_min: ms(self.election_min_ms, defaults.timing.election_min),
-                election_max: ms(self.election_max_ms, defaults.timing.election_max),
-            },
-            settings: defaults.settings,
-        };
+        config.name_servers = without_blanks(config.name_servers);
+        config.tier_to = config.tier_to.filter(|location| !location.is_empty());
+        let files = [self.tls_certificate, self.tls_key, self.tls_ca];
+        config.tls = tls(self.tls, files, self.plaintext)?;
+        config.first_user = self.first_user.as_ref().map(first_user).transpose()?;
         validate(&config)?;
         Ok(config)
     }
@@ -328,60 +93,13 @@ impl BrokerSettings {
     pub fn from_config(config: &Config) -> Self {
         let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
         let member = |member: &Member| format!("{}={}", member.node_id, member.peer_address);
-        let ms = |duration: Duration| Some(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         Self {
-            cluster: Some(config.cluster.clone()),
-            broker_group: Some(config.broker_group.clone()),
-            node_id: Some(config.node_id),
-            data_dir: Some(config.data_dir.clone()),
             members: Some(config.members.iter().map(member).collect()),
-            client_listen: Some(config.client_listen.clone()),
-            client_advertise: Some(config.client_advertise.clone()),
-            remoting_listen: config.remoting_listen.clone(),
-            remoting_advertise_port: config.remoting_advertise_port,
-            peer_listen: Some(config.peer_listen.clone()),
-            admin_listen: Some(config.admin_listen.clone()),
-            http_listen: Some(config.http_listen.clone()),
-            name_servers: Some(config.name_servers.clone()),
             tls: Some(tls),
             tls_certificate,
             tls_key,
             tls_ca,
-            plaintext: config.plaintext.map(PlaintextMode::from_plaintext),
-            flush: Some(match config.flush {
-                FlushMode::Sync => Flush::Sync,
-                FlushMode::Async => Flush::Async,
-            }),
-            segment_bytes: Some(config.segment_bytes),
-            retention_ms: ms(config.retention),
-            retention_bytes: Some(config.retention_bytes),
-            retention_interval_ms: ms(config.retention_interval),
-            transfer_bytes_per_second: Some(config.transfer_bytes_per_second.load(Relaxed)),
-            scrub_interval_ms: ms(config.scrub_interval),
-            tier_to: config.tier_to.clone(),
-            tier_after_ms: ms(config.tier_after),
-            tier_cache_bytes: Some(config.tier_cache_bytes),
-            transaction_timeout_ms: ms(config.transaction_timeout),
-            transaction_check_interval_ms: ms(config.transaction_check_interval),
-            transaction_check_max: Some(config.transaction_check_max),
-            delay_max_ms: ms(config.delay_max),
-            auto_create_topics: Some(config.auto_create_topics),
-            auto_create_groups: Some(config.auto_create_groups),
-            require_auth: Some(config.require_auth),
-            first_user: None,
-            feature_level: Some(config.feature_level),
-            heartbeat_ms: ms(config.timing.heartbeat),
-            election_min_ms: ms(config.timing.election_min),
-            election_max_ms: ms(config.timing.election_max),
-        }
-    }
-}
-
-impl Flush {
-    fn mode(self) -> FlushMode {
-        match self {
-            Flush::Sync => FlushMode::Sync,
-            Flush::Async => FlushMode::Async,
+            ..Self::from_fields(config)
         }
     }
 }
@@ -389,12 +107,6 @@ impl Flush {
 /// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
     to_toml(&BrokerSettings::from_config(config))
-}
-
-/// Converts optional milliseconds to a duration, capped at `i64::MAX`, the largest TOML integer. A
-/// larger value would overflow when added to a timestamp.
-fn ms(value: Option<u64>, default: Duration) -> Duration {
-    value.map_or(default, |ms| Duration::from_millis(ms.min(i64::MAX as u64)))
 }
 
 fn first_user(text: &SecretString) -> Result<Credentials, Failure> {
@@ -560,6 +272,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::config::ConfigArgs;
 
     #[derive(Parser)]
     struct Flags {
@@ -578,16 +291,9 @@ mod tests {
     }
 
     #[test]
-    fn defaults_match_the_help_text() {
+    fn unset_settings_yield_the_default_config() {
         let config = BrokerSettings::default().into_config().unwrap();
-        let printed = to_file(&config).unwrap();
-        assert_eq!(printed, to_file(&Config::single("./data".into())).unwrap());
-        // The help text describes this default in words.
-        let documented = printed.replace(
-            "client_advertise = \"127.0.0.1:8081\"",
-            "client_advertise = \"same as client_listen\"",
-        );
-        super::super::assert_documented::<BrokerSettings>(&documented);
+        assert_eq!(to_file(&config).unwrap(), to_file(&Config::default()).unwrap());
     }
 
     #[test]

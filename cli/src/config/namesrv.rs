@@ -1,118 +1,93 @@
-//! The settings of a name server.
+//! The settings of a name server. The defaults come from `raftmq_namesrv::Config`.
 
 use std::path::PathBuf;
 
-use clap::Args;
 use raftmq_namesrv::Config;
-use serde::Deserialize;
-use serde::Serialize;
 
-use super::ConfigArgs;
 use super::PlaintextMode;
 use super::TlsMode;
 use super::bind_address;
-use super::first_set;
+use super::declare_settings;
 use super::host;
 use super::is_wildcard;
-use super::read_file;
 use super::tls;
 use super::to_toml;
 use super::without_blanks;
 use crate::exit::Failure;
 
-/// The settings of a name server. With all of them unset, it listens on loopback.
-#[derive(Args, Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-#[serde(deny_unknown_fields)]
-pub struct NamesrvSettings {
-    /// Listen address for route queries from clients and for broker registration [default:
-    /// 127.0.0.1:8081]
-    #[arg(long, env = "RAFTMQ_LISTEN", value_name = "HOST:PORT")]
-    pub listen: Option<String>,
+declare_settings! {
+    NamesrvSettings;
 
-    /// Additional listen address for RocketMQ 4 (remoting) clients, which can also use the address
-    /// in `listen` [default: none]
-    #[arg(long, env = "RAFTMQ_REMOTING_LISTEN", value_name = "HOST:PORT")]
-    pub remoting_listen: Option<String>,
+    listen("HOST:PORT"): String,
+        "Listen address for route queries from clients and for broker registration"
+        => listen;
 
-    /// Listen address for metrics and health probes [default: 127.0.0.1:8080]
-    #[arg(long, env = "RAFTMQ_HTTP_LISTEN", value_name = "HOST:PORT")]
-    pub http_listen: Option<String>,
+    remoting_listen("HOST:PORT"): String,
+        "Additional listen address for RocketMQ 4 (remoting) clients, which can also use the \
+         address in `listen`"
+        => remoting_listen;
 
-    /// TLS mode, which selects the source of the server certificate [default: self-signed]
-    #[arg(long, env = "RAFTMQ_TLS", value_enum, value_name = "MODE")]
-    pub tls: Option<TlsMode>,
+    http_listen("HOST:PORT"): String,
+        "Listen address for metrics and health probes"
+        => http_listen;
 
-    /// PEM file with the server's certificate chain [default: none]
-    #[arg(long, env = "RAFTMQ_TLS_CERTIFICATE", value_name = "FILE")]
-    pub tls_certificate: Option<PathBuf>,
+    tls("MODE"): TlsMode,
+        "TLS mode, which selects the source of the server certificate";
 
-    /// PEM file with the server's private key [default: none]
-    #[arg(long, env = "RAFTMQ_TLS_KEY", value_name = "FILE")]
-    pub tls_key: Option<PathBuf>,
+    tls_certificate("FILE"): PathBuf,
+        "PEM file with the server's certificate chain";
 
-    /// PEM file with the CA certificate that brokers' certificates are verified against [default:
-    /// none]
-    #[arg(long, env = "RAFTMQ_TLS_CA", value_name = "FILE")]
-    pub tls_ca: Option<PathBuf>,
+    tls_key("FILE"): PathBuf,
+        "PEM file with the server's private key";
 
-    /// Callers that may connect without TLS [default: clients if tls_ca is set, otherwise
-    /// everybody]
-    #[arg(long, env = "RAFTMQ_PLAINTEXT", value_enum, value_name = "MODE")]
-    pub plaintext: Option<PlaintextMode>,
+    tls_ca("FILE"): PathBuf,
+        "PEM file with the CA certificate that brokers' certificates are verified against";
 
-    /// Subject alternative names of the self-signed certificate [default: localhost and the host of
-    /// listen]
-    #[arg(long, env = "RAFTMQ_TLS_NAMES", value_name = "NAME", value_delimiter = ',')]
-    pub tls_names: Option<Vec<String>>,
+    plaintext("MODE"): PlaintextMode,
+        "Callers that may connect without TLS [default: clients if tls_ca is set, otherwise \
+         everybody]"
+        => plaintext;
+
+    #[arg(value_delimiter = ',')]
+    tls_names("NAME"): Vec<String>,
+        "Subject alternative names of the self-signed certificate [default: localhost and the host \
+         of listen]"
+        => tls_names;
 }
 
 impl NamesrvSettings {
-    /// Fills the unset settings from the configuration file.
-    pub fn with_file(self, config_args: &ConfigArgs) -> Result<Self, Failure> {
-        let file: Self = read_file(config_args.config.as_deref())?;
-        Ok(
-            first_set!(self, file; listen, remoting_listen, http_listen, tls, tls_certificate, tls_key, tls_ca, plaintext, tls_names),
-        )
-    }
-
     /// Applies the defaults and validates everything that can be checked without starting the
     /// server.
     pub fn into_config(self) -> Result<Config, Failure> {
-        let defaults = Config::default();
-        let listen = bind_address(self.listen.unwrap_or(defaults.listen));
-        let http_listen = bind_address(self.http_listen.unwrap_or(defaults.http_listen));
-        host("http_listen", &http_listen)?;
-        let own_host = host("listen", &listen)?;
+        let mut config = self.to_fields();
+        config.listen = bind_address(&config.listen);
+        config.remoting_listen = config.remoting_listen.as_deref().map(bind_address);
+        config.http_listen = bind_address(&config.http_listen);
+        host("http_listen", &config.http_listen)?;
+        let own_host = host("listen", &config.listen)?;
         let mut own_names = vec!["localhost".to_owned()];
         if !is_wildcard(own_host) {
             own_names.push(own_host.trim_matches(['[', ']']).to_owned());
         }
-        let tls_names = self.tls_names.map_or(own_names, without_blanks);
+        config.tls_names = self.tls_names.map_or(own_names, without_blanks);
         let files = [self.tls_certificate, self.tls_key, self.tls_ca];
-        let tls = tls(self.tls, files, self.plaintext)?;
-        let plaintext = self.plaintext.map(PlaintextMode::plaintext);
-        let remoting_listen = self.remoting_listen.map(bind_address);
-        if let Some(address) = &remoting_listen {
+        config.tls = tls(self.tls, files, self.plaintext)?;
+        if let Some(address) = &config.remoting_listen {
             host("remoting_listen", address)?;
         }
-        Ok(Config { listen, remoting_listen, http_listen, tls, plaintext, tls_names, ..defaults })
+        Ok(config)
+    }
+
+    /// Converts `config` back to settings.
+    fn from_config(config: &Config) -> Self {
+        let (tls, [tls_certificate, tls_key, tls_ca]) = super::tls_settings(&config.tls);
+        Self { tls: Some(tls), tls_certificate, tls_key, tls_ca, ..Self::from_fields(config) }
     }
 }
 
 /// Serializes the configuration as TOML, including default values.
 pub fn to_file(config: &Config) -> Result<String, Failure> {
-    let (mode, [certificate, key, ca]) = super::tls_settings(&config.tls);
-    to_toml(&NamesrvSettings {
-        listen: Some(config.listen.clone()),
-        remoting_listen: config.remoting_listen.clone(),
-        http_listen: Some(config.http_listen.clone()),
-        tls: Some(mode),
-        tls_certificate: certificate,
-        tls_key: key,
-        tls_ca: ca,
-        plaintext: config.plaintext.map(PlaintextMode::from_plaintext),
-        tls_names: Some(config.tls_names.clone()),
-    })
+    to_toml(&NamesrvSettings::from_config(config))
 }
 
 #[cfg(test)]
@@ -120,10 +95,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_match_the_help_text() {
+    fn unset_settings_yield_the_default_config() {
         let config = NamesrvSettings::default().into_config().unwrap();
         assert_eq!(config, Config::default());
-        super::super::assert_documented::<NamesrvSettings>(&to_file(&config).unwrap());
     }
 
     #[test]

@@ -22,11 +22,13 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::ListSettingsResponse;
 use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
-use serde_json::Map;
 use serde_json::Value;
 
 use super::BrokerSettings;
 use super::ConfigArgs;
+use super::Fields;
+use super::fields;
+use super::format_value;
 use crate::logging;
 
 /// The ids of the arguments whose values come from environment variables. Flatten it before the
@@ -106,7 +108,7 @@ impl RuntimeSettings {
     /// Creates the settings of a `raftmq dev` broker. Every non-default value is attributed to a
     /// flag, because `dev` derives the configuration from its own flags.
     pub fn for_dev(config: &Config) -> Self {
-        let defaults = fields(&BrokerSettings::from_config(&Config::single("./data".into())));
+        let defaults = fields(&BrokerSettings::from_config(&Config::default()));
         let mut overrides = fields(&BrokerSettings::from_config(config));
         overrides.retain(|key, value| defaults.get(key) != Some(&*value));
         let overrides = serde_json::from_value(Value::Object(overrides)).unwrap_or_default();
@@ -175,26 +177,5 @@ impl Settings for RuntimeSettings {
         }
         let changed = self.list().settings.into_iter().find(|setting| setting.key == key);
         Ok(changed.unwrap_or_default())
-    }
-}
-
-/// Setting values by name. An unset setting is null.
-type Fields = Map<String, Value>;
-
-fn fields(settings: &BrokerSettings) -> Fields {
-    match serde_json::to_value(settings) {
-        Ok(Value::Object(fields)) => fields,
-        // Serialization fails if a path is not valid UTF-8.
-        _ => Fields::new(),
-    }
-}
-
-fn format_value(value: &Value) -> String {
-    match value {
-        Value::Null => "none".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(items) if items.is_empty() => "none".to_owned(),
-        Value::Array(items) => items.iter().map(format_value).collect::<Vec<_>>().join(","),
-        other => other.to_string(),
     }
 }

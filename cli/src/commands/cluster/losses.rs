@@ -10,9 +10,9 @@ use raftmq_proto::raftmq::ListLossesResponse;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use serde::Serialize;
 
-use crate::commands::recovery;
-use crate::commands::recovery::EntriesView;
-use crate::commands::recovery::LossView;
+use crate::backup::recovery;
+use crate::backup::recovery::EntriesView;
+use crate::backup::recovery::LossView;
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

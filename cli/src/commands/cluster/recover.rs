@@ -22,10 +22,10 @@ use raftmq_raft_store::offline::Target;
 use raftmq_state::command;
 use serde::Serialize;
 
-use crate::commands::backup;
-use crate::commands::recovery;
-use crate::commands::recovery::MissingView;
-use crate::commands::recovery::ScratchDir;
+use crate::backup;
+use crate::backup::recovery;
+use crate::backup::recovery::MissingView;
+use crate::backup::recovery::ScratchDir;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;

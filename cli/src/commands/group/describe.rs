@@ -18,6 +18,7 @@ use crate::exit::Failure;
 use crate::output;
 use crate::output::OutputArgs;
 use crate::output::Table;
+use crate::status::LagView;
 
 pub async fn run(
     name: String,
@@ -39,22 +40,6 @@ struct DescriptionView {
     topics: Vec<TopicView>,
     progress: Vec<ProgressView>,
     clients: Vec<ClientView>,
-}
-
-/// The messages that a consumer group has not consumed yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct LagView {
-    /// The sum of the ready, in-flight and deferred messages.
-    pub lag_count: u64,
-    pub ready_count: u64,
-    pub inflight_count: u64,
-    /// The in-flight messages that have been delivered more than once.
-    pub retry_count: u64,
-    /// The messages deferred behind an earlier message of their message group, or for another
-    /// consumer's filter.
-    pub held_count: u64,
-    /// The age of the oldest unconsumed message, in milliseconds.
-    pub lag_ms: u64,
 }
 
 #[derive(Serialize)]
@@ -93,70 +78,6 @@ struct ClientView {
     kept_count: u64,
 }
 
-impl From<&QueueProgress> for LagView {
-    fn from(queue: &QueueProgress) -> Self {
-        Self {
-            lag_count: queue.ready_count + queue.inflight_count + queue.held_count,
-            ready_count: queue.ready_count,
-            inflight_count: queue.inflight_count,
-            retry_count: queue.retry_count,
-            held_count: queue.held_count,
-            lag_ms: queue.lag_ms,
-        }
-    }
-}
-
-impl LagView {
-    /// Sums the lag over `queues`.
-    pub fn total(queues: &[QueueProgress]) -> Self {
-        queues.iter().map(Self::from).fold(Self::default(), Self::combine)
-    }
-
-    pub fn text(&self) -> String {
-        match self.lag_count {
-            0 => "no backlog".to_owned(),
-            count => format!(
-                "{count} messages behind: {} ready, {} in flight ({} redelivered), {} deferred; \
-                 the oldest is {} old",
-                self.ready_count,
-                self.inflight_count,
-                self.retry_count,
-                self.held_count,
-                self.age()
-            ),
-        }
-    }
-
-    fn combine(self, other: Self) -> Self {
-        Self {
-            lag_count: self.lag_count + other.lag_count,
-            ready_count: self.ready_count + other.ready_count,
-            inflight_count: self.inflight_count + other.inflight_count,
-            retry_count: self.retry_count + other.retry_count,
-            held_count: self.held_count + other.held_count,
-            lag_ms: self.lag_ms.max(other.lag_ms),
-        }
-    }
-
-    fn age(&self) -> String {
-        match self.lag_count {
-            0 => "-".to_owned(),
-            _ => output::duration_ms(self.lag_ms),
-        }
-    }
-
-    fn cells(&self) -> [String; 6] {
-        [
-            self.ready_count.to_string(),
-            self.inflight_count.to_string(),
-            self.retry_count.to_string(),
-            self.held_count.to_string(),
-            self.lag_count.to_string(),
-            self.age(),
-        ]
-    }
-}
-
 impl ProgressView {
     fn new(broker_group: String, queue: QueueProgress) -> Self {
         Self {
@@ -174,10 +95,10 @@ impl ProgressView {
 
     /// Formats a queue id or an offset. A row that aggregates lite topics has neither, and shows
     /// `-`.
-    fn position_cell(&self, position_cell: impl ToString) -> String {
+    fn position_cell(&self, position: impl ToString) -> String {
         match self.lite_topic_count {
             Some(_) => "-".to_owned(),
-            None => position_cell.to_string(),
+            None => position.to_string(),
         }
     }
 }

@@ -12,8 +12,7 @@ use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::offsets;
-use super::queue::queue_bound;
+use crate::copy::offsets;
 
 /// RocketMQ's topic for half messages, and the consumer group with which its broker checks them.
 const HALF_MESSAGE_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -23,10 +22,10 @@ const TRANSACTION_CHECK_GROUP: &str = "CID_RMQ_SYS_TRANS";
 #[derive(Default, Serialize)]
 pub struct PendingMessages {
     /// The number of delayed messages, including consumer retries.
-    delayed: i64,
+    pub delayed: i64,
     /// The number of half messages. A finished transaction counts until the broker's next check,
     /// which runs every 30 s.
-    transactions: i64,
+    pub transactions: i64,
 }
 
 #[derive(Deserialize)]
@@ -50,11 +49,6 @@ pub async fn count(cluster: &Cluster) -> Result<Option<PendingMessages>, Remotin
     Ok(Some(waiting))
 }
 
-pub fn text(waiting: &PendingMessages) -> String {
-    let PendingMessages { delayed, transactions } = waiting;
-    format!("pending at the source: {delayed} delayed messages, {transactions} half messages")
-}
-
 fn delayed(table: &HashMap<String, String>) -> i64 {
     let number = |text: &str| text.parse::<i64>().unwrap_or(0);
     let counts = table.iter().map(|(name, text)| match (name.as_str(), text.split_once(',')) {
@@ -71,7 +65,7 @@ fn delayed(table: &HashMap<String, String>) -> i64 {
 
 async fn transactions(cluster: &Cluster, broker: String) -> Result<i64, RemotingError> {
     let queue = Queue { broker, id: 0 };
-    let end = queue_bound(cluster, HALF_MESSAGE_TOPIC, &queue, codes::GET_MAX_OFFSET).await?;
+    let end = offsets::end(cluster, HALF_MESSAGE_TOPIC, &queue).await?;
     let checked = offsets::get(cluster, HALF_MESSAGE_TOPIC, TRANSACTION_CHECK_GROUP, &queue)
         .await?
         .unwrap_or(0);

@@ -426,7 +426,7 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::commands::migrate::fake::cluster;
+    use crate::copy::fake::cluster;
 
     #[tokio::test]
     async fn missing_groups_are_created_even_if_one_is_rejected() {

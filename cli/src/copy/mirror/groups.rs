@@ -15,7 +15,7 @@ use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 
 use super::MirroredTopic;
-use crate::commands::migrate::retries;
+use crate::copy::retries;
 
 /// The number of consumer groups that are processed concurrently.
 const CONCURRENCY_MAX: usize = 16;
@@ -139,7 +139,7 @@ mod tests {
 
     use super::super::pair::QueuePair;
     use super::*;
-    use crate::commands::migrate::fake::cluster;
+    use crate::copy::fake::cluster;
 
     #[tokio::test]
     async fn failing_queue_does_not_block_the_others() {

@@ -1,5 +1,5 @@
-//! `raftmq backup create`: copies a snapshot, preferably from a follower, and the log entries that
-//! no earlier backup contains. The node serves entries in tiered storage like local ones.
+//! Creates a backup: copies a snapshot, preferably from a follower, and the log entries that no
+//! earlier backup contains. The node serves entries in tiered storage like local ones.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use raftmq_raft_store::commit_log::format::Frame;
 use tonic::Status;
 use tonic::Streaming;
 
-use super::TransferMeter;
 use super::manifest;
 use super::manifest::LogPart;
 use super::manifest::Manifest;
 use super::manifest::SnapshotFile;
+use super::meter::TransferMeter;
 use super::store::BackupStore;
 use crate::exit::Exit;
 use crate::exit::Failure;

@@ -1,8 +1,10 @@
-//! Translates consumer offsets between two mirrored queues.
+//! Translates consumer offsets from a source queue to a target queue.
 //!
-//! The queues contain the same messages, but not always in the same order: while producers send to
-//! both, each queue has its local messages first. An offset is therefore translated conservatively,
-//! to a target offset before which the group has consumed every message.
+//! A migration copies a queue in order, so one [`OffsetSync`] describes its latest messages.
+//!
+//! Mirrored queues contain the same messages, but not always in the same order: while producers
+//! send to both, each queue has its local messages first. [`OffsetSyncs`] therefore translates
+//! conservatively, to a target offset before which the group has consumed every message.
 
 use std::cmp::Ordering;
 
@@ -12,10 +14,32 @@ const OFFSET_SYNCS_MAX: usize = 512;
 
 /// A mapping between two offset ranges. For each `n` up to `count`, a group that has consumed the
 /// source below `source + n` has also consumed the target below `target + n`.
-struct OffsetSync {
-    source: i64,
-    target: i64,
-    count: i64,
+#[derive(Clone, Copy)]
+pub struct OffsetSync {
+    pub source: i64,
+    pub target: i64,
+    pub count: i64,
+}
+
+impl OffsetSync {
+    /// Creates an empty mapping that starts at the given offsets.
+    pub fn new(source: i64, target: i64) -> Self {
+        Self { source, target, count: 0 }
+    }
+
+    pub fn source_end(&self) -> i64 {
+        self.source + self.count
+    }
+
+    pub fn target_end(&self) -> i64 {
+        self.target + self.count
+    }
+
+    /// Translates a source offset, clamped to the end of the mapping. Returns `None` if `offset`
+    /// precedes the mapping.
+    pub fn translate(&self, offset: i64) -> Option<i64> {
+        (offset >= self.source).then(|| self.target + (offset - self.source).min(self.count))
+    }
 }
 
 /// The offset mappings of one direction, in ascending order of both offsets.
@@ -26,21 +50,21 @@ impl OffsetSyncs {
     /// Records that every target message below `target` is in the source below `source`.
     pub fn checkpoint(&mut self, source: i64, target: i64) {
         if !self.covers(target) {
-            let known = self.0.last().map_or(source, |last| last.source + last.count);
-            self.push(OffsetSync { source: source.max(known), target, count: 0 });
+            let known = self.0.last().map_or(source, OffsetSync::source_end);
+            self.push(OffsetSync::new(source.max(known), target));
         }
     }
 
     /// Returns whether the mappings extend to the target offset `target`.
     pub fn covers(&self, target: i64) -> bool {
-        self.0.last().is_some_and(|last| last.target + last.count >= target)
+        self.0.last().is_some_and(|last| last.target_end() >= target)
     }
 
     /// Records that the message at the source offset `source` is at `target` in the target queue.
     pub fn add(&mut self, source: i64, target: i64) {
         let Some(last) = self.0.last_mut() else { return };
-        let end = last.source + last.count;
-        if target != last.target + last.count {
+        let end = last.source_end();
+        if target != last.target_end() {
             // The source may not have received the target messages in the gap yet.
             return;
         }
@@ -48,15 +72,14 @@ impl OffsetSyncs {
             Ordering::Equal => last.count += 1,
             Ordering::Greater => self.push(OffsetSync { source, target, count: 1 }),
             Ordering::Less if last.count == 0 => last.target += 1,
-            Ordering::Less => self.push(OffsetSync { source: end, target: target + 1, count: 0 }),
+            Ordering::Less => self.push(OffsetSync::new(end, target + 1)),
         }
     }
 
     /// Translates a source offset into a target offset. Returns `None` if `offset` precedes all
     /// mappings.
     pub fn translate(&self, offset: i64) -> Option<i64> {
-        let sync = self.0.iter().rev().find(|sync| sync.source <= offset)?;
-        Some(sync.target + (offset - sync.source).min(sync.count))
+        self.0.iter().rev().find_map(|sync| sync.translate(offset))
     }
 
     fn push(&mut self, sync: OffsetSync) {

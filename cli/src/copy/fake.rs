@@ -10,7 +10,7 @@ use tokio::io::BufReader;
 use tokio::net::TcpListener;
 
 /// Starts one server that acts as the name server and as the brokers `a` and `b`, and returns a
-/// client for it. `answer` computes the response to each request.
+/// client for it. `respond` computes the response to each request.
 pub async fn cluster(respond: impl Fn(&Frame) -> Frame + Send + 'static) -> Cluster {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -1,4 +1,4 @@
-//! `raftmq backup restore` and `raftmq backup verify`: rebuild a data directory from a backup.
+//! Rebuilds a data directory from a backup, to restore or to verify the backup.
 //!
 //! A restore to a time between two backups combines the earlier backup's snapshot with the later
 //! backup's log entries.
@@ -13,13 +13,13 @@ use raftmq_raft_store::offline::Recovery;
 use raftmq_raft_store::offline::Report;
 use raftmq_raft_store::offline::Target;
 
-use super::TransferMeter;
 use super::manifest;
 use super::manifest::LogPart;
 use super::manifest::Manifest;
+use super::meter::TransferMeter;
+use super::recovery;
+use super::recovery::MissingView;
 use super::store::BackupStore;
-use crate::commands::recovery;
-use crate::commands::recovery::MissingView;
 use crate::exit::Exit;
 use crate::exit::Failure;
 use crate::output;

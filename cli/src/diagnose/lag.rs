@@ -1,4 +1,4 @@
-//! `raftmq why lag`: diagnoses why a consumer group is lagging.
+//! Diagnoses why a consumer group is lagging.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +10,12 @@ use raftmq_proto::raftmq::ExpiredMessages;
 use raftmq_proto::raftmq::GroupClient;
 use raftmq_proto::raftmq::QueueProgress;
 
-use super::Diagnosis;
-use crate::commands::cluster;
-use crate::commands::group::LagView;
+use super::Finding;
+use super::is_at_rate_limit;
+use super::per_second;
 use crate::output;
+use crate::status;
+use crate::status::LagView;
 
 /// In-flight messages younger than this are not a sign of a slow consumer.
 const RECENT_MS: u64 = 5_000;
@@ -39,7 +41,7 @@ struct Rates {
 }
 
 impl Rates {
-    /// Computes the rates over the queues that match `is_meant`.
+    /// Computes the rates over the queues that match `predicate`.
     fn new(observations: &Observations, predicate: impl Fn(&QueueProgress) -> bool) -> Self {
         let matching = |described: &DescribeGroupResponse| -> Vec<QueueProgress> {
             described.progress.iter().filter(|queue| predicate(queue)).cloned().collect()
@@ -54,8 +56,8 @@ impl Rates {
         let arrived = arrived.sum::<u64>();
         let lag_count = LagView::total(&after).lag_count;
         let consumed = (LagView::total(&before).lag_count + arrived).saturating_sub(lag_count);
-        let seconds = observations.interval.as_secs_f64().max(0.001);
-        Self { arrived: arrived as f64 / seconds, consumed: consumed as f64 / seconds }
+        let rate = |count| per_second(count, observations.interval);
+        Self { arrived: rate(arrived), consumed: rate(consumed) }
     }
 }
 
@@ -67,20 +69,18 @@ pub fn has_offset_consumer(described: &DescribeGroupResponse) -> bool {
     described.clients.iter().any(|client| client.alive && uses_offsets(client))
 }
 
-pub fn diagnose(observations: &Observations) -> Diagnosis {
+pub fn diagnose(observations: &Observations) -> Finding {
     if let Some(broker_group) = &observations.leaderless {
-        let (count, all) = (cluster::statuses(broker_group).count(), broker_group.members.len());
-        return Diagnosis {
-            cause: format!("messages are not delivered: {}", cluster::no_leader_text(broker_group)),
-            next: "raftmq cluster status".to_owned(),
-            figures: vec![format!("{count} of {all} nodes are reachable")],
-        };
+        let (count, all) = (status::statuses(broker_group).count(), broker_group.members.len());
+        let problem =
+            format!("messages are not delivered: {}", status::no_leader_text(broker_group));
+        let evidence = vec![format!("{count} of {all} nodes are reachable")];
+        return Finding { evidence, ..Finding::new(problem, "raftmq cluster status") };
     }
     let lag = LagView::total(&observations.after.progress);
     let rates = Rates::new(observations, |_| true);
     let clients = &observations.after.clients;
     let alive_count = clients.iter().filter(|client| client.alive).count();
-    let (cause, next) = find_cause(observations, lag, &rates);
     let mut evidence = vec![
         lag.text(),
         format!(
@@ -104,10 +104,10 @@ pub fn diagnose(observations: &Observations) -> Diagnosis {
             )
         },
     ));
-    Diagnosis { cause, next, figures: evidence }
+    Finding { evidence, ..find_cause(observations, lag, &rates) }
 }
 
-fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (String, String) {
+fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Finding {
     let described = &observations.after;
     let group = described.group.clone().unwrap_or_default();
     let name = &group.name;
@@ -131,14 +131,14 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
         )
     };
     if alive_count == 0 && (lag.lag_count > 0 || described.progress.is_empty()) {
-        return (format!("no consumer of {name} is running: start one"), describe);
+        return Finding::new(format!("no consumer of {name} is running: start one"), describe);
     }
     if described.progress.is_empty() {
         let cause = format!(
             "consumers of {name} are running, but have received nothing yet: check which topic \
              they subscribe to"
         );
-        return (cause, "raftmq topic list".to_owned());
+        return Finding::new(cause, "raftmq topic list");
     }
     // Recently sent messages that are in flight are not a backlog. For lite topics the age is
     // unknown (0).
@@ -155,21 +155,21 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
                 "{name} is not behind, but {count} messages of {topic} were deleted before it \
                  consumed them: they exceeded the topic's retention time, or the disk was full"
             );
-            return (cause, format!("raftmq topic describe {}", shell_quote(topic)));
+            return Finding::new(cause, format!("raftmq topic describe {}", shell_quote(topic)));
         }
         let skipped = match filters(described).next() {
             Some(_) => ": messages that its filters do not match count as consumed",
             None => "",
         };
-        return (format!("{name} is not behind{skipped}"), describe);
+        return Finding::new(format!("{name} is not behind{skipped}"), describe);
     }
     if !described.refused.is_empty() {
         let cause = format!("messages are not delivered: {}", described.refused);
-        return (cause, "raftmq cluster status".to_owned());
+        return Finding::new(cause, "raftmq cluster status");
     }
     let limit = group.receive_rate_max;
-    if limit > 0 && rates.consumed >= 0.8 * f64::from(limit) {
-        return (
+    if is_at_rate_limit(rates.consumed, limit) {
+        return Finding::new(
             format!("{name} has reached its receive rate limit of {limit} messages/s"),
             format!(
                 "raftmq group update {} --receive-rate {}",
@@ -187,10 +187,10 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
              group's filters, or give all consumers the same filter",
             lag.held_count
         );
-        return (cause, describe);
+        return Finding::new(cause, describe);
     }
     if lag.retry_count > 0 && lag.retry_count * 2 >= lag.inflight_count {
-        return (
+        return Finding::new(
             format!(
                 "{} of {} messages in flight are redeliveries: consumers fail to process them, or \
                  take longer than the invisible time",
@@ -205,7 +205,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
         && let Some((client, inflight)) = busiest_client(&described.clients)
         && client.kept_count * 5 >= inflight * 4
     {
-        return (
+        return Finding::new(
             format!(
                 "one slow consumer, {}, has {} of {inflight} messages and does not acknowledge them: \
                  restart it, so that they are redelivered to the other consumers",
@@ -215,7 +215,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
         );
     }
     if lag.held_count * 2 >= lag.lag_count {
-        return (
+        return Finding::new(
             format!(
                 "{} messages wait behind an earlier one in their message group, which is not \
                  acknowledged",
@@ -238,18 +238,21 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
     });
     if let Some(QueueProgress { topic, queue_id, .. }) = stuck {
         return match uses_offsets {
-            true => (
+            true => Finding::new(
                 format!(
                     "consumers are running, but none makes progress in queue {queue_id} of \
                      {topic}: they do not subscribe to the topic, or one is stuck on a message"
                 ),
                 peek(|_| true),
             ),
-            false => (format!("consumers are running, but none receives from {topic}"), describe),
+            false => Finding::new(
+                format!("consumers are running, but none receives from {topic}"),
+                describe,
+            ),
         };
     }
     if rates.consumed == 0.0 {
-        return (
+        return Finding::new(
             format!(
                 "its consumers have {} messages and acknowledge none: find out what blocks them, \
                  and restart them",
@@ -259,7 +262,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
         );
     }
     if rates.consumed <= rates.arrived {
-        return (
+        return Finding::new(
             format!(
                 "its consumers are too slow: {:.0} messages arrive per second, and they \
                  acknowledge {:.0}; start more consumers",
@@ -270,7 +273,7 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> (Stri
     }
     let remaining = lag.lag_count as f64 / (rates.consumed - rates.arrived);
     let remaining = output::duration(Duration::from_secs_f64(remaining.min(1e9)));
-    (format!("{name} is catching up: about {remaining} remaining"), describe)
+    Finding::new(format!("{name} is catching up: about {remaining} remaining"), describe)
 }
 
 /// Describes the filters of each topic from which the group does not receive every message.
@@ -292,6 +295,7 @@ fn busiest_client(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
 
 #[cfg(test)]
 mod tests {
+    use crate::commands::cluster;
     use raftmq_proto::raftmq::ConsumerGroup;
     use raftmq_proto::raftmq::TopicFilters;
 
@@ -335,7 +339,7 @@ mod tests {
         }
     }
 
-    fn diagnose_after(change: impl Fn(&mut DescribeGroupResponse)) -> Diagnosis {
+    fn diagnose_after(change: impl Fn(&mut DescribeGroupResponse)) -> Finding {
         let mut observations = recorded();
         change(&mut observations.after);
         diagnose(&observations)
@@ -344,9 +348,9 @@ mod tests {
     #[test]
     fn slow_consumers_are_diagnosed() {
         let found = diagnose(&recorded());
-        assert!(found.cause.contains("50 messages arrive per second, and they acknowledge 20"));
-        assert_eq!(found.next, "raftmq group describe readers");
-        assert!(found.figures[0].starts_with("360 messages behind"), "{found:?}");
+        assert!(found.problem.contains("50 messages arrive per second, and they acknowledge 20"));
+        assert_eq!(found.fix, "raftmq group describe readers");
+        assert!(found.evidence[0].starts_with("360 messages behind"), "{found:?}");
     }
 
     #[test]
@@ -354,9 +358,9 @@ mod tests {
         let found = diagnose_after(|group| {
             group.clients.iter_mut().for_each(|client| client.alive = false)
         });
-        assert_eq!(found.cause, "no consumer of readers is running: start one");
+        assert_eq!(found.problem, "no consumer of readers is running: start one");
         let found = diagnose_after(|group| *group = DescribeGroupResponse::default());
-        assert!(found.cause.contains("start one"), "{found:?}");
+        assert!(found.problem.contains("start one"), "{found:?}");
     }
 
     #[test]
@@ -366,7 +370,7 @@ mod tests {
             group.clients = vec![client("a", true, 32), client("b", true, 1)];
         });
         assert!(
-            found.cause.starts_with("one slow consumer, a, has 32 of 33 messages"),
+            found.problem.starts_with("one slow consumer, a, has 32 of 33 messages"),
             "{found:?}"
         );
     }
@@ -377,14 +381,17 @@ mod tests {
             group.progress = vec![queue(1100, [0, 2, 2, 0])];
             group.clients = vec![client("a", true, 0)];
         });
-        assert!(found.cause.starts_with("2 of 2 messages in flight are redeliveries"));
-        assert_eq!(found.next, "raftmq message peek orders --queue 0 --offset 700 --count 1");
+        assert!(found.problem.starts_with("2 of 2 messages in flight are redeliveries"));
+        assert_eq!(found.fix, "raftmq message peek orders --queue 0 --offset 700 --count 1");
         // A single in-flight message does not indicate a slow consumer.
         let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0, 1, 1, 0])];
             group.clients = vec![client("a", true, 1), client("b", true, 0)];
         });
-        assert!(found.cause.starts_with("1 of 1 messages in flight are redeliveries"), "{found:?}");
+        assert!(
+            found.problem.starts_with("1 of 1 messages in flight are redeliveries"),
+            "{found:?}"
+        );
         let deferred = |fifo| {
             diagnose_after(|group| {
                 group.group.as_mut().unwrap().fifo = fifo;
@@ -392,9 +399,9 @@ mod tests {
             })
         };
         let found = deferred(true);
-        assert!(found.cause.starts_with("90 messages wait behind an earlier one"), "{found:?}");
+        assert!(found.problem.starts_with("90 messages wait behind an earlier one"), "{found:?}");
         let found = deferred(false);
-        assert!(found.cause.starts_with("90 messages wait for consumers with another filter"));
+        assert!(found.problem.starts_with("90 messages wait for consumers with another filter"));
     }
 
     #[test]
@@ -404,7 +411,7 @@ mod tests {
             let queue = QueueProgress { lite_topic_count, ..queue(1100, [0, 2, 2, 0]) };
             (observations.broker_group, observations.after.progress) =
                 ("b".to_owned(), vec![queue]);
-            diagnose(&observations).next
+            diagnose(&observations).fix
         };
         assert!(next(0).ends_with("--offset 700 --count 1 --broker-group b"), "{}", next(0));
         assert_eq!(next(1), "raftmq lite list orders --broker-group b");
@@ -421,25 +428,25 @@ mod tests {
         observations.before.progress.push(old());
         observations.after.progress.push(old());
         let found = diagnose(&observations);
-        assert_eq!(found.cause, "consumers are running, but none receives from old");
+        assert_eq!(found.problem, "consumers are running, but none receives from old");
 
         observations.after.clients[0].client_type = "CLASSIC".to_owned();
         let found = diagnose(&observations);
-        assert!(found.cause.contains("none makes progress in queue 0 of old"), "{found:?}");
-        assert_eq!(found.next, "raftmq message peek old --queue 0 --offset 700 --count 1");
+        assert!(found.problem.contains("none makes progress in queue 0 of old"), "{found:?}");
+        assert_eq!(found.fix, "raftmq message peek old --queue 0 --offset 700 --count 1");
     }
 
     #[test]
     fn no_progress_is_distinguished_from_filtered_messages() {
         let found = diagnose_after(|group| group.progress.clear());
-        assert_eq!(found.next, "raftmq topic list");
+        assert_eq!(found.fix, "raftmq topic list");
         let found = diagnose_after(|group| {
             group.progress = vec![queue(1100, [0; 4])];
             let (topic, expressions) = ("orders".to_owned(), vec!["nobodys".to_owned()]);
             group.filters = vec![TopicFilters { topic, expressions }];
         });
-        assert!(found.cause.contains("its filters do not match"), "{found:?}");
-        assert!(found.figures.contains(&"filters on orders: nobodys".to_owned()), "{found:?}");
+        assert!(found.problem.contains("its filters do not match"), "{found:?}");
+        assert!(found.evidence.contains(&"filters on orders: nobodys".to_owned()), "{found:?}");
     }
 
     #[test]
@@ -448,31 +455,31 @@ mod tests {
             ClusterStatusResponse { voter_count: 3, ..ClusterStatusResponse::default() };
         let found =
             diagnose(&Observations { leaderless: Some(broker_group), ..Observations::default() });
-        assert!(found.cause.contains("has no leader"), "{found:?}");
-        assert_eq!(found.next, "raftmq cluster status");
+        assert!(found.problem.contains("has no leader"), "{found:?}");
+        assert_eq!(found.fix, "raftmq cluster status");
     }
 
     #[test]
     fn hung_consumers_are_diagnosed() {
         let found = diagnose_after(|group| group.progress = vec![queue(1100, [368, 32, 0, 0])]);
-        assert!(found.cause.starts_with("its consumers have 32 messages and acknowledge none"));
+        assert!(found.problem.starts_with("its consumers have 32 messages and acknowledge none"));
     }
 
     #[test]
     fn rate_limit_and_full_disk_are_diagnosed() {
         let found = diagnose_after(|group| group.group.as_mut().unwrap().receive_rate_max = 21);
-        assert_eq!(found.next, "raftmq group update readers --receive-rate 42");
+        assert_eq!(found.fix, "raftmq group update readers --receive-rate 42");
         let found =
             diagnose_after(|group| group.refused = "the disk of node 1 is nearly full".to_owned());
-        assert!(found.cause.ends_with("the disk of node 1 is nearly full"), "{found:?}");
+        assert!(found.problem.ends_with("the disk of node 1 is nearly full"), "{found:?}");
     }
 
     #[test]
     fn a_group_that_catches_up_needs_nothing() {
         let found = diagnose_after(|group| group.progress = vec![queue(1100, [100, 32, 0, 0])]);
-        assert_eq!(found.cause, "readers is catching up: about 1.6 s remaining");
+        assert_eq!(found.problem, "readers is catching up: about 1.6 s remaining");
         let found = diagnose_after(|group| group.progress = vec![queue(1100, [0; 4])]);
-        assert_eq!(found.cause, "readers is not behind");
+        assert_eq!(found.problem, "readers is not behind");
         let expired = |last_ms_ago| {
             diagnose_after(|group| {
                 let topic = "orders".to_owned();
@@ -481,13 +488,13 @@ mod tests {
             })
         };
         let found = expired(60_000);
-        assert!(found.cause.contains("7 messages of orders were deleted"), "{found:?}");
-        assert_eq!(found.next, "raftmq topic describe orders");
-        assert_eq!(expired(EXPIRY_REPORT_WINDOW_MS).cause, "readers is not behind");
+        assert!(found.problem.contains("7 messages of orders were deleted"), "{found:?}");
+        assert_eq!(found.fix, "raftmq topic describe orders");
+        assert_eq!(expired(EXPIRY_REPORT_WINDOW_MS).problem, "readers is not behind");
         let found = diagnose_after(|group| {
             group.progress = vec![queue(1000, [300, 0, 0, 0])];
             group.clients = vec![client("a", true, 0)];
         });
-        assert_eq!(found.cause, "consumers are running, but none receives from orders");
+        assert_eq!(found.problem, "consumers are running, but none receives from orders");
     }
 }

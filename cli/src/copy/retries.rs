@@ -3,16 +3,18 @@
 //! Retries that are not due yet are not copied. They enter the source's retry queue when they are
 //! due, and a later pass moves them.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::RemotingError;
 use raftmq_proto::names;
 
 use super::offsets;
+use super::queue::Batch;
+use super::queue::Cursor;
+use super::queue::PullMode;
 use super::queue::QueueCopier;
-use super::queue::next_offset;
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source.
@@ -25,30 +27,36 @@ pub async fn move_retries(
     let targets = to.queues(&topic).await?.unwrap_or_default();
     let Some(target) = targets.first() else { return Ok(()) };
     for source in from.queues(&topic).await?.unwrap_or_default() {
-        let queue =
+        let next = offsets::get(from, &topic, group, &source).await?.unwrap_or(0);
+        let copier =
             QueueCopier::new(from.clone(), to.clone(), topic.clone(), source, target.clone());
-        move_queue(from, &topic, group, &queue).await?;
+        copier.copy(PullMode::Immediate, RetryCursor { copier: &copier, group, next }).await?;
     }
     Ok(())
 }
 
-async fn move_queue(
-    from: &Cluster,
-    topic: &str,
-    group: &str,
-    queue: &QueueCopier,
-) -> Result<(), RemotingError> {
-    let source = &queue.source;
-    let mut next = offsets::get(from, topic, group, source).await?.unwrap_or(0);
-    loop {
-        let (response, records) = queue.pull(from, source, next, Duration::ZERO).await?;
-        queue.send(&records).await?;
-        let after = next_offset(&response, &records).unwrap_or(next);
-        if after <= next {
-            return Ok(());
+/// A consumer group's offset in its source retry queue. The copy finishes at the end of the queue.
+struct RetryCursor<'a> {
+    copier: &'a QueueCopier,
+    group: &'a str,
+    next: i64,
+}
+
+impl Cursor for RetryCursor<'_> {
+    type Output = ();
+
+    fn position(&self) -> i64 {
+        self.next
+    }
+
+    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<()>, RemotingError> {
+        if batch.next_offset() <= self.next {
+            return Ok(ControlFlow::Break(()));
         }
-        next = after;
+        self.next = batch.next_offset();
+        let QueueCopier { from, topic, source, .. } = self.copier;
         // If this commit fails, the messages are copied again and the group may receive duplicates.
-        offsets::set(from, topic, group, source, next).await?;
+        offsets::set(from, topic, self.group, source, self.next).await?;
+        Ok(ControlFlow::Continue(()))
     }
 }

@@ -1,19 +1,20 @@
-//! Translates consumer offsets, so that a group resumes at the same message in the target cluster.
+//! Copies consumer offsets, so that a group resumes at the same message in the target cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
 use raftmq_client::remoting::RemotingError;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use serde::Deserialize;
 
-use super::metadata;
 use super::queue::CopiedOffset;
-use super::queue::QueueCopier;
-use super::retries;
+use super::queue::MigratedQueue;
+use crate::copy::metadata;
+use crate::copy::offsets;
+use crate::copy::queue::QueueCopier;
+use crate::copy::retries;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -30,10 +31,11 @@ pub async fn copy(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
     topic: &str,
-    queues: &[Arc<QueueCopier>],
+    queues: &[Arc<MigratedQueue>],
 ) -> Result<usize, RemotingError> {
     let (mut groups, mut failure) = (Vec::new(), None);
-    let brokers: BTreeSet<&String> = queues.iter().map(|queue| &queue.source.broker).collect();
+    let brokers: BTreeSet<&String> =
+        queues.iter().map(|queue| &queue.copier.source.broker).collect();
     for broker in brokers {
         let request = Frame::request(codes::QUERY_TOPIC_CONSUME_BY_WHO).with("topic", topic);
         match from.call_broker(broker, request).await {
@@ -46,7 +48,7 @@ pub async fn copy(
     groups.retain(|group| !metadata::is_system_group(group));
     let mut count = 0;
     for group in &groups {
-        match copy_group(from, to, topic, group, queues).await {
+        match copy_group(from, to, group, queues).await {
             Ok(()) => count += 1,
             Err(error) if was_deleted(from, group, &error).await => {}
             Err(error) => failure = failure.or(Some(error)),
@@ -70,12 +72,11 @@ async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool
 async fn copy_group(
     from: &Arc<Cluster>,
     to: &Arc<Cluster>,
-    topic: &str,
     group: &str,
-    queues: &[Arc<QueueCopier>],
+    queues: &[Arc<MigratedQueue>],
 ) -> Result<(), RemotingError> {
-    if has_members(to, group, &queues[0].target.broker).await? {
-        if !has_members(from, group, &queues[0].source.broker).await? {
+    if has_members(to, group, &queues[0].copier.target.broker).await? {
+        if !has_members(from, group, &queues[0].copier.source.broker).await? {
             retries::move_retries(from, to, group).await?;
         }
         for queue in queues {
@@ -84,7 +85,7 @@ async fn copy_group(
         return Ok(());
     }
     for queue in queues {
-        copy_one(from, to, topic, group, queue).await?;
+        copy_one(group, queue).await?;
     }
     Ok(())
 }
@@ -98,93 +99,44 @@ async fn has_members(cluster: &Cluster, group: &str, broker: &str) -> Result<boo
     }
 }
 
-async fn copy_one(
-    from: &Cluster,
-    to: &Cluster,
-    topic: &str,
-    group: &str,
-    queue: &QueueCopier,
-) -> Result<(), RemotingError> {
-    let Some(source) = get(from, topic, group, &queue.source).await? else { return Ok(()) };
+async fn copy_one(group: &str, queue: &MigratedQueue) -> Result<(), RemotingError> {
+    let copier = &queue.copier;
+    let QueueCopier { from, to, topic, .. } = copier;
+    let Some(source) = offsets::get(from, topic, group, &copier.source).await? else {
+        return Ok(());
+    };
     let known = queue.offsets.lock().get(group).copied();
     // The source offset is unchanged, so keep any change that was made in the target cluster.
     if known.is_some_and(|last| last.source == Some(source)) {
         return Ok(());
     }
-    let current = get(to, topic, group, &queue.target).await?;
+    let current = offsets::get(to, topic, group, &copier.target).await?;
     // RocketMQ 4 keeps the offsets of a deleted topic. An offset in a queue that started empty is
     // therefore stale and may be overwritten.
     let first = CopiedOffset { source: None, target: current.filter(|_| queue.is_new()) };
     let last = *queue.offsets.lock().entry(group.to_owned()).or_insert(first);
     let Some(offset) = queue.translate(source).await? else { return Ok(()) };
     if should_update(current, offset, last.target) {
-        set(to, topic, group, &queue.target, offset).await?;
+        offsets::set(to, topic, group, &copier.target, offset).await?;
     }
     let copied = CopiedOffset { source: Some(source), target: Some(offset) };
     queue.offsets.lock().insert(group.to_owned(), copied);
     Ok(())
 }
 
-/// Returns whether the target offset `current` should be set to `offset`. It moves backwards only if it
-/// still has the value that the migration wrote `last`.
+/// Returns whether the target offset `current` should be set to `offset`. It moves backwards only
+/// if it still has the value that the migration wrote `last`.
 fn should_update(current: Option<i64>, offset: i64, last: Option<i64>) -> bool {
     // RocketMQ reports 0 for a group that has not consumed the queue yet.
     current.is_none_or(|current| current == 0 || current < offset || Some(current) == last)
 }
 
-/// Returns a group's offset in a queue, or `None` if the group has not consumed the queue yet.
-pub async fn get(
-    cluster: &Cluster,
-    topic: &str,
-    group: &str,
-    queue: &Queue,
-) -> Result<Option<i64>, RemotingError> {
-    query(cluster, queue, offset_request(codes::QUERY_CONSUMER_OFFSET, topic, group, queue)).await
-}
-
-/// Like [`get`], but returns only a committed offset. By default, brokers report 0 for a topic that
-/// is newer than the group.
-pub async fn committed(
-    cluster: &Cluster,
-    topic: &str,
-    group: &str,
-    queue: &Queue,
-) -> Result<Option<i64>, RemotingError> {
-    let request = offset_request(codes::QUERY_CONSUMER_OFFSET, topic, group, queue);
-    query(cluster, queue, request.with("setZeroIfNotFound", false)).await
-}
-
-async fn query(
-    cluster: &Cluster,
-    queue: &Queue,
-    request: Frame,
-) -> Result<Option<i64>, RemotingError> {
-    match cluster.call_broker(&queue.broker, request).await {
-        Ok(response) => Ok(response.int_field("offset")),
-        Err(error) if error.has_code(codes::QUERY_NOT_FOUND) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-pub async fn set(
-    cluster: &Cluster,
-    topic: &str,
-    group: &str,
-    queue: &Queue,
-    offset: i64,
-) -> Result<(), RemotingError> {
-    let set = offset_request(codes::UPDATE_CONSUMER_OFFSET, topic, group, queue);
-    cluster.call_broker(&queue.broker, set.with("commitOffset", offset)).await.map(drop)
-}
-
-fn offset_request(code: i32, topic: &str, group: &str, queue: &Queue) -> Frame {
-    Frame::request(code).with("consumerGroup", group).with("topic", topic).with("queueId", queue.id)
-}
-
 #[cfg(test)]
 mod tests {
+    use raftmq_client::remoting::Queue;
+
     use super::*;
-    use crate::commands::migrate::fake::cluster;
+    use crate::copy::fake::cluster;
 
     #[tokio::test]
     async fn failure_to_list_groups_is_an_error() {
@@ -193,7 +145,7 @@ mod tests {
         let cluster = Arc::new(cluster(busy).await);
         let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
         let queue = QueueCopier::new(cluster.clone(), cluster.clone(), topic, queue.clone(), queue);
-        let copied = copy(&cluster, &cluster, "t", &[Arc::new(queue)]).await;
+        let copied = copy(&cluster, &cluster, "t", &[Arc::new(MigratedQueue::new(queue))]).await;
         assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 

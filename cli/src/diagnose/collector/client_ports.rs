@@ -1,4 +1,4 @@
-//! Checks that use only client ports, for machines that cannot reach an admin port.
+//! Observations that need only client ports, for machines that cannot reach an admin port.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use tokio::time::timeout;
 
 use super::PROBE_TIMEOUT;
 use super::ProbeTarget;
-use super::SkippedCheck;
-use super::checks::ServerInfo;
+use crate::diagnose::health::ServerInfo;
+use crate::diagnose::health::SkippedCheck;
 use crate::parse;
 use crate::parse::now_ms;
 

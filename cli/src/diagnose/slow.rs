@@ -1,4 +1,4 @@
-//! `raftmq why slow`: diagnoses high send latency.
+//! Diagnoses high send latency.
 //!
 //! The leader acknowledges a message once it is on the leader's disk and on enough followers' disks
 //! to form a quorum, and has been applied.
@@ -9,10 +9,10 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
 use raftmq_proto::raftmq::NodeStatusResponse;
 
-use super::Diagnosis;
-use crate::commands::cluster;
-use crate::commands::host;
+use super::Finding;
+use super::host;
 use crate::output;
+use crate::status;
 
 /// The disk wait at which a disk counts as slow. A good disk flushes in a few milliseconds.
 const SLOW_DISK_WAIT_MS: u64 = 50;
@@ -32,15 +32,14 @@ pub struct Observations {
     pub quorum_round_trip: Duration,
 }
 
-pub fn diagnose(observations: &Observations) -> Diagnosis {
-    let (cause, next) = find_cause(observations);
+pub fn diagnose(observations: &Observations) -> Finding {
     let leader_line = match observations.leader_round_trip {
         Some(time) => format!("the leader responds in {} from here", output::duration(time)),
         None => "the leader cannot be reached from here".to_owned(),
     };
     let quorum_time = output::duration(observations.quorum_round_trip);
     let quorum_line = format!("the leader reaches a quorum in {quorum_time}");
-    let disks = cluster::statuses(&observations.broker_group).map(|status| {
+    let disks = status::statuses(&observations.broker_group).map(|status| {
         let NodeStatusResponse { node_id, role, disk_wait_ms, .. } = status;
         let unapplied = status.commit_index.saturating_sub(status.applied_index);
         format!(
@@ -48,22 +47,19 @@ pub fn diagnose(observations: &Observations) -> Diagnosis {
              to apply"
         )
     });
-    Diagnosis {
-        cause,
-        next,
-        figures: [leader_line, quorum_line].into_iter().chain(disks).collect(),
-    }
+    let evidence = [leader_line, quorum_line].into_iter().chain(disks).collect();
+    Finding { evidence, ..find_cause(observations) }
 }
 
-fn find_cause(observations: &Observations) -> (String, String) {
-    let Some(leader) = cluster::leader(&observations.broker_group) else {
+fn find_cause(observations: &Observations) -> Finding {
+    let Some(leader) = status::leader(&observations.broker_group) else {
         let cause =
-            format!("sends are blocked: {}", cluster::no_leader_text(&observations.broker_group));
-        return (cause, "raftmq cluster status".to_owned());
+            format!("sends are blocked: {}", status::no_leader_text(&observations.broker_group));
+        return Finding::new(cause, "raftmq cluster status");
     };
     let leader_id = leader.node_id;
     let followers =
-        cluster::statuses(&observations.broker_group).filter(|status| status.node_id != leader_id);
+        status::statuses(&observations.broker_group).filter(|status| status.node_id != leader_id);
     let mut followers: Vec<_> = followers.filter(|status| status.membership == "voter").collect();
     followers.sort_by_key(|status| status.disk_wait_ms);
     let bench = |status: &NodeStatusResponse| {
@@ -75,7 +71,7 @@ fn find_cause(observations: &Observations) -> (String, String) {
     if leader.disk_wait_ms >= SLOW_DISK_WAIT_MS {
         let ms = leader.disk_wait_ms;
         let better = followers.first().filter(|follower| follower.disk_wait_ms * 2 < ms);
-        return (
+        return Finding::new(
             format!(
                 "the disk of node {leader_id} (the leader) delays sends by up to {ms} ms{}",
                 if better.is_none() { ". Measure it on that machine" } else { "" }
@@ -91,7 +87,7 @@ fn find_cause(observations: &Observations) -> (String, String) {
     let needed = needed.checked_sub(1).and_then(|last| followers.get(last));
     if let Some(follower) = needed.filter(|follower| follower.disk_wait_ms >= SLOW_DISK_WAIT_MS) {
         let (node_id, ms) = (follower.node_id, follower.disk_wait_ms);
-        return (
+        return Finding::new(
             format!(
                 "the disk of node {node_id} delays sends by up to {ms} ms, and the quorum needs \
                  this node. Measure it on that machine"
@@ -100,7 +96,7 @@ fn find_cause(observations: &Observations) -> (String, String) {
         );
     }
     if leader.commit_index.saturating_sub(leader.applied_index) >= APPLY_BACKLOG_THRESHOLD {
-        return (
+        return Finding::new(
             format!("node {leader_id} (the leader) lacks the CPU time to apply committed entries"),
             transfer,
         );
@@ -109,7 +105,7 @@ fn find_cause(observations: &Observations) -> (String, String) {
         followers.first().filter(|_| observations.quorum_round_trip >= SLOW_ROUND_TRIP)
     {
         let time = output::duration(observations.quorum_round_trip);
-        return (
+        return Finding::new(
             format!(
                 "the network between the nodes is slow: reaching a quorum takes {time}. Measure it \
                  on the machine of node {leader_id}"
@@ -119,26 +115,27 @@ fn find_cause(observations: &Observations) -> (String, String) {
     }
     if let Some(time) = observations.leader_round_trip.filter(|time| *time >= SLOW_ROUND_TRIP) {
         let (time, host) = (output::duration(time), host(&leader.client_address));
-        return (
+        return Finding::new(
             format!("the network from here to the leader is slow: a round trip takes {time}"),
             format!("ping {host}"),
         );
     }
     if observations.leader_round_trip.is_none() {
         let address = &leader.client_address;
-        return (
+        return Finding::new(
             format!("node {leader_id} (the leader) cannot be reached from here at {address}"),
-            "raftmq doctor".to_owned(),
+            "raftmq doctor",
         );
     }
-    (
-        "disks, nodes and network respond quickly now; measure send latency directly".to_owned(),
-        "raftmq bench send --rate 100 --seconds 10".to_owned(),
+    Finding::new(
+        "disks, nodes and network respond quickly now; measure send latency directly",
+        "raftmq bench send --rate 100 --seconds 10",
     )
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::commands::cluster;
     use raftmq_proto::raftmq::MemberStatus;
 
     use super::*;
@@ -176,25 +173,25 @@ mod tests {
     #[test]
     fn the_disk_that_sends_wait_for_is_named() {
         let found = diagnose(&recorded([180, 4, 6]));
-        assert_eq!(found.next, "raftmq cluster transfer-leader --broker-group broker-b --to 2");
-        assert!(found.cause.contains("node 1 (the leader)"), "{found:?}");
-        assert_eq!(diagnose(&recorded([180, 170, 160])).next, "raftmq bench disk --dir /data");
+        assert_eq!(found.fix, "raftmq cluster transfer-leader --broker-group broker-b --to 2");
+        assert!(found.problem.contains("node 1 (the leader)"), "{found:?}");
+        assert_eq!(diagnose(&recorded([180, 170, 160])).fix, "raftmq bench disk --dir /data");
         let found = diagnose(&recorded([3, 300, 200]));
-        assert!(found.cause.starts_with("the disk of node 3 delays"), "{found:?}");
+        assert!(found.problem.starts_with("the disk of node 3 delays"), "{found:?}");
         // One slow follower does not matter, because the other two nodes form a quorum.
-        assert!(diagnose(&recorded([3, 300, 4])).next.starts_with("raftmq bench send"));
+        assert!(diagnose(&recorded([3, 300, 4])).fix.starts_with("raftmq bench send"));
     }
 
     #[test]
     fn network_and_cpu_bottlenecks_are_distinguished() {
         let mut observations = recorded([3, 4, 5]);
         observations.leader_round_trip = Some(Duration::from_millis(40));
-        assert_eq!(diagnose(&observations).next, "ping broker-1");
+        assert_eq!(diagnose(&observations).fix, "ping broker-1");
         observations.quorum_round_trip = Duration::from_millis(30);
-        assert_eq!(diagnose(&observations).next, "ping broker-2");
+        assert_eq!(diagnose(&observations).fix, "ping broker-2");
         observations.broker_group.members[0].status.as_mut().unwrap().applied_index = 1_000;
         assert_eq!(
-            diagnose(&observations).next,
+            diagnose(&observations).fix,
             "raftmq cluster transfer-leader --broker-group broker-b"
         );
     }
@@ -202,8 +199,11 @@ mod tests {
     #[test]
     fn unreachable_leader_is_not_reported_as_fast() {
         let found = diagnose(&Observations { leader_round_trip: None, ..recorded([3, 4, 5]) });
-        assert!(found.cause.ends_with("cannot be reached from here at broker-1:8081"), "{found:?}");
-        assert_eq!(found.next, "raftmq doctor");
+        assert!(
+            found.problem.ends_with("cannot be reached from here at broker-1:8081"),
+            "{found:?}"
+        );
+        assert_eq!(found.fix, "raftmq doctor");
     }
 
     #[test]
@@ -212,6 +212,6 @@ mod tests {
         let member = &mut observations.broker_group.members[0];
         (member.status, member.unreachable) = (None, "timed out".to_owned());
         let found = diagnose(&observations);
-        assert!(found.cause.contains("has no leader: node 1 is unreachable"), "{found:?}");
+        assert!(found.problem.contains("has no leader: node 1 is unreachable"), "{found:?}");
     }
 }

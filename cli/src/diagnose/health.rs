@@ -1,12 +1,10 @@
-//! The checks of `raftmq doctor`: pure functions that derive findings from observations of a
-//! cluster.
+//! Checks the health of a whole cluster, as clients on this machine see it.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 
 use raftmq_proto::names;
 use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::GroupRoute;
 use raftmq_proto::raftmq::MemberStatus;
 use raftmq_proto::raftmq::NodeStatusResponse;
 use raftmq_proto::raftmq::RouteTopic;
@@ -15,10 +13,14 @@ use raftmq_proto::route::is_ordered;
 use raftmq_transport::is_loopback;
 use serde::Serialize;
 
-use crate::commands::cluster;
-use crate::commands::host;
+use super::Finding;
+use super::host;
+use super::liveness::Endpoint;
+use super::liveness::Topology;
+use super::liveness::down_finding;
 use crate::exit;
 use crate::output;
+use crate::status;
 
 /// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
@@ -29,12 +31,8 @@ const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
 /// The state of a cluster as observed from this machine.
 #[derive(Debug, Default)]
 pub struct Observations {
-    pub endpoints: Vec<Endpoint>,
-    /// Broker groups that have stopped sending heartbeats to at least one name server.
-    pub expired_broker_groups: BTreeSet<String>,
+    pub topology: Topology,
     pub advertised: Vec<AdvertisedAddress>,
-    /// The status of each broker group as its nodes report it. Empty if no admin port is reachable.
-    pub broker_groups: Vec<ClusterStatusResponse>,
     /// Descriptions of the nodes that would fail to restart.
     pub restart_problems: Vec<String>,
     /// Data read from the client ports of servers for which no admin port reported a status.
@@ -43,15 +41,7 @@ pub struct Observations {
     pub requested_ms: u64,
     /// The local time just after the servers' clocks were queried, as Unix time in milliseconds.
     pub responded_ms: u64,
-}
-
-/// A bootstrap address from `--endpoint`, with the result of probing it.
-#[derive(Debug)]
-pub struct Endpoint {
-    pub address: String,
-    /// The routes that a name server knows, `None` if the server is a broker, or the error if it is
-    /// unreachable.
-    pub response: Result<Option<Vec<GroupRoute>>, String>,
+    pub unchecked: Vec<SkippedCheck>,
 }
 
 /// An address that a broker advertises to clients.
@@ -76,48 +66,46 @@ pub struct ServerInfo {
     pub clock_ms: Option<u64>,
 }
 
-/// A problem (`wrong`) and its remedy (`fix`).
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct Finding {
-    pub wrong: String,
-    pub fix: String,
-}
-
-fn finding(problem: impl Into<String>, fix: impl Into<String>) -> Finding {
-    Finding { wrong: problem.into(), fix: fix.into() }
+/// A check that could not run from this machine (`what`), and the steps that enable it (`how`).
+#[derive(Debug, Serialize)]
+pub struct SkippedCheck {
+    pub what: String,
+    pub how: String,
 }
 
 /// Builds a finding for an unreachable address. For a certificate error, a certificate hint
 /// replaces `fix`.
 fn unreachable_finding(problem: &str, cause: &str, fix: &str) -> Finding {
-    finding(format!("{problem}: {cause}"), exit::certificate_hint_or(cause, fix))
+    Finding::new(format!("{problem}: {cause}"), exit::certificate_hint_or(cause, fix))
 }
 
+/// Returns every problem that the observations reveal.
 pub fn diagnose(observations: &Observations) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for broker_group in &observations.broker_groups {
+    for broker_group in &observations.topology.broker_groups {
         findings.extend(check_members(broker_group));
         findings.extend(check_uniformity(broker_group));
         findings.extend(check_disks(broker_group));
         findings.extend(check_certificates(broker_group, observations.responded_ms));
     }
     findings.extend(check_client_port_certificates(observations));
-    findings.extend(check_group_versions(&observations.broker_groups));
+    findings.extend(check_group_versions(&observations.topology.broker_groups));
     let restarts = observations.restart_problems.iter();
-    findings.extend(restarts.map(|problem| finding(problem, "fix this before the node restarts")));
+    findings
+        .extend(restarts.map(|problem| Finding::new(problem, "fix this before the node restarts")));
     findings.extend(check_clocks(observations));
-    findings.extend(check_endpoints(observations));
-    findings.extend(check_ordered_topics(observations));
-    findings.extend(check_shared_name_servers(observations));
+    findings.extend(check_endpoints(&observations.topology));
+    findings.extend(check_ordered_topics(&observations.topology));
+    findings.extend(check_shared_name_servers(&observations.topology));
     findings.extend(check_addresses(observations));
     findings
 }
 
 fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if cluster::leader(broker_group).is_none() {
+    if status::leader(broker_group).is_none() {
         let fix = "start the unreachable nodes, or repair the network between the nodes";
-        findings.push(finding(cluster::no_leader_text(broker_group), fix));
+        findings.push(Finding::new(status::no_leader_text(broker_group), fix));
     }
     for member in &broker_group.members {
         let (node_id, name) = (member.node_id, &member.broker_name);
@@ -134,13 +122,13 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         } else if !problem.is_empty() {
             let fix =
                 "see the node's log for details; `raftmq cluster status` shows when it recovers";
-            findings.push(finding(format!("{name} reports: {problem}"), fix));
+            findings.push(Finding::new(format!("{name} reports: {problem}"), fix));
         } else if let Some(reason) = not_ready_reason(member)
-            && cluster::leader(broker_group).is_some()
+            && status::leader(broker_group).is_some()
         {
             let fix = "if this persists, the node's disk or CPU is too slow (`raftmq why slow`), \
                        or a firewall blocks the leader from its peer port";
-            findings.push(finding(format!("{name} is falling behind: {reason}"), fix));
+            findings.push(Finding::new(format!("{name} is falling behind: {reason}"), fix));
         }
     }
     findings
@@ -155,33 +143,33 @@ fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
 /// Reports versions, feature levels and settings that differ between the nodes of a broker group.
 fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let versions = cluster::statuses(broker_group).map(|status| (status.node_id, &*status.version));
+    let versions = status::statuses(broker_group).map(|status| (status.node_id, &*status.version));
     if let Some(versions) = by_value(versions) {
         let problem =
             format!("nodes of {} have different versions: {versions}", broker_group.group);
         let fix = "finish the rolling upgrade, or roll it back";
-        findings.push(finding(problem, fix));
+        findings.push(Finding::new(problem, fix));
     }
-    let levels: Vec<(u64, String)> = cluster::statuses(broker_group)
+    let levels: Vec<(u64, String)> = status::statuses(broker_group)
         .map(|status| (status.node_id, status.feature_level.to_string()))
         .collect();
     let levels = by_value(levels.iter().map(|(node_id, level)| (*node_id, level.as_str())));
     // A version mismatch already explains different feature levels.
     if let Some(levels) = levels.filter(|_| findings.is_empty()) {
-        findings.push(finding(
+        findings.push(Finding::new(
             format!("feature_level differs between the nodes of {}: {levels}", broker_group.group),
             "once you no longer need to roll back, remove feature_level from the node's \
              configuration and restart it (docs/upgrades.md)",
         ));
     }
     let keys: BTreeSet<&String> =
-        cluster::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
+        status::statuses(broker_group).flat_map(|status| status.settings.keys()).collect();
     for key in keys {
         // During an upgrade, some nodes may not have this setting.
-        let values = cluster::statuses(broker_group)
+        let values = status::statuses(broker_group)
             .filter_map(|status| Some((status.node_id, status.settings.get(key)?.as_str())));
         if let Some(values) = by_value(values) {
-            findings.push(finding(
+            findings.push(Finding::new(
                 format!("{key} differs between the nodes of {}: {values}", broker_group.group),
                 format!("set {key} to the same value on all nodes, and restart them one at a time"),
             ));
@@ -196,7 +184,7 @@ fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Findi
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for broker_group in broker_groups {
         let versions: BTreeSet<&str> =
-            cluster::statuses(broker_group).map(|status| status.version.as_str()).collect();
+            status::statuses(broker_group).map(|status| status.version.as_str()).collect();
         // Mixed versions within one broker group are reported by `check_uniformity`.
         if let (1, Some(&version)) = (versions.len(), versions.first()) {
             names.entry(version).or_default().push(broker_group.group.as_str());
@@ -205,7 +193,7 @@ fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Findi
     let texts: Vec<String> =
         names.iter().map(|(version, names)| format!("{version} in {}", names.join(", "))).collect();
     (texts.len() > 1).then(|| {
-        finding(
+        Finding::new(
             format!("broker groups have different versions: {}", texts.join("; ")),
             "finish the upgrade in every broker group, or roll it back",
         )
@@ -229,15 +217,15 @@ fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> 
 /// Returns each server's name and clock reading. Readings from client ports are less precise, so
 /// they are used only if no admin port is reachable.
 fn clock_readings(observations: &Observations) -> Vec<(String, u64)> {
-    if observations.broker_groups.is_empty() {
+    if observations.topology.broker_groups.is_empty() {
         let reading = |server: &ServerInfo| {
             Some((format!("the server at {}", server.address), server.clock_ms?))
         };
         return observations.servers.iter().filter_map(reading).collect();
     }
     let mut readings = Vec::new();
-    for broker_group in &observations.broker_groups {
-        for status in cluster::statuses(broker_group) {
+    for broker_group in &observations.topology.broker_groups {
+        for status in status::statuses(broker_group) {
             let name = format!("node {} of {}", status.node_id, broker_group.group);
             readings.push((name, status.clock_ms));
         }
@@ -258,7 +246,7 @@ fn check_clocks(observations: &Observations) -> Vec<Finding> {
     if clocks.len() > 1 && agree {
         let off_ms = clocks.iter().map(|(_, ms)| ahead_ms(*ms).max(behind_ms(*ms))).min();
         let local_finding = |ms| {
-            finding(
+            Finding::new(
                 format!(
                     "the clock of this machine is {} off; all nodes agree with each other",
                     output::duration_ms(ms)
@@ -275,7 +263,7 @@ fn check_clocks(observations: &Observations) -> Vec<Finding> {
             (_, ms) if is_skewed(ms) => format!("{} behind", output::duration_ms(ms)),
             _ => return None,
         };
-        Some(finding(
+        Some(Finding::new(
             format!("the clock of {name} is {off} this machine's clock"),
             "synchronize the incorrect clock with NTP (`timedatectl`), and restart the node if it \
              was off by minutes",
@@ -289,7 +277,7 @@ fn check_disks(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         let (status, reserve) = (member.status.as_ref()?, member.disk_reserve_bytes);
         // The broker accepts sends again only once free space exceeds the reserve by 25%.
         (status.disk_free_bytes < reserve + reserve / 4).then(|| {
-            finding(
+            Finding::new(
                 format!(
                     "the disk of {} ({}) is nearly full: {} free, and sends are rejected below {}",
                     member.broker_name,
@@ -309,7 +297,7 @@ fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<
         let expiry_ms = status.certificate_ends_ms;
         // 0 means that the node has no certificate file.
         (expiry_ms > 0 && expiry_ms < now_ms + EXPIRY_WARNING_MS).then(|| {
-            finding(
+            Finding::new(
                 format!(
                     "the certificate in {} of node {} of {} expires at {}",
                     status.certificate,
@@ -322,7 +310,7 @@ fn check_certificates(broker_group: &ClusterStatusResponse, now_ms: u64) -> Vec<
             )
         })
     };
-    cluster::statuses(broker_group).filter_map(check_node).collect()
+    status::statuses(broker_group).filter_map(check_node).collect()
 }
 
 fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
@@ -330,7 +318,7 @@ fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
         let expiry_ms = server.certificate_expiry_ms?;
         let verb = if expiry_ms < observations.responded_ms { "expired" } else { "expires" };
         (expiry_ms < observations.responded_ms + EXPIRY_WARNING_MS).then(|| {
-            finding(
+            Finding::new(
                 format!(
                     "the certificate of the server at {} {verb} at {}",
                     server.address,
@@ -344,31 +332,17 @@ fn check_client_port_certificates(observations: &Observations) -> Vec<Finding> {
     observations.servers.iter().filter_map(check_server).collect()
 }
 
-fn check_endpoints(observations: &Observations) -> Vec<Finding> {
+fn check_endpoints(topology: &Topology) -> Vec<Finding> {
     // A leaderless broker group is expected to be absent from routes.
-    let with_leader =
-        observations.broker_groups.iter().filter(|group| cluster::leader(group).is_some());
+    let with_leader = topology.broker_groups.iter().filter(|group| status::leader(group).is_some());
     let mut known: BTreeSet<&str> = with_leader.map(|group| &*group.group).collect();
-    let responses =
-        observations.endpoints.iter().filter_map(|endpoint| endpoint.response.as_ref().ok());
-    known.extend(responses.flatten().flatten().map(|route| &*route.group));
-    let mut findings = Vec::new();
-    for broker_group in &observations.expired_broker_groups {
-        let has_status =
-            observations.broker_groups.iter().any(|status| status.group == *broker_group);
-        if !has_status && !known.contains(&**broker_group) {
-            findings.push(finding(
-                format!(
-                    "broker group {broker_group} has no leader: name servers no longer receive its \
-                     heartbeats"
-                ),
-                "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
-                 port of one of them",
-            ));
-        }
-    }
-    for Endpoint { address, response: answer } in &observations.endpoints {
-        match answer {
+    known.extend(topology.routes().map(|route| &*route.group));
+    let down: BTreeSet<&str> = topology.down_groups().map(|(name, _)| name).collect();
+    let fix = "start its nodes; for details, run `raftmq cluster status --admin` with the admin \
+               port of one of them";
+    let mut findings: Vec<_> = down.into_iter().map(|name| down_finding(name, fix)).collect();
+    for Endpoint { address, response, .. } in &topology.endpoints {
+        match response {
             Err(cause) => findings.push(unreachable_finding(
                 &format!("no name server or broker is reachable at {address}"),
                 cause,
@@ -389,7 +363,7 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
                 };
                 let fix =
                     "add it to `name_servers` on every broker, and make sure they can reach it";
-                findings.push(finding(problem, fix));
+                findings.push(Finding::new(problem, fix));
             }
         }
     }
@@ -398,12 +372,10 @@ fn check_endpoints(observations: &Observations) -> Vec<Finding> {
 
 /// Reports ordered topics that exist in several broker groups. This happens if a topic is created
 /// again while its broker group is down and the name servers have restarted.
-fn check_ordered_topics(observations: &Observations) -> Vec<Finding> {
-    let responses =
-        observations.endpoints.iter().filter_map(|endpoint| endpoint.response.as_ref().ok());
+fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
     let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     // Topics move off a draining broker group, so a temporary duplicate is expected.
-    for route in responses.flatten().flatten().filter(|route| !route.is_draining) {
+    for route in topology.routes().filter(|route| !route.is_draining) {
         let ordered = |topic: &&RouteTopic| {
             is_ordered(&topic.message_types, topic.compacted)
                 && names::validate_new_topic(&topic.name).is_ok()
@@ -415,7 +387,7 @@ fn check_ordered_topics(observations: &Observations) -> Vec<Finding> {
     broker_groups.retain(|_, broker_groups| broker_groups.len() > 1);
     let duplicates = broker_groups.into_iter().map(|((_, topic), broker_groups)| {
         let broker_groups = Vec::from_iter(broker_groups).join(" and ");
-        finding(
+        Finding::new(
             format!("topic {topic} exists in {broker_groups}, so its messages are not ordered"),
             format!(
                 "let consumers catch up, then delete the topic from all but one broker group: \
@@ -429,11 +401,11 @@ fn check_ordered_topics(observations: &Observations) -> Vec<Finding> {
 
 /// Reports clusters that share a name server and a topic name. Clients cannot distinguish such
 /// topics.
-fn check_shared_name_servers(observations: &Observations) -> Vec<Finding> {
+fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for Endpoint { address, response: answer } in &observations.endpoints {
+    for Endpoint { address, response, .. } in &topology.endpoints {
         let mut clusters: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for route in answer.iter().flatten().flatten() {
+        for route in response.iter().flatten().flatten() {
             let topics =
                 route.topics.iter().filter(|topic| names::validate_new_topic(&topic.name).is_ok());
             for topic in topics {
@@ -444,7 +416,7 @@ fn check_shared_name_servers(observations: &Observations) -> Vec<Finding> {
         // Report only the first topic, because there may be many.
         if let Some((topic, clusters)) = clusters.first_key_value() {
             let clusters = Vec::from_iter(clusters.iter().copied()).join(" and ");
-            findings.push(finding(
+            findings.push(Finding::new(
                 format!(
                     "name server {address} serves the clusters {clusters}, and each has a topic \
                      {topic}: clients send to all of them"
@@ -457,27 +429,26 @@ fn check_shared_name_servers(observations: &Observations) -> Vec<Finding> {
 }
 
 fn check_addresses(observations: &Observations) -> Vec<Finding> {
-    let down = unreachable_brokers(observations);
-    let loopback = loopback_brokers(observations);
+    let down = unreachable_brokers(&observations.topology);
+    let loopback = loopback_brokers(&observations.topology);
     let mut findings = Vec::new();
     let mut brokers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for advertised in &observations.advertised {
-        let AdvertisedAddress { broker, address, is_remoting: is_classic, error: silent } =
-            advertised;
+        let AdvertisedAddress { broker, address, is_remoting, error } = advertised;
         brokers.entry(address).or_default().push(broker);
         if loopback.contains(&**broker) {
-            if !is_classic {
-                findings.push(finding(
+            if !is_remoting {
+                findings.push(Finding::new(
                     format!("{broker} advertises the loopback address {address} to clients"),
                     "set client_advertise on that node to an address that clients can reach",
                 ));
             }
             continue;
         }
-        if let Some(cause) = silent
+        if let Some(cause) = error
             && !down.contains(&**broker)
         {
-            let (clients, key) = match is_classic {
+            let (clients, key) = match is_remoting {
                 true => ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port"),
                 false => ("clients", "client_advertise"),
             };
@@ -493,7 +464,7 @@ fn check_addresses(observations: &Observations) -> Vec<Finding> {
         brokers.len() > 1 && !is_load_balancer(observations, address, brokers)
     });
     for (address, brokers) in brokers {
-        findings.push(finding(
+        findings.push(Finding::new(
             format!("{} advertise the same address to clients, {address}", brokers.join(" and ")),
             "set client_advertise to a distinct address on each node",
         ));
@@ -507,7 +478,7 @@ fn is_load_balancer(observations: &Observations, address: &str, brokers: &[&str]
     let broker_group = brokers.first().map(|broker| broker_group_of(broker));
     let is_in_broker_group = |broker: &str| Some(broker_group_of(broker)) == broker_group;
     let mut all = observations.advertised.iter().map(|advertised| &*advertised.broker);
-    let mut members = observations.broker_groups.iter().flat_map(|group| &group.members);
+    let mut members = observations.topology.broker_groups.iter().flat_map(|group| &group.members);
     all.all(|broker| is_in_broker_group(broker) == brokers.contains(&broker))
         && !members.any(|member| {
             is_in_broker_group(&member.broker_name) && host(&member.peer_address) == host(address)
@@ -515,16 +486,16 @@ fn is_load_balancer(observations: &Observations, address: &str, brokers: &[&str]
 }
 
 /// Returns the brokers that their peers cannot reach. A separate finding reports them.
-fn unreachable_brokers(observations: &Observations) -> BTreeSet<&str> {
-    let members = observations.broker_groups.iter().flat_map(|group| &group.members);
+fn unreachable_brokers(topology: &Topology) -> BTreeSet<&str> {
+    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
     let members = members.filter(|member| !member.unreachable.is_empty());
     members.map(|member| &*member.broker_name).collect()
 }
 
 /// Returns the brokers that advertise a loopback address to clients although their peer address is
 /// not a loopback address.
-fn loopback_brokers(observations: &Observations) -> BTreeSet<&str> {
-    let members = observations.broker_groups.iter().flat_map(|group| &group.members);
+fn loopback_brokers(topology: &Topology) -> BTreeSet<&str> {
+    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
     let misconfigured = members.filter(|member| {
         let status = member.status.as_ref();
         let client = status.map_or("", |status| &status.client_address);
@@ -535,6 +506,8 @@ fn loopback_brokers(observations: &Observations) -> BTreeSet<&str> {
 
 #[cfg(test)]
 mod tests {
+    use crate::commands::cluster;
+    use raftmq_proto::raftmq::GroupRoute;
     use raftmq_proto::v2::MessageType;
 
     use super::*;
@@ -568,35 +541,35 @@ mod tests {
             error: None,
         };
         let route = GroupRoute { group: "broker-a".to_owned(), ..GroupRoute::default() };
+        let broker_group = ClusterStatusResponse {
+            group: "broker-a".to_owned(),
+            members: (1..=3).map(member).collect(),
+            voter_count: 3,
+            ..ClusterStatusResponse::default()
+        };
+        let endpoints = vec![endpoint("ns:8081", Ok(Some(vec![route])))];
         Observations {
-            endpoints: vec![Endpoint {
-                address: "ns:8081".to_owned(),
-                response: Ok(Some(vec![route])),
-            }],
-            expired_broker_groups: BTreeSet::new(),
+            topology: Topology { endpoints, broker_groups: vec![broker_group] },
             advertised: (1..=3).map(advertised).collect(),
-            broker_groups: vec![ClusterStatusResponse {
-                group: "broker-a".to_owned(),
-                members: (1..=3).map(member).collect(),
-                voter_count: 3,
-                ..ClusterStatusResponse::default()
-            }],
-            restart_problems: Vec::new(),
-            servers: Vec::new(),
             requested_ms: NOW_MS,
             responded_ms: NOW_MS + 50,
+            ..Observations::default()
         }
     }
 
+    fn endpoint(address: &str, response: Result<Option<Vec<GroupRoute>>, String>) -> Endpoint {
+        Endpoint { address: address.to_owned(), response, expired_groups: Vec::new() }
+    }
+
     fn status(observations: &mut Observations, node_id: usize) -> &mut NodeStatusResponse {
-        observations.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
+        observations.topology.broker_groups[0].members[node_id - 1].status.as_mut().unwrap()
     }
 
     /// Returns the problems found after applying `change` to the healthy observations.
     fn problems_after(change: impl Fn(&mut Observations)) -> Vec<String> {
         let mut observations = healthy();
         change(&mut observations);
-        diagnose(&observations).into_iter().map(|finding| finding.wrong).collect()
+        diagnose(&observations).into_iter().map(|finding| finding.problem).collect()
     }
 
     #[test]
@@ -607,7 +580,7 @@ mod tests {
     #[test]
     fn unreachable_node_is_reported_once() {
         let problems = problems_after(|observations| {
-            let member = &mut observations.broker_groups[0].members[2];
+            let member = &mut observations.topology.broker_groups[0].members[2];
             (member.status, member.unreachable) = (None, "connection refused".to_owned());
             observations.advertised[2].error = Some("connection refused".to_owned());
         });
@@ -615,7 +588,8 @@ mod tests {
             "broker-a-3 is unreachable from its peers at 10.0.0.3:8082: connection refused";
         assert_eq!(problems, [expected]);
         let mut observations = healthy();
-        observations.broker_groups[0].members[2].unreachable = "connection refused".to_owned();
+        observations.topology.broker_groups[0].members[2].unreachable =
+            "connection refused".to_owned();
         // The command must name the broker group, because another group may also have a node 3.
         let fix = &diagnose(&observations)[0].fix;
         assert!(fix.contains("replace-node 3 HOST:PORT --broker-group broker-a`"), "{fix}");
@@ -639,7 +613,7 @@ mod tests {
     fn certificate_error_suggests_the_certificate_remedy() {
         let mut observations = healthy();
         let expired = "invalid peer certificate: certificate expired".to_owned();
-        observations.endpoints[0].response = Err(expired.clone());
+        observations.topology.endpoints[0].response = Err(expired.clone());
         observations.advertised[0].error = Some(expired);
         let fixes: Vec<_> =
             diagnose(&observations).into_iter().map(|finding| finding.fix).collect();
@@ -650,7 +624,7 @@ mod tests {
     fn leaderless_group_lists_its_unreachable_nodes() {
         let problems = problems_after(|observations| {
             for index in [1, 2] {
-                let member = &mut observations.broker_groups[0].members[index];
+                let member = &mut observations.topology.broker_groups[0].members[index];
                 (member.status, member.unreachable) = (None, "timed out".to_owned());
             }
         });
@@ -662,7 +636,8 @@ mod tests {
     fn fully_unreachable_group_is_reported() {
         let problems = problems_after(|observations| {
             // broker-a is not reported, because only one name server has lost contact with it.
-            observations.expired_broker_groups = ["broker-a", "broker-b"].map(str::to_owned).into();
+            observations.topology.endpoints[0].expired_groups =
+                ["broker-a", "broker-b"].map(str::to_owned).into();
         });
         let expected =
             "broker group broker-b has no leader: name servers no longer receive its heartbeats";
@@ -688,7 +663,7 @@ mod tests {
                     ..GroupRoute::default()
                 };
                 let routes = vec![route("broker-a"), route("broker-b")];
-                observations.endpoints[0].response = Ok(Some(routes));
+                observations.topology.endpoints[0].response = Ok(Some(routes));
             })
         };
         let expected =
@@ -711,7 +686,7 @@ mod tests {
                     route("broker-a", "live", topics[0]),
                     route("broker-b", "test", topics[1]),
                 ];
-                observations.endpoints[0].response = Ok(Some(routes));
+                observations.topology.endpoints[0].response = Ok(Some(routes));
             })
         };
         let found = problems(["orders", "orders"]);
@@ -793,7 +768,7 @@ mod tests {
                 certificate_expiry_ms: Some(NOW_MS + days * 86_400_000),
                 clock_ms: Some(NOW_MS + ahead_ms),
             };
-            observations.broker_groups.clear();
+            observations.topology.broker_groups.clear();
             observations.servers = vec![server("ns:8081", 13, 0), server("b:8081", 15, 60_050)];
         });
         assert_eq!(problems.len(), 2, "{problems:?}");
@@ -803,16 +778,18 @@ mod tests {
 
     #[test]
     fn broker_group_skipped_by_an_upgrade_is_reported() {
-        let mut broker_groups = vec![healthy().broker_groups.remove(0); 2];
+        let mut broker_groups = vec![healthy().topology.broker_groups.remove(0); 2];
         broker_groups[1].group = "broker-b".to_owned();
         assert_eq!(check_group_versions(&broker_groups), None);
         for member in &mut broker_groups[1].members {
             member.status.as_mut().unwrap().version = "0.4.0".to_owned();
         }
-        let found = diagnose(&Observations { broker_groups, ..healthy() });
+        let mut observations = healthy();
+        observations.topology.broker_groups = broker_groups;
+        let found = diagnose(&observations);
         let expected =
             "broker groups have different versions: 0.3.0 in broker-a; 0.4.0 in broker-b";
-        assert!(found.iter().any(|finding| finding.wrong == expected), "{found:?}");
+        assert!(found.iter().any(|finding| finding.problem == expected), "{found:?}");
     }
 
     #[test]
@@ -848,8 +825,11 @@ mod tests {
         let problems = problems_after(|observations| {
             observations.requested_ms += 60_000;
             observations.responded_ms += 60_000;
-            observations.broker_groups[0].members.truncate(1);
-            observations.broker_groups.push(observations.broker_groups[0].clone());
+            observations.topology.broker_groups[0].members.truncate(1);
+            observations
+                .topology
+                .broker_groups
+                .push(observations.topology.broker_groups[0].clone());
         });
         let local =
             problems.iter().filter(|problem| problem.starts_with("the clock of this machine"));
@@ -862,12 +842,8 @@ mod tests {
             problems_after(|observations| status(observations, 2).disk_free_bytes = 1 << 30);
         assert!(problems[0].contains("broker-a-2 () is nearly full: 1.0 GiB free"), "{problems:?}");
         let problems = problems_after(|observations| {
-            observations
-                .endpoints
-                .push(Endpoint { address: "n2:1".to_owned(), response: Ok(Some(vec![])) });
-            observations
-                .endpoints
-                .push(Endpoint { address: "n3:1".to_owned(), response: Err("no".to_owned()) });
+            observations.topology.endpoints.push(endpoint("n2:1", Ok(Some(vec![]))));
+            observations.topology.endpoints.push(endpoint("n3:1", Err("no".to_owned())));
         });
         assert_eq!(
             problems,

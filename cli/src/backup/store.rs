@@ -34,7 +34,7 @@ pub struct Content {
 pub struct BackupStore(Arc<ObjectStore>);
 
 impl BackupStore {
-    /// Opens the store at `place`, a directory or a URL such as `s3://bucket/folder`.
+    /// Opens the store at `url`, a directory or a URL such as `s3://bucket/folder`.
     pub fn open(url: &str) -> Result<Self, Failure> {
         if url.is_empty() {
             // This is typically an unset variable in a script, and would write the files to the

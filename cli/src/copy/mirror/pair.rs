@@ -7,30 +7,29 @@
 //! before it copies the first message.
 
 use std::convert::Infallible;
+use std::ops::ControlFlow;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftmq_client::remoting::Cluster;
 use raftmq_client::remoting::Queue;
 use raftmq_client::remoting::RemotingError;
-use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::record::Record;
 use serde::Serialize;
 use serde_json::json;
 
-use super::offset_sync::OffsetSyncs;
-use crate::commands::migrate::metadata;
-use crate::commands::migrate::metadata::TopicIds;
-use crate::commands::migrate::offsets;
-use crate::commands::migrate::queue::QueueCopier;
-use crate::commands::migrate::queue::next_offset;
-use crate::commands::migrate::queue::queue_bound;
+use crate::copy::RETRY_DELAY;
+use crate::copy::metadata;
+use crate::copy::metadata::TopicIds;
+use crate::copy::offset_sync::OffsetSyncs;
+use crate::copy::offsets;
+use crate::copy::queue::Batch;
+use crate::copy::queue::Cursor;
+use crate::copy::queue::PullMode;
+use crate::copy::queue::QueueCopier;
 use crate::parse;
-
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The progress of one mirroring direction.
 #[derive(Serialize)]
@@ -93,7 +92,7 @@ impl QueuePair {
         }
     }
 
-    /// Returns whether every message below `offset` in cluster `way` also exists in the other
+    /// Returns whether every message below `offset` in cluster `side` also exists in the other
     /// cluster.
     pub fn is_copied(&self, side: usize, offset: i64) -> bool {
         let direction = self.directions[side].lock();
@@ -119,9 +118,13 @@ impl QueuePair {
 
     async fn copy_both(&self) -> Result<Infallible, RemotingError> {
         let (group, copies) = self.resume().await?;
+        let copy = |side: usize| {
+            let cursor = MirrorCursor { pair: self, side, back: &copies[1 - side] };
+            copies[side].copy(PullMode::Commit(&group), cursor)
+        };
         tokio::select! {
-            failed = self.copy(0, &group, &copies) => failed,
-            failed = self.copy(1, &group, &copies) => failed,
+            failed = copy(0) => failed,
+            failed = copy(1) => failed,
         }
     }
 
@@ -202,12 +205,12 @@ impl QueuePair {
 
     async fn range(&self, side: usize) -> Result<Range<i64>, RemotingError> {
         let (cluster, queue) = (&self.clusters[side], &self.queues[side]);
-        let start = queue_bound(cluster, &self.topic, queue, codes::GET_MIN_OFFSET).await?;
-        Ok(start..queue_bound(cluster, &self.topic, queue, codes::GET_MAX_OFFSET).await?)
+        let start = offsets::start(cluster, &self.topic, queue).await?;
+        Ok(start..offsets::end(cluster, &self.topic, queue).await?)
     }
 
-    /// Returns the mirror's committed offset in cluster `at`, if any. Creates the consumer group if
-    /// it is missing.
+    /// Returns the mirror's committed offset in cluster `side`, if any. Creates the consumer group
+    /// if it is missing.
     async fn committed_offset(
         &self,
         side: usize,
@@ -221,78 +224,6 @@ impl QueuePair {
             }
             result => result,
         }
-    }
-
-    async fn copy(
-        &self,
-        side: usize,
-        group: &str,
-        copies: &[QueueCopier; 2],
-    ) -> Result<Infallible, RemotingError> {
-        let (copy, back) = (&copies[side], &copies[1 - side]);
-        loop {
-            let from = self.directions[side].lock().next;
-            let (response, mut records) = copy.pull_for(group, from).await?;
-            let after = next_offset(&response, &records).unwrap_or(from);
-            if after < from {
-                let text = format!("a queue of topic {} has been truncated", self.topic);
-                return Err(RemotingError::Permanent(text));
-            }
-            let missed = if response.code == codes::PULL_OFFSET_MOVED { after - from } else { 0 };
-            let origins = self.classify_pulled(side, back, &response, &mut records);
-            let mut rest = &records[..];
-            for part in origins.chunk_by(|one, next| one.is_some() == next.is_some()) {
-                let (messages, later) = rest.split_at(part.len());
-                rest = later;
-                // Messages that came from the other cluster already exist there, so only the rest
-                // are sent.
-                let target_offsets = match part.iter().copied().collect::<Option<Vec<_>>>() {
-                    Some(target_offsets) => target_offsets,
-                    None => {
-                        let target_offsets = copy.send(messages).await?;
-                        self.record_sent(side, messages, &target_offsets);
-                        target_offsets
-                    }
-                };
-                let mut direction = self.directions[side].lock();
-                for (message, target_offset) in messages.iter().zip(target_offsets) {
-                    direction.offset_syncs.add(message.queue_offset, target_offset);
-                }
-            }
-            *self.last_error.lock() = None;
-            let mut direction = self.directions[side].lock();
-            direction.next = direction.next.max(after);
-            direction.missed += missed as u64;
-            if direction.end.is_none_or(|end| end <= direction.next) {
-                direction.oldest_ms = None;
-            }
-        }
-    }
-
-    /// Removes already mirrored messages from `records`. For each remaining message, returns its
-    /// offset in the other cluster if it came from there.
-    fn classify_pulled(
-        &self,
-        side: usize,
-        back: &QueueCopier,
-        response: &Frame,
-        records: &mut Vec<Record>,
-    ) -> Vec<Option<i64>> {
-        let mut direction = self.directions[side].lock();
-        records.retain(|record| record.queue_offset >= direction.next);
-        direction.end = response.int_field("maxOffset").or(direction.end);
-        direction.oldest_ms =
-            records.first().map(|oldest| oldest.stored_ms).or(direction.oldest_ms);
-        let origins = records.iter().map(|record| {
-            // Copies arrive in the order of their originals. A marker with an older offset means
-            // that an application resent the message with all its properties, so it is a new
-            // message.
-            let origin =
-                back.origin(record).filter(|origin| *origin >= direction.next_origin_offset)?;
-            direction.next_origin_offset = origin + 1;
-            Some(origin)
-        });
-        origins.collect()
     }
 
     /// Records that `messages` were copied to the offsets `target_offsets` in the other cluster.
@@ -313,14 +244,14 @@ impl QueuePair {
     /// reach the copied position.
     pub async fn refresh_offset_syncs(&self) {
         for side in [0, 1] {
-            // Every message of the other queue below `known` is in this queue, below its current
-            // end.
+            // Every message of the other queue below `mirrored_end` is in this queue, below its
+            // current end.
             let mirrored_end = self.directions[1 - side].lock().next;
             if self.directions[side].lock().offset_syncs.covers(mirrored_end) {
                 continue;
             }
             let (cluster, queue) = (&self.clusters[side], &self.queues[side]);
-            let end = queue_bound(cluster, &self.topic, queue, codes::GET_MAX_OFFSET).await;
+            let end = offsets::end(cluster, &self.topic, queue).await;
             // Ignore errors here, because the copy task reports them.
             if let Ok(end) = end {
                 self.directions[side].lock().offset_syncs.checkpoint(end, mirrored_end);
@@ -328,7 +259,7 @@ impl QueuePair {
         }
     }
 
-    /// Translates a group's `offset` in cluster `way` and commits it in the other cluster, where
+    /// Translates a group's `offset` in cluster `side` and commits it in the other cluster, where
     /// the group's current offset is `current`.
     pub async fn sync_group_offset(
         &self,
@@ -349,11 +280,76 @@ impl QueuePair {
         }
         let (cluster, queue) = (&self.clusters[1 - side], &self.queues[1 - side]);
         // Clamp the offset, because retention may have deleted older messages in the target.
-        let to = to.max(queue_bound(cluster, &self.topic, queue, codes::GET_MIN_OFFSET).await?);
+        let to = to.max(offsets::start(cluster, &self.topic, queue).await?);
         match current == Some(to) {
             true => Ok(()),
             false => offsets::set(cluster, &self.topic, group, queue, to).await,
         }
+    }
+}
+
+/// The progress of the copy from cluster `side` to the other cluster.
+struct MirrorCursor<'a> {
+    pair: &'a QueuePair,
+    side: usize,
+    /// The copier of the reverse direction, which recognizes the copies that it has made.
+    back: &'a QueueCopier,
+}
+
+impl Cursor for MirrorCursor<'_> {
+    type Output = Infallible;
+
+    fn position(&self) -> i64 {
+        self.pair.directions[self.side].lock().next
+    }
+
+    /// Removes already mirrored messages from `batch`. For each remaining message, returns its
+    /// offset in the other cluster if it came from there.
+    fn find_existing(&mut self, batch: &mut Batch) -> Result<Vec<Option<i64>>, RemotingError> {
+        if batch.next_offset() < batch.offset {
+            let text = format!("a queue of topic {} has been truncated", self.pair.topic);
+            return Err(RemotingError::Permanent(text));
+        }
+        let mut direction = self.pair.directions[self.side].lock();
+        batch.records.retain(|record| record.queue_offset >= direction.next);
+        direction.end = batch.end.or(direction.end);
+        direction.oldest_ms =
+            batch.records.first().map(|oldest| oldest.stored_ms).or(direction.oldest_ms);
+        let origins = batch.records.iter().map(|record| {
+            // Copies arrive in the order of their originals. A marker with an older offset means
+            // that an application resent the message with all its properties, so it is a new
+            // message.
+            let origin = self
+                .back
+                .origin(record)
+                .filter(|origin| *origin >= direction.next_origin_offset)?;
+            direction.next_origin_offset = origin + 1;
+            Some(origin)
+        });
+        Ok(origins.collect())
+    }
+
+    fn record_offsets(&mut self, records: &[Record], offsets: &[i64], were_sent: bool) {
+        if were_sent {
+            self.pair.record_sent(self.side, records, offsets);
+        }
+        let mut direction = self.pair.directions[self.side].lock();
+        for (record, offset) in records.iter().zip(offsets) {
+            direction.offset_syncs.add(record.queue_offset, *offset);
+        }
+    }
+
+    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Infallible>, RemotingError> {
+        *self.pair.last_error.lock() = None;
+        let mut direction = self.pair.directions[self.side].lock();
+        direction.next = direction.next.max(batch.next_offset());
+        if batch.is_out_of_range {
+            direction.missed += (batch.next_offset() - batch.offset) as u64;
+        }
+        if direction.end.is_none_or(|end| end <= direction.next) {
+            direction.oldest_ms = None;
+        }
+        Ok(ControlFlow::Continue(()))
     }
 }
 
@@ -374,8 +370,10 @@ fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError>
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::remoting::Frame;
+
     use super::*;
-    use crate::commands::migrate::fake::cluster;
+    use crate::copy::fake::cluster;
 
     /// A false `0 left` would make operators switch clusters too early and lose messages.
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! `raftmq why not-writable`: diagnoses why messages cannot be sent to a topic.
+//! Diagnoses why messages cannot be sent to a topic.
 
 use std::time::Duration;
 
@@ -12,9 +12,11 @@ use raftmq_proto::route::is_ordered;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::MessageType;
 
-use super::Diagnosis;
-use crate::commands::DEFAULT_ENDPOINT;
-use crate::commands::cluster;
+use super::Finding;
+use super::doctor_command;
+use super::is_at_rate_limit;
+use super::per_second;
+use crate::status;
 
 /// Two samples of a topic, with the status of its broker group and routes.
 #[derive(Debug)]
@@ -26,6 +28,8 @@ pub struct Observations {
     pub interval: Duration,
     /// The result of a route query for the topic at each endpoint.
     pub routes: Vec<(String, Result<(), RpcError>)>,
+    /// Whether `--endpoint` has its default value, where no server needs to be running.
+    pub is_default_endpoint: bool,
     /// The user from `--user`, or `None` if the flag is absent or authentication is disabled.
     pub sender: Option<Sender>,
 }
@@ -33,7 +37,7 @@ pub struct Observations {
 impl Observations {
     /// Returns whether a leader exists and requires authentication.
     pub fn requires_auth(&self) -> bool {
-        let leader = cluster::leader(&self.broker_group);
+        let leader = status::leader(&self.broker_group);
         leader
             .and_then(|status| status.settings.get("require_auth"))
             .is_some_and(|status| status == "true")
@@ -84,16 +88,15 @@ impl TopicSample {
     }
 }
 
-pub fn diagnose(observations: &Observations) -> Diagnosis {
-    let rate =
+pub fn diagnose(observations: &Observations) -> Finding {
+    let stored =
         observations.after.message_count().saturating_sub(observations.before.message_count());
-    let rate = rate as f64 / observations.interval.as_secs_f64().max(0.001);
-    let (cause, next) = find_cause(observations, rate);
+    let rate = per_second(stored, observations.interval);
     let routes = observations.routes.iter().map(|(endpoint, route)| match route {
         Ok(()) => format!("clients get a route to the topic at {endpoint}"),
         Err(error) => format!("clients get no route to the topic at {endpoint}: {error}"),
     });
-    let leader = match cluster::leader(&observations.broker_group) {
+    let leader = match status::leader(&observations.broker_group) {
         Some(leader) => {
             format!("node {} of {} leads", leader.node_id, observations.broker_group.group)
         }
@@ -106,35 +109,33 @@ pub fn diagnose(observations: &Observations) -> Diagnosis {
         }
         None => "not checked: whether producers may send; pass their user with --user".to_owned(),
     });
-    Diagnosis { cause, next, figures: evidence.into_iter().chain(routes).chain(access).collect() }
+    let evidence = evidence.into_iter().chain(routes).chain(access).collect();
+    Finding { evidence, ..find_cause(observations, rate) }
 }
 
-/// Returns the reason why `sender` may not send to `topic` and the command to run next, or `None`
-/// if it may send.
-fn denial_reason(sender: &Sender, topic: &str) -> Option<(String, String)> {
+/// Checks that `sender` may send to `topic`.
+fn check_sender(sender: &Sender, topic: &str) -> Option<Finding> {
     let (name, quoted_name) = (&sender.name, names::shell_quote(&sender.name));
     match &sender.user {
-        None => Some((format!("user {name} does not exist"), "raftmq user list".to_owned())),
-        Some(user) if user.disabled => Some((
+        None => Some(Finding::new(format!("user {name} does not exist"), "raftmq user list")),
+        Some(user) if user.disabled => Some(Finding::new(
             format!("user {name} is disabled"),
             format!("raftmq user update {quoted_name} --disabled false"),
         )),
         Some(user) if raftmq_state::acl::may_send(user, topic) => None,
-        Some(_) => Some((
+        Some(_) => Some(Finding::new(
             format!("user {name} may not send to {topic}: no policy allows it, or one denies it"),
             format!("raftmq policy list {quoted_name}"),
         )),
     }
 }
 
-fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
-    let status = "raftmq cluster status".to_owned();
-    if cluster::leader(&observations.broker_group).is_none() {
-        return (cluster::no_leader_text(&observations.broker_group), status);
+fn find_cause(observations: &Observations, rate: f64) -> Finding {
+    let status = "raftmq cluster status";
+    if status::leader(&observations.broker_group).is_none() {
+        return Finding::new(status::no_leader_text(&observations.broker_group), status);
     }
     let (name, quoted_name) = (&observations.topic, names::shell_quote(&observations.topic));
-    let doctor =
-        |endpoint: &str| format!("raftmq doctor --endpoint {}", names::shell_quote(endpoint));
     let described = match &observations.after {
         TopicSample::Topic(described) => described,
         TopicSample::Missing => {
@@ -142,21 +143,22 @@ fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
             // broker groups do not.
             let leaderless = observations.routes.iter().find_map(|(endpoint, route)| match route {
                 Err(RpcError::Rejected { code: Code::HaNotAvailable, message, .. }) => {
-                    Some((message.clone(), doctor(endpoint)))
+                    Some(Finding::new(message, doctor_command(endpoint)))
                 }
                 _ => None,
             });
             let create = format!("raftmq topic create {quoted_name}");
-            return leaderless.unwrap_or((format!("topic {name} does not exist"), create));
+            return leaderless
+                .unwrap_or_else(|| Finding::new(format!("topic {name} does not exist"), create));
         }
         TopicSample::Unknown(text) => {
-            return (format!("the leader does not respond: {text}"), status);
+            return Finding::new(format!("the leader does not respond: {text}"), status);
         }
     };
     if !described.refused.is_empty() {
-        return (format!("all sends are rejected: {}", described.refused), status);
+        return Finding::new(format!("all sends are rejected: {}", described.refused), status);
     }
-    if let Some(found) = observations.sender.as_ref().and_then(|sender| denial_reason(sender, name))
+    if let Some(found) = observations.sender.as_ref().and_then(|sender| check_sender(sender, name))
     {
         return found;
     }
@@ -167,22 +169,22 @@ fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
         _ => None,
     });
     if let Some((endpoint, text)) = rejected {
-        return (
+        return Finding::new(
             format!("clients that connect to {endpoint} cannot find the topic: {text}"),
-            doctor(endpoint),
+            doctor_command(endpoint),
         );
     }
     let topic = described.topic.clone().unwrap_or_default();
     let limit = topic.send_rate_max;
-    if limit > 0 && rate >= 0.8 * f64::from(limit) {
-        return (
+    if is_at_rate_limit(rate, limit) {
+        return Finding::new(
             format!("{name} has reached its send rate limit of {limit} messages/s"),
             format!("raftmq topic update {quoted_name} --send-rate {}", limit.saturating_mul(2)),
         );
     }
     let (count, max) = (topic.lite_topic_count, topic.lite_topics_max);
     if max > 0 && count >= u64::from(max) {
-        return (
+        return Finding::new(
             format!(
                 "{name} has reached its limit with {count} lite topics: messages for new lite \
                  topics are rejected"
@@ -191,9 +193,9 @@ fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
         );
     }
     if let Some(endpoints) = unreachable_endpoints(observations) {
-        return (
+        return Finding::new(
             format!("no name server or broker is reachable from this machine at {endpoints}"),
-            doctor(&endpoints),
+            doctor_command(&endpoints),
         );
     }
     let types = topic.message_types().map(|kind| kind.as_str_name().to_lowercase());
@@ -208,7 +210,7 @@ fn find_cause(observations: &Observations, rate: f64) -> (String, String) {
         0 => String::new(),
         limit => format!(", at most {limit} messages/s"),
     };
-    (
+    Finding::new(
         format!("{name} accepts messages of type {types}{rate}; {restriction}"),
         format!("raftmq topic describe {quoted_name}"),
     )
@@ -222,11 +224,13 @@ fn unreachable_endpoints(observations: &Observations) -> Option<String> {
     let endpoints: Vec<&str> =
         observations.routes.iter().map(|(endpoint, _)| endpoint.as_str()).collect();
     let endpoints = endpoints.join(",");
-    (!any_reachable && !endpoints.is_empty() && endpoints != DEFAULT_ENDPOINT).then_some(endpoints)
+    (!any_reachable && !endpoints.is_empty() && !observations.is_default_endpoint)
+        .then_some(endpoints)
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::commands::cluster;
     use raftmq_proto::raftmq::MemberStatus;
     use raftmq_proto::raftmq::NodeStatusResponse;
     use raftmq_proto::raftmq::Policy;
@@ -259,6 +263,7 @@ mod tests {
             after: TopicSample::Topic(described(560)),
             interval: Duration::from_secs(2),
             routes: vec![("ns:8081".to_owned(), Ok(()))],
+            is_default_endpoint: false,
             sender: None,
         }
     }
@@ -267,7 +272,7 @@ mod tests {
     fn next_command_after(change: impl Fn(&mut Observations)) -> String {
         let mut observations = recorded();
         change(&mut observations);
-        diagnose(&observations).next
+        diagnose(&observations).fix
     }
 
     #[test]
@@ -371,7 +376,10 @@ mod tests {
             "raftmq topic describe orders"
         );
         assert_eq!(
-            next_command_after(|observed| observed.routes = vec![failed_route(DEFAULT_ENDPOINT)]),
+            next_command_after(|observed| {
+                observed.routes = vec![failed_route("a:1")];
+                observed.is_default_endpoint = true;
+            }),
             "raftmq topic describe orders"
         );
     }
@@ -396,6 +404,6 @@ mod tests {
         observations.after =
             TopicSample::Topic(DescribeTopicResponse { refused, ..described(560) });
         let found = diagnose(&observations);
-        assert!(found.cause.ends_with("the disk of node 1 (/data) is nearly full"), "{found:?}");
+        assert!(found.problem.ends_with("the disk of node 1 (/data) is nearly full"), "{found:?}");
     }
 }

@@ -1,0 +1,53 @@
+//! Backups of a broker group, and the offline recovery that restores them.
+//!
+//! A backup is a `manifest` that refers to files in a directory or an object `store`. Backups in
+//! the same location share files, so only the first one is a full copy. A backup exists once its
+//! manifest is written, and is never modified afterwards.
+//!
+//! - `create` copies a snapshot and the log from a running node.
+//! - `restore` selects the snapshot and the log parts for a point in time, and `recovery` merges
+//!   them into the data directory of a new single-node broker group.
+//! - `meter` shows the progress of a transfer and enforces its rate limit.
+
+mod create;
+pub mod manifest;
+mod meter;
+pub mod recovery;
+mod restore;
+mod store;
+
+use raftmq_raft_store::offline::Recovery;
+use raftmq_raft_store::offline::Target;
+
+pub use self::create::create;
+pub use self::meter::TransferMeter;
+pub use self::restore::RestorePlan;
+pub use self::store::BackupStore;
+use crate::exit::Exit;
+use crate::exit::Failure;
+use crate::output::OutputArgs;
+
+/// Adds the newest backup of a broker group at `url` to `recovery`, and returns its size in
+/// bytes.
+pub async fn add_newest(
+    recovery: &mut Recovery,
+    url: &str,
+    broker_group_id: &str,
+    target: &Target,
+    output: OutputArgs,
+) -> Result<u64, Failure> {
+    let store = BackupStore::open(url)?;
+    store.check_directory()?;
+    let missing = || {
+        Failure::new(
+            Exit::NotFound,
+            format!("{url} has no backup of broker group {broker_group_id}"),
+        )
+    };
+    let plan = RestorePlan::new(
+        &[manifest::newest_for_group(&store, broker_group_id).await?.ok_or_else(missing)?],
+        u64::MAX,
+    )?;
+    plan.add_to(recovery, &store, target, &mut TransferMeter::new(output, 0)).await?;
+    Ok(plan.bytes())
+}

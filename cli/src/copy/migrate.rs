@@ -1,0 +1,193 @@
+//! Migrates topics from one cluster to another. Either cluster can be RocketMQ or RaftMQ.
+
+mod groups;
+mod pending;
+mod queue;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures::future::join_all;
+use futures::future::try_join_all;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::RemotingError;
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+pub use self::pending::PendingMessages;
+use self::queue::MigratedQueue;
+use super::check_distinct;
+use super::metadata;
+use super::queue::QueueCopier;
+use crate::exit::Failure;
+
+/// The migration progress of one topic.
+#[derive(Serialize)]
+pub struct Report<'a> {
+    pub topic: &'a str,
+    /// The number of messages copied since this command started.
+    pub copied: u64,
+    /// The number of messages still to be copied, or `None` if unknown.
+    pub left: Option<u64>,
+    /// The number of consumer groups whose offsets are in sync, or that have already moved to the
+    /// target.
+    pub groups: usize,
+    /// The error that blocks the copy, if any.
+    pub trouble: Option<String>,
+}
+
+/// The migration of one topic.
+pub struct TopicCopy {
+    name: String,
+    /// The queues, or the error that prevents copying the topic.
+    queues: Result<Vec<Arc<MigratedQueue>>, RemotingError>,
+    /// The earliest time to retry after an error.
+    retry_at: Instant,
+}
+
+/// The state of a running migration. Dropping it aborts the copy tasks.
+pub struct Migration {
+    from: Arc<Cluster>,
+    to: Arc<Cluster>,
+    /// The topics to copy. Empty means all topics.
+    selected_topics: Vec<String>,
+    topics: Vec<TopicCopy>,
+    tasks: JoinSet<()>,
+}
+
+impl Migration {
+    /// Starts copying `selected_topics`, or all topics if it is empty. Fails if a selected topic
+    /// cannot be copied.
+    pub async fn start(
+        from: Cluster,
+        to: Cluster,
+        selected_topics: Vec<String>,
+    ) -> Result<Self, Failure> {
+        check_distinct(&from, &to).await?;
+        try_join_all([&from, &to].map(metadata::create_tools_group)).await?;
+        let (from, to) = (Arc::new(from), Arc::new(to));
+        let mut migration =
+            Self { from, to, selected_topics, topics: Vec::new(), tasks: JoinSet::new() };
+        migration.discover().await?;
+        if !migration.selected_topics.is_empty() {
+            migration.check()?;
+        }
+        Ok(migration)
+    }
+
+    /// Starts copying new topics, consumer groups and dead-letter topics, and retries the topics
+    /// that failed earlier.
+    pub async fn discover(&mut self) -> Result<(), RemotingError> {
+        self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
+        let (from, to) = (&self.from, &self.to);
+        let mut names = match self.selected_topics.is_empty() {
+            true => metadata::topics(from).await?,
+            false => self.selected_topics.clone(),
+        };
+        names.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
+        let (dead_letters, names) =
+            names.into_iter().partition(|name| metadata::is_dead_letter_topic(name));
+        let mut new = prepare_all(from, to, names).await;
+        // Create groups after topics, because a group that is older than a topic reads the topic
+        // from the beginning.
+        metadata::copy_groups(from, to).await?;
+        // A dead-letter topic can exist only after its group exists.
+        new.extend(prepare_all(from, to, dead_letters).await);
+        for queue in new.iter().flat_map(|topic| &topic.queues).flatten() {
+            self.tasks.spawn(queue.clone().run());
+        }
+        self.topics.extend(new);
+        Ok(())
+    }
+
+    /// Fails if any topic cannot be copied.
+    pub fn check(&mut self) -> Result<(), RemotingError> {
+        let failed = self.topics.iter().position(|topic| topic.queues.is_err());
+        failed.map_or(Ok(()), |index| self.topics.swap_remove(index).queues.map(drop))
+    }
+
+    pub fn topics(&self) -> &[TopicCopy] {
+        &self.topics
+    }
+
+    /// Copies the consumer offsets of `topic`, and returns its progress.
+    pub async fn sync<'a>(&self, topic: &'a TopicCopy) -> Report<'a> {
+        let (from, to) = (&self.from, &self.to);
+        let TopicCopy { name: topic, queues, .. } = topic;
+        let queues = match queues {
+            Ok(queues) => queues,
+            Err(error) => {
+                let trouble = Some(error.to_string());
+                return Report { topic, copied: 0, left: None, groups: 0, trouble };
+            }
+        };
+        // Read the backlog before copying offsets, so that at the end both refer to the same
+        // messages.
+        let left = queues.iter().map(|queue| queue.remaining()).sum();
+        let groups = match metadata::is_dead_letter_topic(topic) {
+            true => Ok(0),
+            false => groups::copy(from, to, topic, queues).await,
+        };
+        let trouble = queues.iter().find_map(|queue| queue.last_error());
+        let trouble = trouble.or(check_added_queues(from, topic, queues.len()).await);
+        Report {
+            topic,
+            copied: queues.iter().map(|queue| queue.copied()).sum(),
+            left,
+            groups: groups.as_ref().map_or(0, |count| *count),
+            trouble: trouble.or_else(|| groups.err().map(|error| error.to_string())),
+        }
+    }
+
+    /// Counts the delayed and half messages at the source. Returns `None` for a RaftMQ source.
+    pub async fn pending(&self) -> Result<Option<PendingMessages>, RemotingError> {
+        pending::count(&self.from).await
+    }
+}
+
+impl TopicCopy {
+    /// Returns whether the copy of the topic has started.
+    pub fn is_started(&self) -> bool {
+        self.queues.is_ok()
+    }
+}
+
+async fn prepare_all(from: &Arc<Cluster>, to: &Arc<Cluster>, names: Vec<String>) -> Vec<TopicCopy> {
+    let prepared = names.into_iter().map(|name| async move {
+        let started_at = Instant::now();
+        let queues = prepare(from, to, &name).await;
+        // Back off in proportion to the cost: an attempt can scan 100,000 messages per queue for
+        // the last copy.
+        let retry_at = Instant::now() + started_at.elapsed() * 10;
+        TopicCopy { name, queues, retry_at }
+    });
+    join_all(prepared).await
+}
+
+async fn prepare(
+    from: &Arc<Cluster>,
+    to: &Arc<Cluster>,
+    topic: &str,
+) -> Result<Vec<Arc<MigratedQueue>>, RemotingError> {
+    let pairs = metadata::copy_topic(from, to, topic).await?;
+    let copy = |(source, target)| {
+        let copier = QueueCopier::new(from.clone(), to.clone(), topic.to_owned(), source, target);
+        Arc::new(MigratedQueue::new(copier))
+    };
+    let queues: Vec<_> = pairs.into_iter().map(copy).collect();
+    try_join_all(queues.iter().map(|queue| queue.resume())).await?;
+    Ok(queues)
+}
+
+/// Returns a remedy if the source topic has more queues than are being copied, because queues were
+/// added or a broker came back.
+async fn check_added_queues(from: &Cluster, topic: &str, copied: usize) -> Option<String> {
+    // Ignore errors here, because the queue copiers report them.
+    let count = from.queues(topic).await.ok()??.len();
+    (count > copied).then(|| {
+        format!(
+            "the topic now has {count} queues, but only {copied} are copied: delete it in the \
+             target cluster and restart the migration"
+        )
+    })
+}

@@ -1,0 +1,237 @@
+//! Tracks the migration of one queue: its resume position, its backlog and its offset mapping.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use raftmq_client::remoting::RemotingError;
+
+use crate::copy::RETRY_DELAY;
+use crate::copy::metadata;
+use crate::copy::offset_sync::OffsetSync;
+use crate::copy::offsets;
+use crate::copy::queue::Batch;
+use crate::copy::queue::Cursor;
+use crate::copy::queue::PULL_MAX;
+use crate::copy::queue::PullMode;
+use crate::copy::queue::QueueCopier;
+
+/// The maximum number of messages to scan backwards for the last copy, past messages that producers
+/// have already sent to the target.
+const RESUME_SCAN_MAX: i64 = 100_000;
+
+#[derive(Default)]
+struct Progress {
+    copied: u64,
+    /// The mapping of the messages copied since the last resume or gap in the source offsets. It
+    /// ends at the next message to copy. `None` before the first resume.
+    sync: Option<OffsetSync>,
+    /// The end offset of the source queue, or `None` before the first pull.
+    end: Option<i64>,
+    /// Whether the target was empty at the start; see [`MigratedQueue::is_new`].
+    is_new: bool,
+    last_error: Option<String>,
+}
+
+impl Progress {
+    fn next(&self) -> i64 {
+        self.sync.map_or(0, |sync| sync.source_end())
+    }
+}
+
+/// A queue that is being migrated.
+pub struct MigratedQueue {
+    pub copier: QueueCopier,
+    progress: Mutex<Progress>,
+    /// The most recently copied offset of each consumer group.
+    pub offsets: Mutex<BTreeMap<String, CopiedOffset>>,
+}
+
+/// A consumer group's offset in the source queue, and its translation in the target queue.
+#[derive(Clone, Copy, Default)]
+pub struct CopiedOffset {
+    pub source: Option<i64>,
+    pub target: Option<i64>,
+}
+
+impl MigratedQueue {
+    pub fn new(copier: QueueCopier) -> Self {
+        Self { copier, progress: Mutex::default(), offsets: Mutex::default() }
+    }
+
+    /// Returns the number of messages that this process has copied.
+    pub fn copied(&self) -> u64 {
+        self.progress.lock().copied
+    }
+
+    /// Returns the number of messages still to be copied, or `None` if it is not known yet.
+    pub fn remaining(&self) -> Option<u64> {
+        let progress = self.progress.lock();
+        progress.end.map(|end| (end - progress.next()).max(0) as u64)
+    }
+
+    /// Returns whether the target queue was empty when this process started.
+    pub fn is_new(&self) -> bool {
+        self.progress.lock().is_new
+    }
+
+    pub fn last_error(&self) -> Option<String> {
+        self.progress.lock().last_error.clone()
+    }
+
+    /// Translates a source offset into a target offset. Returns `None` if the copy has not reached
+    /// `offset` yet.
+    pub async fn translate(&self, offset: i64) -> Result<Option<i64>, RemotingError> {
+        let sync = self.progress.lock().sync.filter(|sync| offset <= sync.source_end());
+        let Some(sync) = sync else { return Ok(None) };
+        match sync.translate(offset) {
+            Some(translated) => Ok(Some(translated)),
+            None => self.find_copy(offset, sync).await.map(Some),
+        }
+    }
+
+    /// Binary-searches the target, before `sync`, for the copy of the first message at or after the
+    /// source `offset`.
+    async fn find_copy(&self, offset: i64, sync: OffsetSync) -> Result<i64, RemotingError> {
+        let copier = &self.copier;
+        let mut begin = offsets::start(&copier.to, &copier.topic, &copier.target).await?;
+        let mut end = sync.target;
+        // The first probe is exact unless the source offsets in between have gaps.
+        let mut probe = (sync.target - (sync.source - offset)).max(begin);
+        while begin < end {
+            let records = copier.read_target(probe).await?.records;
+            let copy = records
+                .iter()
+                .find_map(|record| Some((record.queue_offset, copier.origin(record)?)));
+            match copy {
+                Some((copy, original)) if original == offset => return Ok(copy),
+                Some((copy, original)) if original < offset => begin = copy + 1,
+                _ => end = probe,
+            }
+            probe = begin + (end - begin) / 2;
+        }
+        Ok(begin)
+    }
+
+    /// Copies messages until the future is dropped, starting at the position that [`Self::resume`]
+    /// found.
+    pub async fn run(self: Arc<Self>) {
+        let mut result = self.copier.copy(PullMode::LongPoll, &*self).await;
+        loop {
+            let Err(error) = result;
+            self.progress.lock().last_error = Some(error.to_string());
+            tokio::time::sleep(RETRY_DELAY).await;
+            // The send that was in flight may have been stored, so find the resume position again.
+            result = match self.resume().await {
+                Ok(()) => self.copier.copy(PullMode::LongPoll, &*self).await,
+                Err(error) => Err(error),
+            };
+        }
+    }
+
+    /// Finds the resume position: after the last copied message, or else at the start of the
+    /// source.
+    pub async fn resume(&self) -> Result<(), RemotingError> {
+        let copier = &self.copier;
+        // A dead-letter queue mixes copies from several source brokers with the target cluster's
+        // own dead letters.
+        let is_mixed = metadata::is_dead_letter_topic(&copier.topic);
+        if is_mixed {
+            // A dead-letter topic is created by its first read.
+            copier.read_target(0).await?;
+        }
+        let end = offsets::end(&copier.to, &copier.topic, &copier.target).await?;
+        let begin = offsets::start(&copier.to, &copier.topic, &copier.target).await?;
+        let mut from = end;
+        while from > begin && (is_mixed || end - from < RESUME_SCAN_MAX) {
+            let until = from;
+            from = (from - PULL_MAX).max(begin);
+            let (mut next, mut last) = (from, None);
+            // A response contains fewer messages than requested if they are large.
+            while next < until {
+                let batch = copier.read_target(next).await?;
+                let copies = batch.records.iter().rev();
+                let found = copies
+                    .filter_map(|record| Some((record.queue_offset, copier.origin(record)?)))
+                    .next();
+                last = found.or(last);
+                next = batch.next.unwrap_or(until).max(next + 1);
+            }
+            if let Some((copy, original)) = last {
+                self.progress.lock().sync = Some(OffsetSync::new(original + 1, copy + 1));
+                return Ok(());
+            }
+        }
+        if end > 0 && self.progress.lock().sync.is_some() {
+            // Retention has deleted the copies, or producers have sent many messages since. Keep
+            // the known position: the scan would have found a copy that was in flight when the
+            // connection broke.
+            return Ok(());
+        }
+        if end > 0 && !is_mixed {
+            return Err(RemotingError::Permanent(format!(
+                "queue {} of broker {} has messages, but none of the latest is a copy from this \
+                 source. If its producers have already moved, the migration cannot be restarted; \
+                 otherwise copy into an empty topic",
+                copier.target.id, copier.target.broker
+            )));
+        }
+        let first = offsets::start(&copier.from, &copier.topic, &copier.source).await?;
+        let mut progress = self.progress.lock();
+        progress.sync = Some(OffsetSync::new(first, 0));
+        progress.is_new = end == 0;
+        Ok(())
+    }
+}
+
+impl Cursor for &MigratedQueue {
+    type Output = Infallible;
+
+    fn position(&self) -> i64 {
+        self.progress.lock().next()
+    }
+
+    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Infallible>, RemotingError> {
+        let mut progress = self.progress.lock();
+        progress.last_error = None;
+        progress.copied += batch.records.len() as u64;
+        progress.end = batch.end.or(progress.end);
+        if let Some(sync) = &mut progress.sync {
+            sync.count += batch.records.len() as i64;
+            // Source offsets without a message have no copy, so a new mapping starts after them.
+            if sync.source_end() != batch.next_offset() {
+                *sync = OffsetSync::new(batch.next_offset(), sync.target_end());
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_client::remoting::Queue;
+    use raftmq_proto::remoting::codes;
+
+    use super::*;
+    use crate::copy::fake::cluster;
+
+    #[tokio::test]
+    async fn resume_keeps_its_position_when_the_last_copy_is_not_found() {
+        for min_offset in [7, 0] {
+            // The queue ends at offset 7 and contains no copies.
+            let cluster = cluster(move |request| {
+                let offset = if request.code == codes::GET_MIN_OFFSET { min_offset } else { 7 };
+                request.response(codes::SUCCESS).with("offset", offset)
+            });
+            let cluster = Arc::new(cluster.await);
+            let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
+            let copier = QueueCopier::new(cluster.clone(), cluster, topic, queue.clone(), queue);
+            let queue = MigratedQueue::new(copier);
+            queue.progress.lock().sync = Some(OffsetSync::new(5, 7));
+            queue.resume().await.unwrap();
+            assert_eq!(queue.progress.lock().next(), 5);
+        }
+    }
+}

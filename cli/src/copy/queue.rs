@@ -1,0 +1,378 @@
+//! Copies the messages of one queue, in order, into a queue of another cluster.
+//!
+//! Each copy records its source queue and offset in the `COPY_OF` property. These markers are used
+//! to resume after a restart, to translate consumer offsets, and to avoid copying a copy back.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmq_client::remoting;
+use raftmq_client::remoting::Cluster;
+use raftmq_client::remoting::Queue;
+use raftmq_client::remoting::RemotingError;
+use raftmq_proto::limits::PROPERTY_BYTES_MAX;
+use raftmq_proto::names::COPY_BORN_MS;
+use raftmq_proto::names::COPY_OF;
+use raftmq_proto::names::TOOLS_GROUP;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::properties;
+use raftmq_proto::remoting::record;
+use raftmq_proto::remoting::record::BatchMessage;
+use raftmq_proto::remoting::record::Record;
+
+/// The maximum number of messages that servers return for one pull.
+pub const PULL_MAX: i64 = 32;
+const PULL_WAIT: Duration = Duration::from_secs(10);
+/// RaftMQ's limit on messages per pull. Mirrors use it because one of the clusters may be far away.
+const MIRROR_PULL_MAX: i64 = 256;
+/// The maximum size of a batch send, in bytes. Brokers accept up to 4 MiB.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Bits of a pull's `sysFlag`: the request commits an offset, uses long polling, and carries its
+/// filter.
+const FLAG_COMMIT_OFFSET: i64 = 1;
+const FLAG_SUSPEND: i64 = 2;
+const FLAG_SUBSCRIPTION: i64 = 4;
+/// The bits of a message's system flag that indicate compression and its algorithm.
+const COMPRESSION_MASK: i32 = 0x701;
+/// Properties that the source broker has already acted on. They are removed, because the copy would
+/// otherwise be delayed or treated as a half message again.
+const STRIPPED_PROPERTIES: [&str; 11] = [
+    "CLUSTER",
+    "DELAY",
+    "TIMER_DELAY_SEC",
+    "TIMER_DELAY_MS",
+    "TIMER_DELIVER_MS",
+    "TIMER_OUT_MS",
+    "TRAN_MSG",
+    "REAL_TOPIC",
+    "REAL_QID",
+    "MIN_OFFSET",
+    "MAX_OFFSET",
+];
+
+/// The way in which a pull waits for messages and reports its progress.
+#[derive(Clone, Copy)]
+pub enum PullMode<'a> {
+    /// Returns at once, even if there are no messages.
+    Immediate,
+    LongPoll,
+    /// Long-polls, and commits the pulled offset for the named consumer group.
+    Commit(&'a str),
+}
+
+/// The result of one pull.
+pub struct Batch {
+    /// The requested offset.
+    pub offset: i64,
+    /// The offset at which to continue. For an empty batch the broker supplies it, skipping offsets
+    /// that were deleted or have no message.
+    pub next: Option<i64>,
+    /// The end offset of the queue.
+    pub end: Option<i64>,
+    /// Whether the requested offset was outside the queue.
+    pub is_out_of_range: bool,
+    pub records: Vec<Record>,
+}
+
+impl Batch {
+    /// Returns the offset of the next pull.
+    pub fn next_offset(&self) -> i64 {
+        self.next.unwrap_or(self.offset)
+    }
+}
+
+/// The progress of a copy, which [`QueueCopier::copy`] reads and advances.
+pub trait Cursor {
+    /// The result of a finished copy, or `Infallible` if the copy never finishes.
+    type Output;
+
+    /// Returns the source offset of the next message to copy.
+    fn position(&self) -> i64;
+
+    /// Returns, for each record, its target offset if the target already has it. All other records
+    /// are sent. Implementations may first remove records from `batch`.
+    fn find_existing(&mut self, batch: &mut Batch) -> Result<Vec<Option<i64>>, RemotingError> {
+        Ok(vec![None; batch.records.len()])
+    }
+
+    /// Records the target offsets of consecutive records, which were either just sent or already
+    /// in the target.
+    fn record_offsets(&mut self, _records: &[Record], _offsets: &[i64], _were_sent: bool) {}
+
+    /// Moves past `batch`, whose records are now all in the target.
+    async fn advance(&mut self, batch: &Batch) -> Result<ControlFlow<Self::Output>, RemotingError>;
+}
+
+/// Copies one source queue into one target queue.
+pub struct QueueCopier {
+    pub from: Arc<Cluster>,
+    pub to: Arc<Cluster>,
+    pub topic: String,
+    pub source: Queue,
+    pub target: Queue,
+    /// The source identifier written into each copy's `COPY_OF` property.
+    source_name: String,
+}
+
+impl QueueCopier {
+    pub fn new(
+        from: Arc<Cluster>,
+        to: Arc<Cluster>,
+        topic: String,
+        source: Queue,
+        target: Queue,
+    ) -> Self {
+        let source_name = format!("{}:{}", source.broker, source.id);
+        Self { from, to, topic, source, target, source_name }
+    }
+
+    /// Adds the topic id to the source identifier, because other clusters may have a broker with
+    /// the same name.
+    pub fn with_id(mut self, topic_id: &str) -> Self {
+        self.source_name = format!("{topic_id}/{}", self.source_name);
+        self
+    }
+
+    /// Copies messages until `cursor` ends the copy or a request fails.
+    pub async fn copy<C: Cursor>(
+        &self,
+        mode: PullMode<'_>,
+        mut cursor: C,
+    ) -> Result<C::Output, RemotingError> {
+        loop {
+            let mut batch = self.pull(&self.from, &self.source, cursor.position(), mode).await?;
+            let existing = cursor.find_existing(&mut batch)?;
+            let mut rest = &batch.records[..];
+            for run in existing.chunk_by(|one, next| one.is_some() == next.is_some()) {
+                let (records, later) = rest.split_at(run.len());
+                rest = later;
+                match run.iter().copied().collect::<Option<Vec<_>>>() {
+                    Some(offsets) => cursor.record_offsets(records, &offsets, false),
+                    None => cursor.record_offsets(records, &self.send(records).await?, true),
+                }
+            }
+            if let ControlFlow::Break(output) = cursor.advance(&batch).await? {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Returns the source offset of `copy`, if it was copied from this source queue.
+    pub fn origin(&self, copy: &Record) -> Option<i64> {
+        let properties = properties::parse(&copy.properties);
+        let mut originals = properties.get(COPY_OF)?.split(' ');
+        originals.find_map(|marker| {
+            marker.strip_prefix(&self.source_name)?.strip_prefix(':')?.parse().ok()
+        })
+    }
+
+    /// Returns the source offset that follows the last copied message, if a copy is among the last
+    /// messages of the offset range `target`.
+    pub async fn copied_until(&self, target: &Range<i64>) -> Result<Option<i64>, RemotingError> {
+        let from = (target.end - PULL_MAX).max(target.start);
+        let records = self.read_target(from).await?.records;
+        let mut last = records.iter().rev().filter(|record| record.queue_offset < target.end);
+        Ok(last.find_map(|record| self.origin(record)).map(|last| last + 1))
+    }
+
+    /// Reads the target queue from `offset` without waiting for new messages.
+    pub async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
+        self.pull(&self.to, &self.target, offset, PullMode::Immediate).await
+    }
+
+    async fn pull(
+        &self,
+        cluster: &Cluster,
+        queue: &Queue,
+        offset: i64,
+        mode: PullMode<'_>,
+    ) -> Result<Batch, RemotingError> {
+        let request = self.pull_request(queue, offset, mode);
+        let mut response = cluster.call_broker(&queue.broker, request).await?;
+        let records = match response.code {
+            codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),
+            _ => Some(Vec::new()),
+        };
+        let records = records.ok_or_else(|| RemotingError::Malformed(queue.broker.clone()))?;
+        let after_last = records.last().map(|last| last.queue_offset + 1);
+        Ok(Batch {
+            offset,
+            next: after_last.or(response.int_field("nextBeginOffset")),
+            end: response.int_field("maxOffset"),
+            is_out_of_range: response.code == codes::PULL_OFFSET_MOVED,
+            records,
+        })
+    }
+
+    fn pull_request(&self, queue: &Queue, offset: i64, mode: PullMode<'_>) -> Frame {
+        let (flags, wait) = match mode {
+            PullMode::Immediate => (0, Duration::ZERO),
+            PullMode::LongPoll => (FLAG_SUSPEND, PULL_WAIT),
+            PullMode::Commit(_) => (FLAG_SUSPEND | FLAG_COMMIT_OFFSET, PULL_WAIT),
+        };
+        let (group, count_max, commit_offset) = match mode {
+            PullMode::Commit(group) => (group, MIRROR_PULL_MAX, offset),
+            PullMode::Immediate | PullMode::LongPoll => (TOOLS_GROUP, PULL_MAX, 0),
+        };
+        Frame::request(codes::PULL_MESSAGE)
+            .with("consumerGroup", group)
+            .with("topic", &self.topic)
+            .with("queueId", queue.id)
+            .with("queueOffset", offset)
+            .with("maxMsgNums", count_max)
+            .with("sysFlag", FLAG_SUBSCRIPTION | flags)
+            .with("commitOffset", commit_offset)
+            .with("suspendTimeoutMillis", wait.as_millis())
+            .with("subscription", "*")
+            .with("subVersion", 0)
+            .with("expressionType", "TAG")
+    }
+
+    /// Sends copies of `records` in as few requests as possible, and returns their target offsets.
+    ///
+    /// Compressed and retried messages are sent individually, because a batch has one system flag
+    /// and one retry count for all its messages. So are large messages, which the batch overhead
+    /// could push over the broker's limit.
+    async fn send(&self, records: &[Record]) -> Result<Vec<i64>, RemotingError> {
+        let (mut batch, mut bytes, mut offsets) = (Vec::new(), 0, Vec::new());
+        for record in records {
+            let copy = self.copy_of(record);
+            let size = copy.body.len() + copy.properties.len();
+            let is_unbatched = record.system_flag & COMPRESSION_MASK != 0
+                || record.reconsume_times > 0
+                || size > BATCH_BYTES_MAX;
+            if is_unbatched || bytes + size > BATCH_BYTES_MAX {
+                offsets.extend(self.send_batch(&std::mem::take(&mut batch), record).await?);
+                bytes = 0;
+            }
+            match is_unbatched {
+                true => offsets.push(self.send_one(copy, record).await?),
+                false => {
+                    bytes += size;
+                    batch.push(copy);
+                }
+            }
+        }
+        if let Some(last) = records.last() {
+            offsets.extend(self.send_batch(&batch, last).await?);
+        }
+        Ok(offsets)
+    }
+
+    fn copy_of(&self, record: &Record) -> BatchMessage {
+        let mut properties: BTreeMap<_, _> = properties::parse(&record.properties);
+        let earlier =
+            properties.remove(COPY_OF).map_or(String::new(), |markers| format!(" {markers}"));
+        // Keep the original creation time if the record is itself a copy stored in RocketMQ.
+        let born_ms = properties.remove(COPY_BORN_MS).unwrap_or_else(|| record.born_ms.to_string());
+        properties.retain(|name, _| !STRIPPED_PROPERTIES.contains(&name.as_str()));
+        let kept = properties.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+        let mut text = properties::encode(kept);
+        let origin = format!("{}:{}{earlier}", self.source_name, record.queue_offset);
+        let origin = properties::encode([(COPY_OF, origin.as_str())]);
+        // Add the markers only if they fit. Without `COPY_OF`, a restart right after this message
+        // copies it twice.
+        for added in [origin, properties::encode([(COPY_BORN_MS, born_ms.as_str())])] {
+            if text.len() + added.len() <= PROPERTY_BYTES_MAX {
+                text += &added;
+            }
+        }
+        BatchMessage { flag: record.flag, body: record.body.clone(), properties: text }
+    }
+
+    async fn send_batch(
+        &self,
+        batch: &[BatchMessage],
+        record: &Record,
+    ) -> Result<Range<i64>, RemotingError> {
+        if batch.is_empty() {
+            return Ok(0..0);
+        }
+        let request =
+            self.header(codes::SEND_BATCH_MESSAGE, record, 0).with("h", 0).with("m", true);
+        let first = self.store(request.with_body(record::encode_batch(batch))).await?;
+        Ok(first..first + batch.len() as i64)
+    }
+
+    async fn send_one(&self, copy: BatchMessage, record: &Record) -> Result<i64, RemotingError> {
+        let request = self
+            .header(codes::SEND_MESSAGE_V2, record, record.system_flag & COMPRESSION_MASK)
+            .with("j", record.reconsume_times)
+            // Keep a retry message from being dead-lettered: its consumers may allow more attempts
+            // than the group's setting.
+            .with("l", i32::MAX);
+        let BatchMessage { flag, body, properties } = copy;
+        let request =
+            request.with("h", flag).with("i", properties).with("m", false).with_body(body);
+        match self.store(request.clone()).await {
+            // RaftMQ rejects a body that consumers cannot decompress. Send the same bytes without
+            // the compression flag, so that the copy continues.
+            Err(error)
+                if error.has_code(codes::MESSAGE_ILLEGAL)
+                    && record.system_flag & COMPRESSION_MASK != 0 =>
+            {
+                let stored = self.store(request.with("f", 0)).await?;
+                let (topic, offset) = (&self.topic, record.queue_offset);
+                tracing::warn!(%error, topic, offset, "copied a message without decompressing it");
+                Ok(stored)
+            }
+            stored => stored,
+        }
+    }
+
+    fn header(&self, code: i32, record: &Record, system_flag: i32) -> Frame {
+        remoting::send(code, TOOLS_GROUP, &self.topic, &self.target)
+            .with("f", system_flag)
+            .with("g", record.born_ms)
+    }
+
+    /// Sends `request` to the target broker and returns the offset of the first stored message.
+    async fn store(&self, request: Frame) -> Result<i64, RemotingError> {
+        let response = self.to.call_broker(&self.target.broker, request).await?;
+        Ok(response.int_field("queueOffset").unwrap_or(0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::copy::fake::cluster;
+
+    #[tokio::test]
+    async fn large_and_undecompressable_bodies_are_copied() {
+        // The broker rejects batches and compressed messages, and has an unavailable replica.
+        let cluster = cluster(move |request| match (request.code, request.field("f")) {
+            (codes::SEND_MESSAGE_V2, "0") => {
+                request.response(codes::SLAVE_NOT_AVAILABLE).with("queueOffset", 7)
+            }
+            _ => request.response_with_remark(codes::MESSAGE_ILLEGAL, String::new()),
+        });
+        let cluster = Arc::new(cluster.await);
+        let queue = Queue { broker: "b".to_owned(), id: 0 };
+        let copy = QueueCopier::new(cluster.clone(), cluster, "t".to_owned(), queue.clone(), queue);
+        let corrupt = Record {
+            queue_id: 0,
+            flag: 0,
+            queue_offset: 3,
+            physical_offset: 0,
+            system_flag: 1,
+            born_ms: 0,
+            born_host: record::parse_host(""),
+            stored_ms: 0,
+            store_host: record::parse_host(""),
+            reconsume_times: 0,
+            prepared_offset: 0,
+            body: "x".into(),
+            topic: "t".into(),
+            properties: String::new(),
+        };
+        let body = vec![0_u8; BATCH_BYTES_MAX + 1].into();
+        let large = Record { system_flag: 0, body, ..corrupt.clone() };
+        let records = [corrupt, large];
+        assert_eq!(copy.send(&records).await.unwrap(), [7, 7]);
+    }
+}

@@ -1,0 +1,57 @@
+//! Cluster diagnosis for `raftmq doctor` and `raftmq why`.
+//!
+//! A diagnosis has two steps. The [`Collector`] performs all I/O and returns observations. Pure
+//! functions then derive a [`Finding`] from the observations, so they are tested without a cluster.
+//!
+//! - `health` reports every problem of a cluster.
+//! - `lag`, `not_writable` and `slow` each report the most likely cause of one symptom. Their
+//!   checks run in order of priority, and the first match wins.
+//! - `liveness` detects broker groups that are entirely down, for both kinds of diagnosis.
+
+mod collector;
+pub mod health;
+pub mod lag;
+pub mod liveness;
+pub mod not_writable;
+pub mod slow;
+
+use std::time::Duration;
+
+use raftmq_proto::names;
+
+pub use self::collector::Collector;
+
+/// A diagnosed problem and its remedy.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub problem: String,
+    /// The remedy, or the command to run next.
+    pub fix: String,
+    /// The measurements that support the finding, one per line.
+    pub evidence: Vec<String>,
+}
+
+impl Finding {
+    fn new(problem: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { problem: problem.into(), fix: fix.into(), evidence: Vec::new() }
+    }
+}
+
+/// Returns the command that checks the cluster at `endpoint`.
+fn doctor_command(endpoint: &str) -> String {
+    format!("raftmq doctor --endpoint {}", names::shell_quote(endpoint))
+}
+
+fn per_second(count: u64, interval: Duration) -> f64 {
+    count as f64 / interval.as_secs_f64().max(0.001)
+}
+
+/// Returns whether a sampled `rate` is high enough to be throttled. A `limit` of 0 means unlimited.
+fn is_at_rate_limit(rate: f64, limit: u32) -> bool {
+    limit > 0 && rate >= 0.8 * f64::from(limit)
+}
+
+/// Returns `address` without its port.
+fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}

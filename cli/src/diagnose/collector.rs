@@ -1,0 +1,382 @@
+//! Collects the observations for every diagnosis from name servers, admin ports and client ports.
+
+mod client_ports;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+use std::time::Instant;
+
+use futures::future::join;
+use futures::future::join_all;
+use raftmq_client::Admin;
+use raftmq_client::AdminError;
+use raftmq_client::RpcError;
+use raftmq_client::probe;
+use raftmq_client::remoting;
+use raftmq_proto::raftmq::ClusterStatusResponse;
+use raftmq_proto::raftmq::DescribeGroupRequest;
+use raftmq_proto::raftmq::DescribeTopicRequest;
+use raftmq_proto::raftmq::ListSettingsRequest;
+use raftmq_proto::raftmq::ListUsersRequest;
+use raftmq_proto::raftmq::RouteMember;
+use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::remoting::route::address_at;
+use raftmq_proto::route::BROKER_NAME_COUNT;
+
+use super::health;
+use super::health::AdvertisedAddress;
+use super::health::SkippedCheck;
+use super::lag;
+use super::liveness::Endpoint;
+use super::liveness::Topology;
+use super::not_writable;
+use super::not_writable::Sender;
+use super::not_writable::TopicSample;
+use super::slow;
+use crate::exit::Exit;
+use crate::exit::Failure;
+use crate::parse::now_ms;
+use crate::status;
+use crate::status::LagView;
+
+/// The timeout for connecting to a server and receiving its first response.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between the two samples from which rates are computed.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The sample interval for remoting consumers, which commit their offsets only every 5 s.
+const REMOTING_SAMPLE_INTERVAL: Duration = Duration::from_secs(6);
+/// The number of latency probes. The fastest one counts, so that an outlier is ignored.
+const LATENCY_PROBES: usize = 3;
+
+/// An address advertised to clients: (broker name, address, whether it serves remoting clients).
+type ProbeTarget = (String, String, bool);
+
+/// Queries a cluster through its admin ports and the endpoints that clients use.
+pub struct Collector {
+    pub admin: Admin,
+    pub endpoints: Vec<String>,
+}
+
+impl Collector {
+    /// Probes every endpoint, node and advertised address. The route of `topic` supplies the
+    /// addresses if no name server or admin port is reachable.
+    pub async fn health(&self, topic: Option<&str>) -> health::Observations {
+        let mut requested_ms = now_ms();
+        let nodes = async { (status::status_of_all_groups(&self.admin).await, now_ms()) };
+        let ((nodes, mut responded_ms), endpoints) = join(nodes, self.probe_endpoints()).await;
+        // A failure is expected here: clients need not reach admin ports, and not every user may
+        // read node status.
+        let (broker_groups, mut unchecked) = match nodes {
+            Ok((broker_groups, _)) => (broker_groups, Vec::new()),
+            Err(failure) => (Vec::new(), vec![skipped_admin_checks(&failure)]),
+        };
+        let restart_problems = restart_problems(&self.admin, &broker_groups).await;
+        let topology = Topology { endpoints, broker_groups };
+        let mut targets = advertised(&topology);
+        // A name server or an admin port supplies every address, so brokers are only a fallback.
+        if targets.is_empty() {
+            for Endpoint { address, response, .. } in &topology.endpoints {
+                if let Ok(None) = response {
+                    unchecked.extend(client_ports::add_routes(address, topic, &mut targets).await);
+                }
+            }
+        }
+        let advertised = join_all(targets.into_iter().map(probe_address)).await;
+        let (servers, before_ms, after_ms) =
+            client_ports::inspect_servers(&addresses_without_status(&topology, &advertised)).await;
+        if topology.broker_groups.is_empty() {
+            (requested_ms, responded_ms) = (before_ms, after_ms);
+        }
+        health::Observations {
+            topology,
+            advertised,
+            restart_problems,
+            servers,
+            requested_ms,
+            responded_ms,
+            unchecked,
+        }
+    }
+
+    /// Collects enough of the topology to find broker groups that are down. Returns an empty
+    /// topology if a broker group is selected.
+    pub async fn liveness(&self) -> Topology {
+        let mut topology = Topology::default();
+        if self.admin.broker_group().is_none() {
+            topology.endpoints = self.probe_endpoints().await;
+        }
+        if topology.endpoints.iter().any(|endpoint| !endpoint.expired_groups.is_empty()) {
+            topology.broker_groups = broker_groups(&self.admin).await.unwrap_or_default();
+        }
+        topology
+    }
+
+    /// Samples a consumer group twice, in the broker group where its lag is largest.
+    pub async fn lag(&self, name: String) -> Result<lag::Observations, Failure> {
+        let admin = &self.admin;
+        // Ignore errors, because not every user may read node status.
+        let mut broker_groups = broker_groups(admin).await.unwrap_or_default().into_iter();
+        let leaderless = broker_groups.find(|status| status::leader(status).is_none());
+        if leaderless.is_some() {
+            return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
+        }
+        let request = DescribeGroupRequest { name, this_node: false };
+        let parts = admin.query_all(request.clone(), AdminClient::describe_group);
+        let parts = parts.await?.into_iter();
+        // An ordered topic lives in one broker group, and the others have no progress for it. On a
+        // tie, prefer the broker group that has progress.
+        let most_lagging = parts.max_by_key(|(_, part)| {
+            (LagView::total(&part.progress).lag_count, !part.progress.is_empty())
+        });
+        let admin = admin.for_listed_group(
+            &most_lagging.map_or_else(String::new, |(broker_group, _)| broker_group),
+        );
+        let describe = async || admin.call(request.clone(), AdminClient::describe_group).await;
+        let (before, started_at) = (describe().await?, Instant::now());
+        let interval = if lag::has_offset_consumer(&before) {
+            REMOTING_SAMPLE_INTERVAL
+        } else {
+            SAMPLE_INTERVAL
+        };
+        tokio::time::sleep(interval).await;
+        let after = describe().await?;
+        let broker_group = admin.broker_group().unwrap_or_default().to_owned();
+        Ok(lag::Observations {
+            leaderless: None,
+            broker_group,
+            before,
+            after,
+            interval: started_at.elapsed(),
+        })
+    }
+
+    /// Samples a topic twice, preferring a broker group that currently rejects sends. Also fetches
+    /// `user` if the cluster requires authentication. The caller sets `is_default_endpoint`.
+    pub async fn topic(
+        &self,
+        name: String,
+        user: Option<String>,
+    ) -> Result<not_writable::Observations, Failure> {
+        let admin = &self.admin;
+        let request = DescribeTopicRequest { name: name.clone(), this_node: false };
+        let parts = admin.query_all(request.clone(), AdminClient::describe_topic).await;
+        let chosen = parts.map(|parts| {
+            let parts = parts.into_iter();
+            parts.max_by_key(|(_, part)| !part.refused.is_empty()).unwrap_or_default()
+        });
+        let (part_name, before) = match chosen {
+            Ok((part_name, part)) => (part_name, Ok(part)),
+            // A permission error concerns the caller and reveals nothing about the topic.
+            Err(
+                error @ AdminError::Rejected {
+                    code: tonic::Code::PermissionDenied | tonic::Code::Unauthenticated,
+                    ..
+                },
+            ) => return Err(error.into()),
+            Err(error) => (String::new(), Err(error)),
+        };
+        let (before, started_at) = (TopicSample::from(before), Instant::now());
+        let worst = worst_broker_group(admin).await?;
+        let admin = admin.for_listed_group(&part_name);
+        // A leaderless broker group could not respond, so it may have the topic.
+        let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
+        let broker_group = match may_have_topic || part_name.is_empty() || worst.group == part_name
+        {
+            true => worst,
+            false => worst_broker_group(&admin).await?,
+        };
+        let routes = join_all(self.endpoints.iter().cloned().map(async |endpoint| {
+            let route = probe::route(&endpoint, &name).await;
+            (endpoint, route.map(drop))
+        }));
+        let (routes, ()) = join(routes, tokio::time::sleep(SAMPLE_INTERVAL)).await;
+        let after = admin.query_all(request, AdminClient::describe_topic).await;
+        // There is exactly one response, unless no broker group had the topic in the first sample.
+        let after = after.map(|parts| parts.into_iter().next().unwrap_or_default().1);
+        let after = TopicSample::from(after);
+        let mut observations = not_writable::Observations {
+            broker_group,
+            before,
+            after,
+            interval: started_at.elapsed(),
+            routes,
+            is_default_endpoint: false,
+            topic: name,
+            sender: None,
+        };
+        if let Some(name) = user.filter(|_| observations.requires_auth()) {
+            let request = ListUsersRequest { this_node: false };
+            let users = self.admin.call(request, AdminClient::list_users).await?.users;
+            let user = users.into_iter().find(|user| user.name == name);
+            observations.sender = Some(Sender { name, user });
+        }
+        Ok(observations)
+    }
+
+    /// Measures the network round trips of a send, in the broker group that is likely the slowest.
+    pub async fn latency(&self) -> Result<slow::Observations, Failure> {
+        let broker_group = worst_broker_group(&self.admin).await?;
+        let leader = status::leader(&broker_group).map(|leader| leader.client_address.clone());
+        let Some(leader) = leader else {
+            return Ok(slow::Observations { broker_group, ..slow::Observations::default() });
+        };
+        let leader_round_trip = probe::round_trip(&leader).await.ok();
+        // Time the same read with and without leadership confirmation. The difference is the round
+        // trip to a quorum.
+        let admin = self.admin.for_broker_group(broker_group.group.as_str());
+        let local = measure_read_latency(&admin, true).await;
+        let confirmed = measure_read_latency(&admin, false).await;
+        let quorum_round_trip = confirmed.saturating_sub(local);
+        Ok(slow::Observations { leader_round_trip, quorum_round_trip, broker_group })
+    }
+
+    async fn probe_endpoints(&self) -> Vec<Endpoint> {
+        let probes = self.endpoints.iter().cloned().map(async |address| {
+            let (response, expired_groups) = match probe::broker_groups(&address).await {
+                Ok(Some((routes, expired))) => (Ok(Some(routes)), expired),
+                Ok(None) => (Ok(None), Vec::new()),
+                Err(error) => (Err(cause(error)), Vec::new()),
+            };
+            Endpoint { address, response, expired_groups }
+        });
+        join_all(probes).await
+    }
+}
+
+/// Returns the selected broker group. Without a selection, returns a leaderless group or else the
+/// group with the slowest disk.
+async fn worst_broker_group(admin: &Admin) -> Result<ClusterStatusResponse, Failure> {
+    let worst = broker_groups(admin).await?.into_iter().max_by_key(|broker_group| {
+        let disk_waits = status::statuses(broker_group).map(|status| status.disk_wait_ms);
+        (status::leader(broker_group).is_none(), disk_waits.max())
+    });
+    worst.ok_or_else(|| {
+        let name = admin.broker_group().unwrap_or_default();
+        Failure::new(Exit::Unavailable, format!("no node of broker group {name} is reachable"))
+    })
+}
+
+/// Returns the status of the selected broker group, or of all groups if none is selected.
+async fn broker_groups(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
+    let (mut broker_groups, _) = status::status_of_all_groups(admin).await?;
+    broker_groups
+        .retain(|broker_group| admin.broker_group().is_none_or(|name| name == broker_group.group));
+    Ok(broker_groups)
+}
+
+async fn measure_read_latency(admin: &Admin, this_node: bool) -> Duration {
+    let mut fastest = Duration::MAX;
+    for _ in 0..LATENCY_PROBES {
+        let sent_at = Instant::now();
+        // No consumer group has an empty name, so the request does almost no work.
+        let request = DescribeGroupRequest { name: String::new(), this_node };
+        let response = admin.call(request, AdminClient::describe_group).await;
+        fastest = fastest.min(sent_at.elapsed());
+        // A request that gets no response is already evidence of slowness, so stop probing.
+        if !matches!(response, Ok(_) | Err(AdminError::Rejected { .. })) {
+            break;
+        }
+    }
+    fastest
+}
+
+fn skipped_admin_checks(failure: &Failure) -> SkippedCheck {
+    // Drop the hint on the second line, which is meant for commands that require an admin port.
+    let text = failure.to_string();
+    let cause = text.lines().next().unwrap_or_default();
+    SkippedCheck {
+        what: format!("versions, settings, disks and replication of the nodes: {cause}"),
+        how: "pass their admin ports with --admin, or also run `raftmq doctor` on a broker's \
+              machine. With TLS this needs an admin certificate, and with authentication a user \
+              with Get permission on the cluster (docs/security.md)"
+            .to_owned(),
+    }
+}
+
+/// Returns the reachable gRPC addresses of servers for which no admin port reported a status.
+fn addresses_without_status<'a>(
+    topology: &'a Topology,
+    advertised: &'a [AdvertisedAddress],
+) -> BTreeSet<&'a str> {
+    let endpoints = topology.endpoints.iter().filter(|endpoint| endpoint.response.is_ok());
+    let mut addresses = BTreeSet::from_iter(endpoints.map(|endpoint| endpoint.address.as_str()));
+    let brokers = advertised.iter().filter(|target| target.error.is_none() && !target.is_remoting);
+    addresses.extend(brokers.map(|broker| broker.address.as_str()));
+    for broker_group in &topology.broker_groups {
+        for status in status::statuses(broker_group) {
+            addresses.remove(status.client_address.as_str());
+        }
+    }
+    addresses
+}
+
+/// Describes each node that would fail to restart with its current configuration or certificates.
+async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]) -> Vec<String> {
+    let members = broker_groups.iter().flat_map(|broker_group| {
+        let reachable = broker_group.members.iter().filter(|member| member.unreachable.is_empty());
+        reachable.map(move |member| (admin.for_broker_group(broker_group.group.as_str()), member))
+    });
+    let problems = members.map(async |(admin, member)| {
+        let request = ListSettingsRequest { node_id: member.node_id };
+        let problem = admin.call(request, AdminClient::list_settings).await.ok()?.restart_problem;
+        let text = format!("{} would fail to restart: {problem}", member.broker_name);
+        Some(text).filter(|_| !problem.is_empty())
+    });
+    join_all(problems).await.into_iter().flatten().collect()
+}
+
+/// Returns every address that brokers advertise to clients.
+fn advertised(topology: &Topology) -> BTreeSet<ProbeTarget> {
+    let routed = topology.routes().flat_map(|route| route.members.clone());
+    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
+    let reported = members.filter_map(|member| {
+        let status = member.status.as_ref()?;
+        Some(RouteMember {
+            broker_name: member.broker_name.clone(),
+            client_address: status.client_address.clone(),
+            remoting_port: status.remoting_port,
+            ..RouteMember::default()
+        })
+    });
+    let mut addresses = BTreeSet::new();
+    for member in routed.chain(reported) {
+        let name_indexes = (0..BROKER_NAME_COUNT).filter(|_| member.remoting_port > 0);
+        let remoting_addresses = name_indexes.map(|name| (address_at(&member, name), true));
+        for (address, is_remoting) in
+            remoting_addresses.chain([(member.client_address.clone(), false)])
+        {
+            addresses.insert((member.broker_name.clone(), address, is_remoting));
+        }
+    }
+    addresses
+}
+
+/// Checks whether a server responds at an advertised address.
+async fn probe_address((broker, address, is_remoting): ProbeTarget) -> AdvertisedAddress {
+    let response = match is_remoting {
+        true => Box::pin(probe_remoting(&address)).await,
+        false => probe::round_trip(&address).await.map(drop).map_err(cause),
+    };
+    AdvertisedAddress { broker, address, is_remoting, error: response.err() }
+}
+
+/// Sends a remoting request. Connecting is not enough, because the kernel accepts connections even
+/// for a hung process.
+async fn probe_remoting(address: &str) -> Result<(), String> {
+    let server = remoting::Cluster::new(address.to_owned());
+    // Every user is allowed to query the route of `TBW102`.
+    match tokio::time::timeout(PROBE_TIMEOUT, server.queues("TBW102")).await {
+        Ok(Err(remoting::RemotingError::Transport { source, .. })) => Err(source.to_string()),
+        // An error response also proves that the server is alive.
+        Ok(_) => Ok(()),
+        Err(_) => Err(format!("no response within {PROBE_TIMEOUT:?}")),
+    }
+}
+
+/// Formats `error` without the address, which the finding already contains.
+fn cause(error: RpcError) -> String {
+    match error {
+        RpcError::Connect { cause, .. } => cause,
+        error => error.to_string(),
+    }
+}
