@@ -15,8 +15,8 @@ pub fn set_fatal_exit_hook(flush_log: fn()) {
     let _already_set = FLUSH_LOG.set(flush_log);
 }
 
-/// Logs `reason` and exits immediately with code 70. The other nodes keep running, and the supervisor
-/// restarts this process.
+/// Logs `reason` and exits immediately with code 70. The other nodes keep running, and the
+/// supervisor restarts this process.
 ///
 /// Exit handlers are skipped, because they would tear down RocksDB while other threads still use
 /// it, which aborts the process.

@@ -26,6 +26,7 @@ pub use broker::Broker;
 pub use broker::StartError;
 pub use fatal::fatal_exit;
 pub use fatal::set_fatal_exit_hook;
+pub use raftmq_core::broker_settings;
 pub use raftmq_core::config::Config;
 pub use raftmq_core::config::FlushMode;
 pub use raftmq_core::config::Member;

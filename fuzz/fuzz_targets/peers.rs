@@ -8,7 +8,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
-use raftmq_state::command;
 use raftmq_namesrv::route_table::RouteTable;
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::raftmq;
@@ -16,6 +15,7 @@ use raftmq_proto::remoting;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::Resource;
 use raftmq_raft_store::commit_log::format;
+use raftmq_state::command;
 
 /// Registers a route with a name server, and queries its first topic through both protocols.
 fn register(request: raftmq::RegisterRequest) -> Option<()> {
@@ -23,8 +23,8 @@ fn register(request: raftmq::RegisterRequest) -> Option<()> {
     let name = route.topics.first().map(|topic| topic.name.clone()).unwrap_or_default();
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(route, Duration::from_millis(request.ttl_ms), now).ok()?;
-    remoting::route::clusters(&table.all_groups(now), true);
-    remoting::route::topic(&table.groups(&name, now).ok()?, true);
+    remoting::route::cluster_info(&table.all_groups(now), true);
+    remoting::route::topic_route_data(&table.groups(&name, now).ok()?, true);
     let topic = Resource { name, ..Default::default() };
     for shape in [Shape::OneAddress, Shape::AnyAddress, Shape::Interleaved, Shape::AllAddresses] {
         let _ = table.message_queues(&topic, shape, now);

@@ -17,7 +17,7 @@ fuzz_target!(|data: &[u8]| {
     let mut stream = data;
     while let Some(Ok(Some(frame))) = read_frame(&mut stream, |_| true).now_or_never() {
         let _ = SignedRequest::from_frame(&frame).map(|signed| signed.verify("secret"));
-        let _ = properties::parse(frame.text("properties"));
+        let _ = properties::parse(frame.field("properties"));
         let _ = record::decode_batch(frame.body.clone());
         let _ = record::Record::decode_all(frame.body.clone());
         // `decode` expects the frame without its 4-byte length prefix.

@@ -48,8 +48,8 @@ pub const TTL_MAX: Duration = Duration::from_secs(60);
 pub const GROUPS_MAX: usize = 1_000;
 /// The maximum number of members per group: five voters plus learners.
 pub const MEMBERS_MAX: usize = 15;
-/// The maximum number of topics across all groups, not counting the first [`TOPICS_GUARANTEED`] of each
-/// group. They take about 60 MB.
+/// The maximum number of topics across all groups, not counting the first [`TOPICS_GUARANTEED`] of
+/// each group. They take about 60 MB.
 pub const TOPICS_MAX: usize = 200_000;
 /// The number of topics that every group may register, regardless of other groups.
 pub const TOPICS_GUARANTEED: usize = 200;
@@ -151,8 +151,8 @@ impl From<RouteSnapshot> for ListedRoute {
 /// A leader's route, validated and indexed before the table is locked, because it can contain very
 /// many topics.
 ///
-/// After a successful [`RouteTable::register_prepared`] it holds the replaced topics, so that they are freed
-/// outside the lock.
+/// After a successful [`RouteTable::register_prepared`] it holds the replaced topics, so that they
+/// are freed outside the lock.
 #[derive(Debug)]
 pub struct Registration {
     /// The route, with its topics moved to `topics`.
@@ -341,9 +341,9 @@ impl RouteTable {
     /// The cost of a heartbeat without topics does not depend on the number of topics.
     ///
     /// # Errors
-    /// Returns a [`RegisterError`] if the route is stale, conflicts with another group, is malformed,
-    /// exceeds a limit, or omits topics that the table does not have. The existing registration is
-    /// left unchanged.
+    /// Returns a [`RegisterError`] if the route is stale, conflicts with another group, is
+    /// malformed, exceeds a limit, or omits topics that the table does not have. The existing
+    /// registration is left unchanged.
     pub fn register(
         &mut self,
         route: GroupRoute,
@@ -354,7 +354,7 @@ impl RouteTable {
     }
 
     /// Registers a route like [`Self::register`], but keeps the expensive work outside the table
-    /// lock. The caller builds `new` before locking and drops it after unlocking.
+    /// lock. The caller builds `registration` before locking and drops it after unlocking.
     ///
     /// # Errors
     /// See [`Self::register`].
@@ -429,7 +429,8 @@ impl RouteTable {
         self.proposed_ids.entry(cluster.to_owned()).or_insert(cluster_id);
     }
 
-    /// Returns the groups of `cluster` that have a cluster id and reported within [`UNREACHABLE_GROUP_TTL`].
+    /// Returns the groups of `cluster` that have a cluster id and reported within
+    /// [`UNREACHABLE_GROUP_TTL`].
     fn joined_groups(
         &self,
         cluster: &str,
@@ -811,7 +812,7 @@ fn may_have_newer_metadata(other: Option<DefinitionsVersion>, own: DefinitionsVe
     other.is_some_and(|other| other.hash != own.hash && other.newest_ms >= own.newest_ms)
 }
 
-/// Returns as many leading items as fit in `room` bytes, and always at least one.
+/// Returns as many leading items as fit in `budget` bytes, and always at least one.
 fn take_within_budget<T: Message>(budget: usize, items: impl IntoIterator<Item = T>) -> Vec<T> {
     let mut bytes = 0;
     let fits = items.into_iter().take_while(|item| {
@@ -837,7 +838,7 @@ fn describe_leader(route: &GroupRoute) -> String {
     format!("node {} at {address}, cluster {}", route.leader_id, route.cluster)
 }
 
-/// Checks that the registration `new` may replace `known`, by term, leader and revision.
+/// Checks that the registration `new` may replace `existing`, by term, leader and revision.
 fn check_supersedes(new: &GroupRoute, existing: &GroupRoute) -> Result<(), RegisterError> {
     if new.term < existing.term {
         return Err(RegisterError::OlderTerm {

@@ -41,8 +41,8 @@ pub trait Checksummed: Message + Sized {
         self
     }
 
-    /// Verifies the checksum set by [`Self::sealed`], and returns the message with the checksum
-    /// field cleared.
+    /// Verifies the checksum set by [`Self::with_checksum`], and returns the message with the
+    /// checksum field cleared.
     ///
     /// # Errors
     /// Returns [`ChecksumMismatch`] if the message was modified or has no checksum.

@@ -187,8 +187,8 @@ pub fn validate_consumer_group(name: &str) -> Result<(), NameError> {
 /// Validates the name of a consumer group that a user wants to create.
 ///
 /// # Errors
-/// Returns the errors of [`consumer_group`], and [`NameError::System`] if the name starts with a
-/// reserved topic prefix.
+/// Returns the errors of [`validate_consumer_group`], and [`NameError::System`] if the name starts
+/// with a reserved topic prefix.
 pub fn validate_new_consumer_group(name: &str) -> Result<(), NameError> {
     validate_consumer_group(name)?;
     match RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {

@@ -18,7 +18,8 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::StorageFull
 }
 
-/// Retries `operation` while the disk is full, blocking the thread. `is_waiting` is set during the wait.
+/// Retries `operation` while the disk is full, blocking the thread. `is_waiting` is set during the
+/// wait.
 ///
 /// Do not use it to flush earlier writes: after a failed flush, the kernel may have dropped them.
 pub(crate) fn retry_on_disk_full<T>(
@@ -87,4 +88,11 @@ pub(crate) fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
         Some(parent) => File::open(parent)?.sync_all(),
         None => Ok(()),
     }
+}
+
+/// Locks the data directory until the file is dropped. Returns `None` if it is already locked.
+pub(crate) fn lock_directory(directory: &Path) -> io::Result<Option<File>> {
+    let path = directory.join("lock");
+    let lock = File::create(&path).map_err(|error| with_path(&path, error))?;
+    Ok(lock.try_lock().is_ok().then_some(lock))
 }

@@ -12,12 +12,12 @@
 //! [`RaftGroup`] runs a node, and the broker proposes and reads through its [`RaftHandle`]. Only
 //! this crate and `raftmq-env` use openraft directly.
 //!
-//! The replicated `manifest` records where each sealed segment is stored. `segments` reads entries
-//! from the local disk, the object store or a peer, and repairs the disk to match the manifest.
-//! `offline` creates a new group from the data of a stopped group.
+//! The replicated `state::manifest` records where each sealed segment is stored. `segments` reads
+//! entries from the local disk, the object store or a peer, and repairs the disk to match the
+//! manifest. `offline` creates a new group from the data of a stopped group.
 //!
-//! Invariant on log indexes: `first_unpurged_index` <= applied + 1 <= committed + 1 <= last + 1. A committed
-//! entry is on the disks of a quorum, which need not include this node.
+//! Invariant on log indexes: `first_unpurged_index` <= applied + 1 <= committed + 1 <= last + 1. A
+//! committed entry is on the disks of a quorum, which need not include this node.
 //!
 //! Raft runs on a dedicated Tokio runtime, and a dedicated thread writes the log. "Raft thesis" in
 //! comments refers to Ongaro, *Consensus: Bridging Theory and Practice* (2014).
@@ -57,6 +57,7 @@ pub mod commit_log;
 mod config;
 mod feature_level;
 mod files;
+mod group_id;
 pub mod log_store;
 mod network;
 mod node;

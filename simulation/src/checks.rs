@@ -325,17 +325,17 @@ impl Checks {
     pub fn check_status(
         &self,
         process: &Process,
-        check_status: &raftmq_proto::raftmq::NodeStatusResponse,
+        status: &raftmq_proto::raftmq::NodeStatusResponse,
     ) {
         let mut model = self.model.lock();
         let node_id = process.node_id();
-        model.volumes.insert(node_id, check_status.volume_id.clone());
-        if check_status.role == "leader" {
-            let leader = *model.leaders.entry(check_status.term).or_insert(node_id);
+        model.volumes.insert(node_id, status.volume_id.clone());
+        if status.role == "leader" {
+            let leader = *model.leaders.entry(status.term).or_insert(node_id);
             if leader != node_id {
                 trace::violation(format_args!(
                     "nodes {leader} and {node_id} are both leader in term {}",
-                    check_status.term
+                    status.term
                 ));
             }
         }
@@ -346,13 +346,13 @@ impl Checks {
         }
         let now = ObservedStatus {
             incarnation: process.incarnation(),
-            term: check_status.term,
-            committed: check_status.commit_index,
-            applied: check_status.applied_index,
+            term: status.term,
+            committed: status.commit_index,
+            applied: status.applied_index,
             out_of_order_count: last.out_of_order_count,
         };
         // A rebuild reapplies the entries that follow a peer's snapshot.
-        let is_rebuilding = check_status.trouble.contains("rebuilding its state");
+        let is_rebuilding = status.trouble.contains("rebuilding its state");
         let has_regressed = now.committed < last.committed || now.applied < last.applied;
         if now.term < last.term || has_regressed && !is_rebuilding {
             trace::violation(format_args!(
@@ -361,21 +361,21 @@ impl Checks {
             ));
         }
         *last = now;
-        let ordered = check_status.message_first_index <= check_status.raft_first_index
-            && check_status.raft_first_index <= check_status.applied_index + 1
-            && check_status.applied_index <= check_status.last_log_index;
+        let ordered = status.message_first_index <= status.raft_first_index
+            && status.raft_first_index <= status.applied_index + 1
+            && status.applied_index <= status.last_log_index;
         let is_installing =
             || process.disk().files().iter().any(|path| path.ends_with(INSTALL_MARKER));
-        let is_valid = ordered || check_status.last_log_index == 0 || is_installing();
+        let is_valid = ordered || status.last_log_index == 0 || is_installing();
         last.out_of_order_count = if is_valid { 0 } else { last.out_of_order_count + 1 };
         if last.out_of_order_count > OUT_OF_ORDER_MAX {
             trace::violation(format_args!(
                 "node {node_id} has log indexes out of order: log start {}, first unpurged {}, \
                  applied {}, last {}",
-                check_status.message_first_index,
-                check_status.raft_first_index,
-                check_status.applied_index,
-                check_status.last_log_index
+                status.message_first_index,
+                status.raft_first_index,
+                status.applied_index,
+                status.last_log_index
             ));
         }
     }

@@ -18,8 +18,10 @@ use raftmq_env::Process;
 use raftmq_env::disk::FAILED_FLUSH;
 use raftmq_env::draw;
 use raftmq_env::net;
+use raftmq_env::net::Quality;
 use raftmq_env::trace;
 use raftmq_raft_store::commit_log::VoteRecord;
+use tokio::time::Instant;
 
 use crate::checks::Checks;
 use crate::log_file;
@@ -31,6 +33,9 @@ use crate::votes;
 /// Part of the error message for a full disk, on which a node exits (see
 /// `docs/operator-commands.md`).
 const FULL_DISK: &str = "no storage space";
+
+/// The time within which a node that lost its disk must become a voter again, absent other faults.
+pub const REJOIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The interval at which node status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -472,4 +477,67 @@ async fn monitor(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedB
         cluster.checks.check_status(&process, &broker.raft().status());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Restores every link to the plan's normal latency and removes all partitions.
+pub fn heal_links(cluster: &Cluster) {
+    each_link(cluster, |from, to| {
+        let delay_us = cluster.plan.delay_us;
+        net::set_quality(from, to, Quality { delay_us, ..Quality::default() });
+        net::set_cut(from, to, false);
+    });
+    cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, false));
+}
+
+/// Calls `change` with both ends of each directed link between two nodes.
+pub fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
+    for from in cluster.ids() {
+        for to in cluster.ids().filter(|to| *to != from) {
+            change(from, to);
+        }
+    }
+}
+
+/// Requests a leadership transfer from node `from`, which has no effect unless it is the leader.
+pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
+    if let Some((process, broker)) = cluster.node(from) {
+        let group = broker.raft();
+        let request = process.run(async move { group.transfer_leader(to).await });
+        // A rejection is a valid outcome.
+        let _ = tokio::time::timeout(Duration::from_secs(6), request).await;
+    }
+}
+
+/// Waits until every node is a voter again.
+pub async fn wait_for_rejoin(cluster: &Cluster) {
+    if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
+        let state = |node_id| {
+            let status = cluster.node(node_id)?.1.raft().status();
+            Some((status.membership, status.applied_index, status.trouble))
+        };
+        let states: Vec<_> = cluster.ids().map(state).collect();
+        trace::violation(format_args!(
+            "a node did not rejoin as a voter within {} s despite no other faults: {states:?}",
+            REJOIN_TIMEOUT.as_secs()
+        ));
+    }
+}
+
+/// Waits until every node is a voter and has all its segments. Returns `false` on timeout.
+pub async fn wait_for_healthy(cluster: &Cluster, timeout: Duration) -> bool {
+    let has_all =
+        |id| cluster.node(id).is_some_and(|(_, broker)| !broker.raft().status().is_fetching);
+    eventually(timeout, || cluster.refresh_voters() && cluster.ids().all(has_all)).await
+}
+
+/// Polls the condition until it is true. Returns `false` on timeout.
+pub async fn eventually(timeout: Duration, condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    true
 }

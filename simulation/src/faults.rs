@@ -15,13 +15,18 @@ use tokio::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::cluster::Crash;
+use crate::cluster::REJOIN_TIMEOUT;
 use crate::cluster::config;
+use crate::cluster::each_link;
+use crate::cluster::eventually;
+use crate::cluster::heal_links;
+use crate::cluster::transfer;
+use crate::cluster::wait_for_healthy;
+use crate::cluster::wait_for_rejoin;
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;
 
-/// The time within which a node that lost its disk must become a voter again, absent other faults.
-pub const REJOIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time within which the log must grow enough to be trimmed.
 const TRIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// The host of the process that claims a member's node id.
@@ -57,16 +62,6 @@ pub async fn run_fault_phase(operator: &Operator) -> u64 {
     count
 }
 
-/// Restores every link to the plan's normal latency and removes all partitions.
-pub fn heal_links(cluster: &Cluster) {
-    each_link(cluster, |from, to| {
-        let delay_us = cluster.plan.delay_us;
-        net::set_quality(from, to, Quality { delay_us, ..Quality::default() });
-        net::set_cut(from, to, false);
-    });
-    cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, false));
-}
-
 /// Throttles the links to a node to 10 ms per KiB.
 fn slow_links_to(cluster: &Cluster, node_id: u64) {
     let quality = Quality { delay_us: cluster.plan.delay_us, kib_us: 10_000, lost_permille: 0 };
@@ -84,14 +79,6 @@ fn isolate(cluster: &Cluster, node_id: u64, outbound: bool, inbound: bool) {
     for other in cluster.ids().filter(|other| *other != node_id) {
         net::set_cut(node_id, other, outbound);
         net::set_cut(other, node_id, inbound);
-    }
-}
-
-fn each_link(cluster: &Cluster, change: impl Fn(u64, u64)) {
-    for from in cluster.ids() {
-        for to in cluster.ids().filter(|to| *to != from) {
-            change(from, to);
-        }
     }
 }
 
@@ -310,16 +297,6 @@ async fn diverge(cluster: &Cluster, node_id: u64) {
     cluster.checks.diverge(None);
 }
 
-/// Requests a leadership transfer from node `from`, which has no effect unless it is the leader.
-pub async fn transfer(cluster: &Cluster, from: u64, to: Option<u64>) {
-    if let Some((process, broker)) = cluster.node(from) {
-        let group = broker.raft();
-        let request = process.run(async move { group.transfer_leader(to).await });
-        // A rejection is a valid outcome.
-        let _ = tokio::time::timeout(Duration::from_secs(6), request).await;
-    }
-}
-
 async fn pause(
     cluster: &Cluster,
     node_id: u64,
@@ -374,21 +351,6 @@ async fn wait_for_purge(cluster: &Cluster, index: u64, timeout: Duration) {
         "retention did not purge entry {index} within {} s",
         timeout.as_secs()
     ));
-}
-
-/// Waits until every node is a voter again.
-pub async fn wait_for_rejoin(cluster: &Cluster) {
-    if !wait_for_healthy(cluster, REJOIN_TIMEOUT).await {
-        let state = |node_id| {
-            let status = cluster.node(node_id)?.1.raft().status();
-            Some((status.membership, status.applied_index, status.trouble))
-        };
-        let states: Vec<_> = cluster.ids().map(state).collect();
-        trace::violation(format_args!(
-            "a node did not rejoin as a voter within {} s despite no other faults: {states:?}",
-            REJOIN_TIMEOUT.as_secs()
-        ));
-    }
 }
 
 /// Repeatedly breaks the connections of a joining node while its disk is slow.
@@ -576,23 +538,4 @@ async fn start_duplicate_node(cluster: &Cluster, node_id: u64) {
     tokio::time::sleep(Duration::from_secs(15)).await;
     process.kill("duplicate node stopped");
     wait_for_rejoin(cluster).await;
-}
-
-/// Waits until every node is a voter and has all its segments. Returns `false` on timeout.
-pub async fn wait_for_healthy(cluster: &Cluster, timeout: Duration) -> bool {
-    let has_all =
-        |id| cluster.node(id).is_some_and(|(_, broker)| !broker.raft().status().is_fetching);
-    eventually(timeout, || cluster.refresh_voters() && cluster.ids().all(has_all)).await
-}
-
-/// Polls the condition until it is true. Returns `false` on timeout.
-pub async fn eventually(timeout: Duration, condition: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + timeout;
-    while !condition() {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    true
 }

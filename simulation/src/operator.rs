@@ -29,10 +29,12 @@ use tokio::time::Instant;
 use crate::checks::History;
 use crate::cluster::Cluster;
 use crate::cluster::Crash;
-use crate::faults;
-use crate::faults::REJOIN_TIMEOUT;
-use crate::faults::eventually;
-use crate::faults::wait_for_healthy;
+use crate::cluster::REJOIN_TIMEOUT;
+use crate::cluster::eventually;
+use crate::cluster::heal_links;
+use crate::cluster::transfer;
+use crate::cluster::wait_for_healthy;
+use crate::cluster::wait_for_rejoin;
 use crate::log_file;
 use crate::plan::Feature;
 
@@ -149,7 +151,7 @@ impl Operator {
             return;
         }
         let Some(new) = cluster.start_spare() else { return };
-        faults::heal_links(cluster);
+        heal_links(cluster);
         if draw().one_in(2) {
             cluster.retire(old);
         }
@@ -402,7 +404,7 @@ impl Operator {
         for node_id in cluster.ids().filter(|id| *id != first) {
             self.add_node(node_id, None).await;
         }
-        faults::wait_for_rejoin(cluster).await;
+        wait_for_rejoin(cluster).await;
         cluster.checks.set_quorum(cluster.ids().len() / 2 + 1);
         if cluster.tier_to().is_some() {
             tokio::time::sleep(2 * cluster.plan.retention_interval).await;
@@ -426,14 +428,13 @@ impl Operator {
     /// log shrinks.
     pub async fn check_group_works(&self) {
         let cluster = &self.cluster;
-        faults::wait_for_rejoin(cluster).await;
+        wait_for_rejoin(cluster).await;
         let sealed = cluster
             .leader_node()
             .map_or(0, |(_, broker)| broker.raft().applied().open_segment.first_index);
         for node_id in cluster.ids() {
             self.retry("transfer leadership", async || {
-                faults::transfer(cluster, cluster.leader().context("no leader")?, Some(node_id))
-                    .await;
+                transfer(cluster, cluster.leader().context("no leader")?, Some(node_id)).await;
                 let is_leader =
                     eventually(Duration::from_secs(2), || cluster.leader() == Some(node_id));
                 anyhow::ensure!(is_leader.await, "node {node_id} did not become the leader");

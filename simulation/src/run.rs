@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cluster::heal_links;
 use crate::votes;
 use anyhow::Context;
 use parking_lot::Mutex;
@@ -176,7 +177,7 @@ struct Scenario {
 
 impl Scenario {
     async fn run(&mut self) {
-        faults::heal_links(&self.cluster);
+        heal_links(&self.cluster);
         for node_id in self.cluster.ids() {
             tokio::spawn(self.cluster.clone().supervise(node_id));
         }

@@ -18,7 +18,7 @@ use rcgen::KeyUsagePurpose;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use crate::tls::NODE_NAME;
+use crate::connect::NODE_NAME;
 use crate::tls::TlsError;
 
 const NAME: &str = "RaftMQ CA";
@@ -94,14 +94,14 @@ impl Authority {
         self.issue(params)
     }
 
-    /// Issues a client certificate for a person or program that runs admin commands. `issue_operator`
-    /// becomes the common name.
+    /// Issues a client certificate for a person or program that runs admin commands.
+    /// `issue_operator` becomes the common name.
     ///
     /// # Errors
     /// Returns [`TlsError::Generate`] if the system's random number generator fails.
-    pub fn issue_operator(&self, issue_operator: &str) -> Result<IssuedCertificate, TlsError> {
+    pub fn issue_operator(&self, name: &str) -> Result<IssuedCertificate, TlsError> {
         let mut params = CertificateParams::default();
-        set_subject_and_validity(&mut params, issue_operator, CERTIFICATE_VALIDITY);
+        set_subject_and_validity(&mut params, name, CERTIFICATE_VALIDITY);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         self.issue(params)
     }
@@ -124,13 +124,9 @@ fn root_params() -> CertificateParams {
     params
 }
 
-fn set_subject_and_validity(
-    params: &mut CertificateParams,
-    set_subject_and_validity: &str,
-    validity: Duration,
-) {
+fn set_subject_and_validity(params: &mut CertificateParams, name: &str, validity: Duration) {
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, set_subject_and_validity);
+    params.distinguished_name.push(DnType::CommonName, name);
     let now = SystemTime::now();
     params.not_before = (now - BACKDATE).into();
     params.not_after = (now + validity).into();

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::net::lookup_host;
 use tokio::task::JoinSet;
@@ -28,8 +29,13 @@ use tonic::transport::Uri;
 use tower::service_fn;
 use tracing::debug;
 
-use crate::crc_stream;
-use crate::tls::NODE_NAME;
+use crate::crc_stream::CRC_MAGIC;
+use crate::crc_stream::CrcStream;
+
+/// The DNS name that every broker and name server certificate contains in addition to the names
+/// that clients use. Connections within the cluster verify this name instead of the address, so
+/// that a server can change its address.
+pub const NODE_NAME: &str = "raftmq-node";
 
 /// The delay before the next address of a host is tried in parallel. It is shorter than the
 /// callers' timeouts.
@@ -74,7 +80,7 @@ pub fn channel(endpoint: &Endpoint) -> Channel {
 /// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects
 /// the data with CRC-32C checksums.
 pub fn crc_channel(endpoint: &Endpoint) -> Channel {
-    lazy_channel(endpoint, crc_stream::connect)
+    lazy_channel(endpoint, connect_crc)
 }
 
 /// Opens a connection to `host:port` for a protocol other than gRPC.
@@ -85,7 +91,8 @@ pub async fn stream(address: String) -> io::Result<impl AsyncRead + AsyncWrite +
     connect(address, connect_tcp).await
 }
 
-/// Returns a lazily connected channel that calls `connect_plaintext` to connect when TLS is not used.
+/// Returns a lazily connected channel that calls `connect_plaintext` to connect when TLS is not
+/// used.
 fn lazy_channel<S, F>(endpoint: &Endpoint, connect_plaintext: fn(String) -> F) -> Channel
 where
     S: Stream + 'static,
@@ -127,6 +134,16 @@ async fn try_connect_tls(address: &str) -> Option<io::Result<TlsStream<TcpStream
         }
         connected => Some(connected),
     }
+}
+
+/// Opens a CRC-protected connection to the [`crate::Listener`] at `host:port`.
+///
+/// # Errors
+/// Returns an error if connecting or sending the magic prefix fails.
+async fn connect_crc(address: String) -> io::Result<CrcStream<TcpStream>> {
+    let mut tcp = connect_tcp(address).await?;
+    tcp.write_all(CRC_MAGIC).await?;
+    Ok(CrcStream::new(tcp))
 }
 
 /// Opens a TCP connection to `host:port` with `TCP_NODELAY` set.

@@ -15,20 +15,14 @@ use bytes::Bytes;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
 use tokio::io::ReadBuf;
-use tokio::net::TcpStream;
-use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use crate::connect::Stream;
 use crate::connection_slots::ConnectionInfo;
 use crate::connection_slots::ConnectionSlot;
-use crate::crc_stream::CrcStream;
 use crate::handshake::Negotiated;
+use crate::handshake::Transport;
 use crate::metrics::OpenGuard;
 use crate::tls;
-
-/// The HTTP/2 client connection preface (RFC 9113, section 3.4).
-pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// An accepted plaintext or TLS connection. Dropping it releases its connection slot.
 pub struct Connection {
@@ -41,43 +35,6 @@ pub struct Connection {
     resets_on_drop: bool,
     slot: ConnectionSlot,
     _open_guard: OpenGuard,
-}
-
-/// The underlying byte stream of a connection.
-pub(crate) enum Transport {
-    Plain(TcpStream),
-    /// A CRC-protected connection from a node that forwards client requests.
-    Crc(Box<CrcStream<TcpStream>>),
-    /// A TLS connection, boxed because rustls stores more than a kilobyte of state inline.
-    Tls(Box<TlsStream<TcpStream>>),
-}
-
-impl Transport {
-    /// Returns the value of the `transport` metric label.
-    pub(crate) fn name(&self) -> &'static str {
-        match self {
-            Transport::Plain(_) => "plaintext",
-            Transport::Crc(_) => "checked",
-            Transport::Tls(_) => "tls",
-        }
-    }
-
-    /// Returns the TCP socket, or `None` for a CRC-protected connection from another node.
-    fn client_socket(&self) -> Option<&TcpStream> {
-        match self {
-            Transport::Plain(stream) => Some(stream),
-            Transport::Crc(_) => None,
-            Transport::Tls(stream) => Some(stream.get_ref().0),
-        }
-    }
-
-    fn stream(&mut self) -> Pin<&mut dyn Stream> {
-        match self {
-            Transport::Plain(stream) => Pin::new(stream),
-            Transport::Crc(stream) => Pin::new(stream),
-            Transport::Tls(stream) => Pin::new(stream),
-        }
-    }
 }
 
 impl Connection {

@@ -30,7 +30,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 
-use crate::requests::TRANSFER_TIMEOUT;
+use crate::limits::TRANSFER_TIMEOUT;
 use crate::tls::Role;
 
 /// The maximum number of cancelled requests on a connection, less one for each request that
@@ -184,8 +184,8 @@ impl ConnectionSlot {
         &self.connection_info
     }
 
-    /// Records the result of the handshake. `certified_role` is the role that the certificate proves, or
-    /// `None` if the connection does not use TLS.
+    /// Records the result of the handshake. `certified_role` is the role that the certificate
+    /// proves, or `None` if the connection does not use TLS.
     pub(crate) fn record_handshake(&mut self, role: Role, certified_role: Option<Role>) {
         self.connection_info.role = role;
         self.connection_info.is_encrypted = certified_role.is_some();

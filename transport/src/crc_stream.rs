@@ -26,11 +26,7 @@ use bytes::BufMut;
 use bytes::BytesMut;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
 use tokio::io::ReadBuf;
-use tokio::net::TcpStream;
-
-use crate::connect::connect_tcp;
 
 /// The magic prefix that the connecting side sends. Its first byte distinguishes it from HTTP/2 and
 /// TLS.
@@ -40,16 +36,6 @@ const HEADER_BYTES: usize = 8;
 const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 /// The size of a single read from the inner stream.
 const READ_BYTES: usize = 16 << 10;
-
-/// Opens a CRC-protected connection to the [`crate::Listener`] at `host:port`.
-///
-/// # Errors
-/// Returns an error if connecting or sending the magic prefix fails.
-pub(crate) async fn connect(address: String) -> io::Result<CrcStream<TcpStream>> {
-    let mut tcp = connect_tcp(address).await?;
-    tcp.write_all(CRC_MAGIC).await?;
-    Ok(CrcStream::new(tcp))
-}
 
 /// A stream adapter that frames data as checksummed records.
 pub(crate) struct CrcStream<T> {
@@ -177,6 +163,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for CrcStream<T> {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncReadExt;
+    use tokio::io::AsyncWriteExt;
     use tokio::io::duplex;
 
     use super::*;

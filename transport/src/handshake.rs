@@ -3,15 +3,16 @@
 //! The `accept` module applies the connection limit and the handshake timeout.
 
 use std::io;
+use std::pin::Pin;
 
 use bytes::Bytes;
 use tokio::io::AsyncRead;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
-use crate::connection::PREFACE;
-use crate::connection::Transport;
+use crate::connect::Stream;
 use crate::crc_stream::CRC_MAGIC;
 use crate::crc_stream::CrcStream;
 use crate::tls;
@@ -20,6 +21,8 @@ use crate::tls::Role;
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;
+/// The HTTP/2 client connection preface (RFC 9113, section 3.4).
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The application protocol of a port or a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +33,43 @@ pub(crate) enum Protocol {
     Http1,
     /// RocketMQ's remoting protocol, which gRPC ports may also accept.
     Remoting,
+}
+
+/// The underlying byte stream of a connection.
+pub(crate) enum Transport {
+    Plain(TcpStream),
+    /// A CRC-protected connection from a node that forwards client requests.
+    Crc(Box<CrcStream<TcpStream>>),
+    /// A TLS connection, boxed because rustls stores more than a kilobyte of state inline.
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+impl Transport {
+    /// Returns the value of the `transport` metric label.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Transport::Plain(_) => "plaintext",
+            Transport::Crc(_) => "checked",
+            Transport::Tls(_) => "tls",
+        }
+    }
+
+    /// Returns the TCP socket, or `None` for a CRC-protected connection from another node.
+    pub(crate) fn client_socket(&self) -> Option<&TcpStream> {
+        match self {
+            Transport::Plain(stream) => Some(stream),
+            Transport::Crc(_) => None,
+            Transport::Tls(stream) => Some(stream.get_ref().0),
+        }
+    }
+
+    pub(crate) fn stream(&mut self) -> Pin<&mut dyn Stream> {
+        match self {
+            Transport::Plain(stream) => Pin::new(stream),
+            Transport::Crc(stream) => Pin::new(stream),
+            Transport::Tls(stream) => Pin::new(stream),
+        }
+    }
 }
 
 /// A connection whose transport, protocol and role have been determined.

@@ -20,7 +20,7 @@ use crate::connection::Connection;
 use crate::handshake::Protocol;
 
 /// Serves `router` until `stop` is cancelled, and then waits for in-flight requests to complete.
-/// Each request has a [`crate::Caller`] extension.
+/// Each request has a [`crate::ConnectionInfo`] extension.
 ///
 /// A connection that sends no request for [`crate::Limits::handshake_timeout`] is closed.
 pub async fn serve_http(listener: Listener, router: Router, stop: CancellationToken) {

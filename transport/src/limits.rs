@@ -6,13 +6,17 @@
 
 use std::time::Duration;
 
+/// The time allowed for a request to arrive, or for the client to read a response chunk. It bounds
+/// how long a slow client holds memory.
+pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The limits that a port applies to connections, including unauthenticated ones.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// The maximum number of open connections. Each uses a file descriptor and about 50 KiB of
     /// buffers. At the limit, a new connection evicts the oldest connection that was not marked
-    /// with [`crate::Caller::protect`], or else the oldest without an in-flight request. If neither
-    /// exists, the new connection is rejected.
+    /// with [`crate::ConnectionInfo::protect_connection`], or else the oldest without an in-flight
+    /// request. If neither exists, the new connection is rejected.
     pub connections_max: usize,
     /// The time a client has to complete the handshake and identify its protocol. Even an
     /// intercontinental client needs less than a second.

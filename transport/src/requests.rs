@@ -3,8 +3,9 @@
 //!
 //! Requests that exceed the budget are rejected. One IP address may use at most as much as it
 //! leaves free, so that a client cannot starve others by opening many connections. The connections
-//! of an address share its allowance; see [`MemoryUsage::is_fair`]. Small requests have an additional
-//! reserve, so that heartbeats and acknowledgements still pass while large sends wait for a leader.
+//! of an address share its allowance; see [`MemoryUsage::is_fair`]. Small requests have an
+//! additional reserve, so that heartbeats and acknowledgements still pass while large sends wait
+//! for a leader.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -17,7 +18,6 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::task::Context;
 use std::task::Poll;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Request;
@@ -32,10 +32,8 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::connection_slots::ConnectionInfo;
+use crate::limits::TRANSFER_TIMEOUT;
 
-/// The time allowed for a request to arrive, or for the client to read a response chunk. It bounds
-/// how long a slow client holds memory.
-pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum size of a request that may use the reserve.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
 

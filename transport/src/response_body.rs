@@ -37,8 +37,8 @@ pub fn hold_until_sent<T: Send + Sync + 'static>(
     })
 }
 
-/// Attaches `guard` to `data` until the data has been sent or dropped. Use it for an in-memory body,
-/// whose length then remains known.
+/// Attaches `guard` to `data` until the data has been sent or dropped. Use it for an in-memory
+/// body, whose length then remains known.
 pub fn hold_data_until_sent<T: Send + Sync + 'static>(data: Bytes, guard: Arc<T>) -> Bytes {
     Bytes::from_owner(GuardedBytes { data, _guard: guard })
 }

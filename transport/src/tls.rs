@@ -43,11 +43,7 @@ use yasna::Tag;
 use yasna::tags::TAG_UTCTIME;
 
 use crate::connect;
-
-/// The DNS name that every broker and name server certificate contains in addition to the names
-/// that clients use. Connections within the cluster verify this name instead of the address, so
-/// that a server can change its address.
-pub const NODE_NAME: &str = "raftmq-node";
+use crate::connect::NODE_NAME;
 
 /// The interval at which certificate files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -369,7 +365,7 @@ fn parse_certificates(
     found.map_err(read_error(what, path))
 }
 
-/// Parses the certificate chain and the private key from the contents that [`read`] returned.
+/// Parses the certificate chain and the private key from the contents that [`read_files`] returned.
 fn chain_and_key(
     certificate: &Path,
     key: &Path,
@@ -468,8 +464,8 @@ impl OperatorTls {
 }
 
 /// Enables TLS for the outbound connections of an admin command. Servers must present a certificate
-/// issued by the CA in the file `ca`. `own` contains the paths of the client certificate and its
-/// key.
+/// issued by the CA in the file `ca`. `identity` contains the paths of the client certificate and
+/// its key.
 ///
 /// The files are reloaded periodically, because some commands run for years. Must be called at most
 /// once, and within a tokio runtime.

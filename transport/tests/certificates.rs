@@ -85,7 +85,7 @@ async fn serve(certificates: &Certificates, role: Option<Role>) -> SocketAddr {
     address
 }
 
-/// Connects with the client certificate `own`, and returns the role that the port granted. The
+/// Connects with the client certificate `identity`, and returns the role that the port granted. The
 /// server's certificate must be issued by the CA in the file `ca`.
 async fn connect(
     port: SocketAddr,

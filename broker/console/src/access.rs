@@ -6,7 +6,7 @@
 //! Without access control, local users have full access. If other hosts can reach the port,
 //! directly or through a proxy, it serves only statistics.
 //!
-//! The `service` module authorizes the authenticated requests.
+//! `raftmq-core` authorizes the authenticated requests.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -39,7 +39,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use crate::Console;
-use crate::api;
+use crate::error::error_response;
 use raftmq_core::node::Node;
 use raftmq_core::request::AuthContext;
 use raftmq_core::request::RequestName;
@@ -198,7 +198,7 @@ fn cookie<'a>(node: &Node, headers: &'a HeaderMap) -> Option<&'a str> {
 pub(super) async fn describe(State(console): State<Console>, parts: Parts) -> Response {
     let access = match authenticate(&console, &parts, SESSION_PERMISSION) {
         Ok(access) => access,
-        Err(status) => return api::error_response(&status),
+        Err(status) => return error_response(&status),
     };
     let node = &console.service.node;
     // Without access control, a super user permission passes only for local requests.
@@ -239,9 +239,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
     let body = tokio::time::timeout(TRANSFER_TIMEOUT, to_bytes(body, SIGN_IN_BYTES_MAX)).await;
     let keys = body.ok().and_then(Result::ok).and_then(|body| serde_json::from_slice(&body).ok());
     let Some(SignInRequest { access_key, secret_key }) = keys else {
-        return api::error_response(&Status::invalid_argument(
-            "access_key and secret_key are required",
-        ));
+        return error_response(&Status::invalid_argument("access_key and secret_key are required"));
     };
     let keys = STANDARD.encode(format!("{access_key}:{secret_key}"));
     parts.headers.remove(header::COOKIE);
@@ -258,7 +256,7 @@ pub(super) async fn sign_in(State(console): State<Console>, request: Request) ->
         }
         // No sign-in is required, so there is no session to create.
         Ok(_) => StatusCode::NO_CONTENT.into_response(),
-        Err(status) => api::error_response(&status),
+        Err(status) => error_response(&status),
     }
 }
 

@@ -6,7 +6,6 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::LazyLock;
 
 use axum::Router;
 use axum::body::Body;
@@ -16,10 +15,8 @@ use axum::extract::Request;
 use axum::extract::State;
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::http::HeaderValue;
-use axum::http::StatusCode;
 use axum::http::header;
 use axum::http::uri::PathAndQuery;
-use axum::response::IntoResponse;
 use axum::response::Response;
 use axum::routing::get;
 use axum::routing::on;
@@ -28,7 +25,6 @@ use bytes::BufMut;
 use bytes::BytesMut;
 use futures::StreamExt;
 use prost::Message;
-use prost_reflect::DescriptorPool;
 use prost_reflect::DynamicMessage;
 use prost_reflect::Kind;
 use prost_reflect::MessageDescriptor;
@@ -43,8 +39,6 @@ use raftmq_transport::TRANSFER_TIMEOUT;
 use raftmq_transport::hold_until_sent;
 use serde_json::Map;
 use serde_json::Value;
-use serde_json::json;
-use tonic::Code;
 use tonic::Status;
 use tonic::client::Grpc;
 use tonic::codec::Codec;
@@ -57,9 +51,13 @@ use tonic::codegen::http;
 
 use crate::Console;
 use crate::access;
+use crate::error::error_response;
+use crate::error::to_status;
 use crate::handlers::ConsoleHandler;
-use crate::handlers::to_status;
 use crate::openapi;
+use crate::routes::ROUTES;
+use crate::routes::has_raw_body;
+use crate::routes::method;
 use raftmq_core::admin::run_blocking;
 use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
 use raftmq_core::admission::memory::RequestPermit;
@@ -73,77 +71,6 @@ use raftmq_core::service::admin_api::AdminService;
 const JSON_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a protobuf-encoded request or response.
 const ENCODED_BYTES_MAX: usize = 8 << 20;
-
-/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
-/// required). See `service::permissions`.
-pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
-    ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
-    ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
-    ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
-    ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
-    ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
-    ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
-    ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
-    ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),
-    ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
-    ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
-    ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),
-    ("GET", "/v1/cluster/losses", "Admin/ListLosses", "list_losses"),
-    ("POST", "/v1/cluster/losses", "Admin/AcceptLoss", "accept_loss"),
-    ("GET", "/v1/topics", "Console/PageTopics", "list_topics"),
-    ("POST", "/v1/topics", "Admin/CreateTopic", "create_topic"),
-    ("GET", "/v1/topics/{name}", "Admin/DescribeTopic", "describe_topic"),
-    ("PATCH", "/v1/topics/{name}", "Admin/UpdateTopic", "update_topic"),
-    ("DELETE", "/v1/topics/{name}", "Admin/DeleteTopic", "delete_topic"),
-    ("POST", "/v1/topics/{name}/undelete", "Admin/UndeleteTopic", "undelete_topic"),
-    ("GET", "/v1/topics/{topic}/lite-topics", "Admin/ListLiteTopics", "list_lite_topics"),
-    ("POST", "/v1/topics/{topic}/messages", "Console/Send", "send_message"),
-    ("GET", "/v1/topics/{topic}/messages", "Admin/PeekMessages", "peek_messages"),
-    ("GET", "/v1/topics/{topic}/messages/find", "Admin/FindMessages", "find_messages"),
-    ("GET", "/v1/topics/{topic}/messages/history", "Admin/MessageHistory", "message_history"),
-    ("POST", "/v1/topics/{topic}/messages/recall", "Console/RecallDelayed", "recall_message"),
-    ("GET", "/v1/delayed", "Console/ListDelayed", "list_transactions"),
-    ("GET", "/v1/transactions", "Admin/ListTransactions", "list_transactions"),
-    ("GET", "/v1/groups", "Console/PageGroups", "list_groups"),
-    ("POST", "/v1/groups", "Admin/CreateGroup", "create_group"),
-    ("GET", "/v1/groups/{name}", "Admin/DescribeGroup", "describe_group"),
-    ("PATCH", "/v1/groups/{name}", "Admin/UpdateGroup", "update_group"),
-    ("DELETE", "/v1/groups/{name}", "Admin/DeleteGroup", "delete_group"),
-    ("GET", "/v1/groups/{group}/lag", "Console/GetLagHistory", "describe_group"),
-    ("POST", "/v1/groups/{group}/offsets", "Admin/ResetOffset", "reset_offset"),
-    ("POST", "/v1/groups/{group}/topics/{topic}/receive", "Console/Receive", "receive_message"),
-    ("POST", "/v1/groups/{group}/topics/{topic}/ack", "Console/Acknowledge", "ack_message"),
-    ("GET", "/v1/dead-letters", "Admin/ListDeadLetters", "list_dead_letters"),
-    (
-        "POST",
-        "/v1/dead-letters/{group}/redrive",
-        "Admin/RedriveDeadLetters",
-        "redrive_dead_letters",
-    ),
-    ("POST", "/v1/dead-letters/{group}/purge", "Admin/PurgeDeadLetters", "purge_dead_letters"),
-    ("GET", "/v1/users", "Admin/ListUsers", "list_users"),
-    ("POST", "/v1/users", "Admin/CreateUser", "create_user"),
-    ("PATCH", "/v1/users/{name}", "Admin/UpdateUser", "update_user"),
-    ("DELETE", "/v1/users/{name}", "Admin/DeleteUser", "delete_user"),
-    ("POST", "/v1/users/{user}/policies", "Admin/UpdatePolicies", "update_policies"),
-];
-
-static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("the embedded descriptors are valid")
-});
-
-/// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
-pub(super) fn method(name: &str) -> MethodDescriptor {
-    let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
-    let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
-    let found = service.and_then(|service| service.methods().find(|found| found.name() == method));
-    found.expect("every route refers to an existing method")
-}
-
-/// Returns whether the HTTP body is passed through unparsed, as the body of a message.
-pub(super) fn has_raw_body(input: &MessageDescriptor) -> bool {
-    input.get_field_by_name("body").is_some()
-}
 
 pub(super) fn router(console: Console) -> Router {
     let session = get(access::describe).post(access::sign_in).delete(access::sign_out);
@@ -454,29 +381,6 @@ impl Decoder for PassthroughCodec {
     }
 }
 
-/// Converts a gRPC status into a JSON error response.
-pub(super) fn error_response(status: &Status) -> Response {
-    let (code, name) = match status.code() {
-        Code::InvalidArgument => (StatusCode::BAD_REQUEST, "INVALID_ARGUMENT"),
-        Code::OutOfRange => (StatusCode::BAD_REQUEST, "OUT_OF_RANGE"),
-        Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "UNAUTHENTICATED"),
-        Code::PermissionDenied => (StatusCode::FORBIDDEN, "PERMISSION_DENIED"),
-        Code::NotFound => (StatusCode::NOT_FOUND, "NOT_FOUND"),
-        Code::AlreadyExists => (StatusCode::CONFLICT, "ALREADY_EXISTS"),
-        Code::FailedPrecondition => (StatusCode::CONFLICT, "FAILED_PRECONDITION"),
-        Code::Aborted => (StatusCode::CONFLICT, "ABORTED"),
-        Code::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "RESOURCE_EXHAUSTED"),
-        Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "UNAVAILABLE"),
-        Code::Unimplemented => (StatusCode::METHOD_NOT_ALLOWED, "UNIMPLEMENTED"),
-        Code::DeadlineExceeded => (StatusCode::REQUEST_TIMEOUT, "DEADLINE_EXCEEDED"),
-        // The request may or may not have taken effect.
-        Code::Unknown => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
-        _ => (StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL"),
-    };
-    let body = json!({ "error": { "code": name, "message": status.message() } });
-    (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
-}
-
 /// See `raftmq_broker::fuzzing::console_request`.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(query: &str, body: &Bytes) {
@@ -490,6 +394,7 @@ pub fn fuzz(query: &str, body: &Bytes) {
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq as wire;
+    use serde_json::json;
 
     use super::*;
     use raftmq_core::request::RequestName;

@@ -13,6 +13,7 @@ use tonic::Response;
 use tonic::Status;
 
 use crate::Console;
+use crate::error::to_status;
 use crate::plot;
 use crate::stats;
 use crate::stats::StatsSnapshot;
@@ -346,19 +347,6 @@ fn first_timer(after: &str, next_due_ms: u64) -> Result<wire::Timer, Status> {
 
 fn shutting_down() -> Status {
     Status::unavailable("this node is shutting down")
-}
-
-/// Converts a client API error into an admin API status.
-pub(super) fn to_status(error: &RequestError) -> Status {
-    let text = error.to_string();
-    // The first three digits of a client API code are an HTTP status code.
-    match i32::from(grpc::code(error)) / 100 {
-        401 => admin_api::auth_status(error),
-        404 => Status::not_found(text),
-        403 | 429 => Status::resource_exhausted(text),
-        400..500 => Status::invalid_argument(text),
-        _ => Status::unavailable(text),
-    }
 }
 
 /// Estimates the time until a node's disk is full, assuming that the log keeps growing at its

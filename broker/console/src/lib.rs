@@ -10,13 +10,14 @@
 //! logging.
 //!
 //! - `access` authenticates requests and manages browser sessions.
-//! - `api` defines the routes and transcodes between JSON and protobuf.
+//! - `routes` maps each route to its gRPC method and permission.
+//! - `api` transcodes between JSON and protobuf, and `error` builds error responses.
 //! - `handlers` implements the `Console` service, which exists only on the HTTP port.
 //! - `stats` caches statistics about topics and consumer groups, and `plot` draws them.
 //! - `openapi` generates the OpenAPI document from the routes.
 //!
-//! The pages are static files in `broker/console`, embedded in the binary without a build step (see
-//! `docs/decisions/0020-console.md`). The `http` module serves metrics and probes on the same port.
+//! The pages are static files in `assets/`, embedded in the binary without a build step (see
+//! `docs/decisions/0020-console.md`). `raftmq-broker` serves metrics and probes on the same port.
 //!
 //! Sessions and statistics are kept in the memory of each node, and are lost on restart. Handlers
 //! run on the Tokio runtime, and move state scans, plotting and JSON encoding to the blocking
@@ -24,9 +25,11 @@
 
 mod access;
 mod api;
+mod error;
 mod handlers;
 mod openapi;
 mod plot;
+mod routes;
 mod stats;
 
 use std::sync::Arc;
@@ -85,6 +88,7 @@ pub struct Console {
 }
 
 impl Console {
+    /// Creates a console without sessions or samples. Requests are executed through `service`.
     pub fn new(service: Service) -> Self {
         Self { service, stats: Arc::default(), sessions: Arc::default() }
     }
@@ -115,7 +119,7 @@ async fn require_tls(request: Request, next: Next) -> Response {
         request.extensions().get::<ConnectionInfo>().is_some_and(|caller| caller.is_encrypted);
     if !is_encrypted {
         let text = "use HTTPS; without TLS, this port serves only metrics and probes";
-        return api::error_response(&Status::permission_denied(text));
+        return error::error_response(&Status::permission_denied(text));
     }
     next.run(request).await
 }

@@ -14,9 +14,9 @@ use serde_json::Map;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::api::ROUTES;
-use crate::api::has_raw_body;
-use crate::api::method;
+use crate::routes::ROUTES;
+use crate::routes::has_raw_body;
+use crate::routes::method;
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
                      field (`stored.from_ms=0`), and repeat the parameter for a list. The response \

@@ -234,7 +234,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, len_max: usize) {
 }
 
 impl StatsSnapshot {
-    /// Builds a snapshot, with rates relative to `before`. Blocks on the state store.
+    /// Builds a snapshot, with rates relative to `baseline`. Blocks on the state store.
     fn build(node: &Node, baseline: Option<&Self>) -> Self {
         let at = Instant::now();
         // Without a baseline, an infinite interval makes all rates zero.

@@ -23,8 +23,10 @@ use raftmq_state::ApplyError;
 /// remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum RequestError {
+    /// The named topic does not exist and was not created automatically.
     #[error("{}", topic_not_found_message(.0))]
     TopicNotFound(String),
+    /// The named consumer group does not exist and was not created automatically.
     #[error(
         "consumer group {0} does not exist; create it with: raftmq group create {word}",
         word = shell_quote(.0)
@@ -36,63 +38,140 @@ pub enum RequestError {
     /// The consumer group name is invalid. The string describes the violated rule.
     #[error("{0}")]
     GroupName(String),
+    /// The client ID is missing or empty.
     #[error("the request has no client id")]
     NoClientId,
+    /// The client ID, whose length in bytes is given, exceeds [`LABEL_BYTES_MAX`].
     #[error("the client id is {0} bytes long; the limit is {LABEL_BYTES_MAX}")]
     LongClientId(usize),
+    /// The gRPC client with this ID has not registered its settings on a telemetry stream.
     #[error("client {0} has not sent its settings to this node")]
     UnknownClient(String),
+    /// Another user has registered a client with this ID.
     #[error("client id {0} belongs to another user; use a unique id for each client")]
     ForeignClient(String),
+    /// Access control is enabled, but the request has no signature.
     #[error("authentication required; sign the request with an access key and a secret key")]
     NotSigned,
+    /// The named user does not exist, or the signature does not match its secret key.
     #[error("authentication failed for user {0}: unknown user or wrong secret key")]
     WrongSignature(String),
+    /// The named user exists, but an admin has disabled it.
     #[error("user {0} is disabled")]
     UserDisabled(String),
+    /// The user's policies do not permit the request.
     #[error(
         "permission denied: user {user} needs {actions} on {resource}, but no policy allows it \
          from {from} or a policy denies it"
     )]
-    NotAllowed { user: String, actions: String, resource: String, from: IpAddr },
+    NotAllowed {
+        /// The user that signed the request.
+        user: String,
+        /// The actions of which one is required, joined with "or".
+        actions: String,
+        /// The resource in policy syntax, such as `Topic:orders`.
+        resource: String,
+        /// The source address that the policies were evaluated for.
+        from: IpAddr,
+    },
+    /// The request requires a super user, and the named user is not one.
     #[error("permission denied: user {0} is not a super user")]
     NotSuper(String),
     /// A message failed validation.
     #[error(transparent)]
     Message(#[from] InvalidMessage),
+    /// The topic does not accept messages of this type.
     #[error(
         "topic {topic} accepts {taken} messages, not {message_type}; use a topic created with \
          --type {}",
         message_type.to_lowercase()
     )]
-    MessageType { topic: String, message_type: String, taken: String },
+    MessageType {
+        /// The topic that the message was sent to.
+        topic: String,
+        /// The type of the message, such as `FIFO`.
+        message_type: String,
+        /// The types that the topic accepts.
+        taken: String,
+    },
+    /// The queue ID is out of range.
     #[error("topic {topic} has no queue {queue_id}; valid queue ids are 0 to {last}")]
-    NoQueue { topic: String, queue_id: i64, last: usize },
+    NoQueue {
+        /// The topic that the request names.
+        topic: String,
+        /// The requested queue ID, which may be negative.
+        queue_id: i64,
+        /// The highest valid queue ID.
+        last: usize,
+    },
+    /// The offset is not in `min..=max`.
     #[error("offset {offset} is outside the queue's range of {min} to {max}")]
-    OffsetOutside { offset: i64, min: u64, max: u64 },
+    OffsetOutside {
+        /// The requested offset, which may be negative.
+        offset: i64,
+        /// The offset of the oldest retained message.
+        min: u64,
+        /// The offset that the next message will get.
+        max: u64,
+    },
+    /// The group has no offset in the queue, so the client must choose where to start.
     #[error("group {group} has no committed offset for queue {queue_id} of topic {topic}")]
-    NoOffset { group: String, topic: String, queue_id: u32 },
+    NoOffset {
+        /// The consumer group that the request names.
+        group: String,
+        /// The topic that contains the queue.
+        topic: String,
+        /// The queue without a committed offset.
+        queue_id: u32,
+    },
+    /// The message at this queue offset could not be read from the log.
     #[error("the message at offset {0} cannot be read on this node")]
     Unreadable(u64),
+    /// The receipt handle is malformed, or was issued for another group or topic.
     #[error("the receipt handle does not belong to this group and topic")]
     ForeignReceipt,
+    /// The recall handle is malformed, or was not issued for the named topic.
     #[error("the recall handle does not belong to a message of topic {0}")]
     ForeignRecallHandle(String),
+    /// A request to end a transaction has a blank transaction ID.
     #[error("the transaction id must not be blank")]
     NoTransactionId,
+    /// The transaction has already ended with a different outcome.
     #[error("transaction {transaction_id} was {how} at {}", format_time(*ended_ms))]
-    TransactionEnded { transaction_id: String, how: String, ended_ms: u64 },
+    TransactionEnded {
+        /// The ID from the request.
+        transaction_id: String,
+        /// The recorded outcome in words, such as "committed".
+        how: String,
+        /// The time at which it ended, as Unix time in milliseconds.
+        ended_ms: u64,
+    },
     /// The filter expression is invalid. The string describes the problem.
     #[error("{0}")]
     Filter(String),
+    /// The invisible duration is missing or out of range.
     #[error("the invisible duration must be between {min_s} s and {max_s} s")]
-    InvisibleDuration { min_s: u64, max_s: u64 },
+    InvisibleDuration {
+        /// The shortest allowed duration in seconds.
+        min_s: u64,
+        /// The longest allowed duration in seconds.
+        max_s: u64,
+    },
+    /// The long-polling timeout does not fit into the request's deadline.
     #[error("long polling for {asked_ms} ms exceeds the {available_ms} ms left by the deadline")]
-    PollingTime { available_ms: u64, asked_ms: u64 },
+    PollingTime {
+        /// The longest timeout that the deadline allows.
+        available_ms: u64,
+        /// The requested timeout.
+        asked_ms: u64,
+    },
+    /// The offset, message count or time at which a lite subscription starts is negative.
     #[error("invalid start position {0} for a lite topic")]
     LiteStart(i64),
+    /// An ordinary consumer tried to consume the named parent of lite topics.
     #[error("topic {0} has type LITE; only lite consumers can receive from it")]
     OnlyLiteConsumers(String),
+    /// The named consumer group already has members that use the other protocol.
     #[error(
         "consumer group {0} has both gRPC and remoting members, which cannot share queues; the \
          members that joined first keep the queues, so move the others to a separate group"
@@ -107,6 +186,7 @@ pub enum RequestError {
     /// A disk is nearly full. The string identifies the disk.
     #[error("{0}")]
     DiskFull(String),
+    /// The request does not fit into a log entry. The string gives the size and the limit.
     #[error("{0}")]
     TooLarge(String),
     /// The request cannot be served now: there is no leader, a node runs too old a version, or the
@@ -121,14 +201,36 @@ pub enum RequestError {
 /// The resource limit that a request exceeded. The values come from the rejecting node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Limit {
+    /// Producers exceeded a topic's send rate limit.
     #[error("send rate limit exceeded for topic {topic} ({max} messages/s); retry with backoff")]
-    SendRate { topic: String, max: u32 },
+    SendRate {
+        /// The topic that is being throttled.
+        topic: String,
+        /// The limit in messages per second.
+        max: u32,
+    },
+    /// Too many receive requests of one group are long polling on one topic.
     #[error("long-polling limit reached for consumer group {group} on topic {topic} ({max})")]
-    WaitingReceives { group: String, topic: String, max: usize },
+    WaitingReceives {
+        /// The consumer group of the waiting requests.
+        group: String,
+        /// The topic that they wait on.
+        topic: String,
+        /// The maximum number of waiting requests.
+        max: usize,
+    },
+    /// Too many long polls are in progress on the node.
     #[error("this node is at its limit of {max} concurrent receives and pulls")]
-    Polls { max: usize },
+    Polls {
+        /// The maximum number of receives and pulls, across all clients.
+        max: usize,
+    },
+    /// Too many requests other than long polls are in progress on the node.
     #[error("this node is at its limit of {max} concurrent requests")]
-    Requests { max: usize },
+    Requests {
+        /// The maximum number of such requests, across all clients.
+        max: usize,
+    },
     /// The request memory budget is exhausted. There is no fixed limit to report, because a
     /// client's share depends on the usage of other clients.
     #[error(
@@ -140,27 +242,49 @@ pub enum Limit {
     /// clients.
     #[error("memory limit for unread responses reached on this node; retry with backoff")]
     Answers,
+    /// The client registry is full, and no client can be evicted.
     #[error(
         "client limit reached for this node or source IP ({count} clients, {} MiB of client data)",
         *bytes >> 20
     )]
-    Clients { count: usize, bytes: usize },
+    Clients {
+        /// The number of registered clients.
+        count: usize,
+        /// The memory that their profiles use.
+        bytes: usize,
+    },
+    /// There are too many topics and consumer groups to create another one automatically.
     #[error(
         "auto-creation limit reached ({topics} topics, {groups} consumer groups); delete unused \
          ones, or create the topic or group with raftmq"
     )]
-    Topics { topics: usize, groups: usize },
+    Topics {
+        /// The number of topics that count towards the limit.
+        topics: usize,
+        /// The number of consumer groups that count towards the limit.
+        groups: usize,
+    },
+    /// The memory budget for long filter expressions is exhausted.
     #[error(
         "memory limit of {} MiB reached for filters longer than {short_bytes} bytes; use a \
          shorter filter or delete unused consumer groups",
         *max_bytes >> 20
     )]
-    FilterBytes { max_bytes: usize, short_bytes: usize },
+    FilterBytes {
+        /// The size of the budget.
+        max_bytes: usize,
+        /// The length up to which an expression is always accepted.
+        short_bytes: usize,
+    },
+    /// The broker group has too many lite topic subscriptions.
     #[error(
         "lite subscription limit reached ({max} across all clients); unsubscribe from unused \
          lite topics"
     )]
-    LiteSubscriptions { max: usize },
+    LiteSubscriptions {
+        /// The maximum number of subscriptions, across all clients and groups.
+        max: usize,
+    },
 }
 
 impl Limit {
@@ -184,46 +308,78 @@ impl Limit {
 /// The reason why a message failed validation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum InvalidMessage {
+    /// The send request is empty.
     #[error("a send request must contain at least one message")]
     NoMessage,
+    /// The total number of keys in the request, which is given, exceeds [`KEYS_MAX`].
     #[error("the messages of the request have {0} keys in total; the limit is {KEYS_MAX}")]
     ManyKeys(usize),
+    /// The messages of one request name different topics.
     #[error("all messages of a request must have the same topic")]
     SeveralTopics,
+    /// The body is empty.
     #[error("the message body must not be empty")]
     NoBody,
+    /// The body, whose size in bytes is given, exceeds [`BODY_BYTES_MAX`].
     #[error("the message body is {0} bytes; the limit is {BODY_BYTES_MAX}")]
     LargeBody(usize),
+    /// A user property has this name, which RocketMQ reserves for a system property.
     #[error("the property name {0} is reserved")]
     ReservedProperty(String),
+    /// The name or value of a property contains a control character.
     #[error("a property must not contain control characters")]
     Property,
+    /// The properties, whose total size in bytes is given, exceed [`PROPERTY_BYTES_MAX`].
     #[error("the message properties are {0} bytes; the limit is {PROPERTY_BYTES_MAX}")]
     LargeProperties(usize),
+    /// The tag is not a valid label.
     #[error("a message tag {0}")]
     Tag(InvalidLabel),
+    /// A key is blank or contains a control character.
     #[error("a message key must not be blank or contain control characters")]
     Key,
+    /// A message for a compacted topic does not have exactly one key.
     #[error("topic {topic} is compacted, so each message must have exactly one key, not {count}")]
-    KeyCount { topic: String, count: usize },
+    KeyCount {
+        /// The compacted topic.
+        topic: String,
+        /// The number of keys that the message has.
+        count: usize,
+    },
+    /// The message ID is blank or contains a control character.
     #[error("the message id must not be blank or contain control characters")]
     NoId,
+    /// The message ID, whose length in bytes is given, exceeds [`MESSAGE_ID_BYTES_MAX`].
     #[error("the message id is {0} bytes long; the limit is {MESSAGE_ID_BYTES_MAX}")]
     LongId(usize),
+    /// The message group of a FIFO message is not a valid label.
     #[error("a message group {0}")]
     MessageGroup(InvalidLabel),
+    /// The lite topic name is not a valid label.
     #[error("a lite topic name {0}")]
     LiteTopic(InvalidLabel),
+    /// The priority is negative.
     #[error("a priority must not be negative")]
     Priority,
+    /// The delay before the first check of a transaction is too long.
     #[error("the transaction recovery duration is {seconds} s; the limit is {seconds_max} s")]
-    RecoveryDuration { seconds: u64, seconds_max: u64 },
+    RecoveryDuration {
+        /// The requested delay.
+        seconds: u64,
+        /// The longest allowed delay.
+        seconds_max: u64,
+    },
+    /// The creation time is after the year 9999.
     #[error("the creation time is after the year 9999; check for milliseconds given as seconds")]
     CreationTime,
+    /// The delivery time exceeds the maximum delay, which is given in seconds.
     #[error("the delivery time is more than {0} s in the future")]
     DeliveryTime(u64),
+    /// The message has two attributes that imply different message types. The strings name them,
+    /// for example "a delivery time" and "a message group".
     #[error("a message cannot have both {0} and {1}")]
     Conflict(String, String),
+    /// The body could not be decompressed. The string gives the cause.
     #[error("failed to decompress the message body: {0}")]
     Compression(String),
 }
@@ -242,8 +398,8 @@ pub enum InvalidLabel {
 /// Validates a label that is used to order, route or look up messages.
 ///
 /// # Errors
-/// Returns [`InvalidLabel::Blank`] if `text` is blank, or [`InvalidLabel::Control`] if it contains control
-/// characters.
+/// Returns [`InvalidLabel::Blank`] if `text` is blank, or [`InvalidLabel::Control`] if it contains
+/// control characters.
 pub(crate) fn validate_label(text: &str) -> Result<(), InvalidLabel> {
     if text.trim().is_empty() {
         Err(InvalidLabel::Blank)
@@ -254,6 +410,8 @@ pub(crate) fn validate_label(text: &str) -> Result<(), InvalidLabel> {
     }
 }
 
+/// Returns whether `text` contains a Unicode control character. The remoting protocol uses two of
+/// them as separators in message properties.
 pub fn has_control_chars(text: &str) -> bool {
     text.chars().any(char::is_control)
 }
@@ -263,7 +421,7 @@ impl RequestError {
         Self::TopicName(error.to_string())
     }
 
-    pub fn group_name(error: &NameError) -> Self {
+    pub(crate) fn group_name(error: &NameError) -> Self {
         Self::GroupName(error.to_string())
     }
 

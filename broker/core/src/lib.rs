@@ -1,9 +1,9 @@
 //! The protocol-independent core of a RaftMQ broker node.
 //!
-//! A protocol crate decodes a client request and passes it to [`service::Service`], which authorizes
-//! it and forwards it to the leader. The leader's handler proposes commands to the Raft log, and
-//! every replica applies them with the state machine in `raftmq-state`. Handlers and background
-//! tasks share one [`node::Node`].
+//! A protocol crate decodes a client request and passes it to [`service::Service`], which
+//! authorizes it and forwards it to the leader. The leader's handler proposes commands to the Raft
+//! log, and every replica applies them with the state machine in `raftmq-state`. Handlers and
+//! background tasks share one [`node::Node`].
 //!
 //! Requests run on the Tokio runtime that starts the broker. Reads that may wait for the disk run
 //! on blocking threads. A request may be retried after a leader change, so handlers are idempotent

@@ -16,9 +16,9 @@
 //!
 //! Filters are immutable, cheap to clone and safe to share between threads. Parsing and matching
 //! are synchronous and CPU-bound. Async callers should hold the permit from
-//! [`Filter::acquire_parse_permit`] while parsing, and evaluate SQL92 conditions on a blocking thread. The
-//! only process-wide state is that permit's semaphore and a bounded cache of the syntax trees of
-//! long conditions.
+//! [`Filter::acquire_parse_permit`] while parsing, and evaluate SQL92 conditions on a blocking
+//! thread. The only process-wide state is that permit's semaphore and a bounded cache of the syntax
+//! trees of long conditions.
 
 mod sql;
 

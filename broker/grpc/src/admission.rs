@@ -55,6 +55,7 @@ pub struct AdmissionLayer {
 }
 
 impl AdmissionLayer {
+    /// Wraps `service` with authentication, size limits and the node's request memory budget.
     pub fn new(service: MessagingService) -> BudgetedService<Self> {
         let node = Arc::new(service.service.node.clone());
         let memory = node.memory.clone();

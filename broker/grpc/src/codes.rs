@@ -15,6 +15,7 @@ pub(super) fn status(error: &RequestError) -> v2::Status {
     v2::Status { code: code(error).into(), message: error.to_string() }
 }
 
+/// Returns the RocketMQ status code for `error`. Its first three digits are an HTTP status code.
 pub fn code(error: &RequestError) -> Code {
     match error {
         RequestError::TopicNotFound(_) => Code::TopicNotFound,

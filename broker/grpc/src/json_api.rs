@@ -17,6 +17,11 @@ use raftmq_core::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;
 
+/// Sends one message as a gRPC producer would. The response has no offset if the message is not in
+/// a queue yet.
+///
+/// # Errors
+/// Returns the error with which the equivalent `SendMessage` request is rejected.
 pub async fn send(
     service: &Service,
     caller: &RequestContext,
@@ -32,6 +37,10 @@ pub async fn send(
     Ok(wire::SendResponse { message_id, offset, recall_handle })
 }
 
+/// Receives messages as a gRPC simple consumer would. An `invisible_ms` of 0 means 30 seconds.
+///
+/// # Errors
+/// Returns the error with which the equivalent `ReceiveMessage` request is rejected.
 pub async fn receive(
     service: &Service,
     caller: &RequestContext,

@@ -1,17 +1,17 @@
 //! The broker's front end for the RocketMQ 5 gRPC API (`apache.rocketmq.v2`) and the admin gRPC
 //! service.
 //!
-//! This module decodes each request, translates it for the protocol-independent `Service`, and
+//! This crate decodes each request, translates it for the protocol-independent `Service`, and
 //! encodes the response. In RocketMQ, the proxy has this role.
 //!
 //! # Structure
 //!
-//! - `AdmissionLayer` wraps the client API. It authenticates each request and limits its size, arrival time
-//!   and memory before the body is decoded.
-//! - `MessagingService` implements the client API, with helpers in `receive`, `telemetry` and
+//! - [`AdmissionLayer`] wraps the client API. It authenticates each request and limits its size,
+//!   arrival time and memory before the body is decoded.
+//! - [`MessagingService`] implements the client API, with helpers in `receive`, `telemetry` and
 //!   `subscribe_lite`. `message` converts messages to and from log records.
-//! - `admin` implements the separate `Admin` service for admin tools and peers.
-//! - `console` translates the console's JSON sends and receives into client API requests.
+//! - [`admin`] builds the routes of the admin port. `raftmq-core` implements the `Admin` service.
+//! - [`json_api`] translates the console's JSON sends and receives into client API requests.
 //!
 //! # Errors
 //!
@@ -21,7 +21,7 @@
 //!
 //! # Concurrency
 //!
-//! Requests run concurrently in tonic's tasks, and this module spawns no tasks. A request counts
+//! Requests run concurrently in tonic's tasks, and this crate spawns no tasks. A request counts
 //! against the node's memory budget from its first byte, and a large response counts until it has
 //! been sent.
 

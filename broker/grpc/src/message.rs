@@ -6,7 +6,6 @@ use prost_types::Timestamp;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2;
 
-use crate::receive;
 use raftmq_core::api_types;
 use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::consume::Delivered;
@@ -42,7 +41,7 @@ pub(super) fn from_client(
     let priority =
         sent.priority.map(u32::try_from).transpose().map_err(|_| InvalidMessage::Priority)?;
     let check_after = sent.orphaned_transaction_recovery_duration;
-    let check_after = check_after.and_then(receive::duration).unwrap_or_default();
+    let check_after = check_after.and_then(duration).unwrap_or_default();
     let mut stored = wire::Message {
         topic,
         message_id: sent.message_id,
@@ -101,6 +100,13 @@ pub(super) fn delivered(
     properties.delivery_attempt = Some(attempt as i32);
     properties.invisible_duration = prost_types::Duration::try_from(invisible).ok();
     message
+}
+
+/// Converts a protobuf duration, or returns `None` if it is negative. The sign is checked first
+/// because prost's conversion panics on the minimum value in debug builds.
+pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
+    let is_positive = duration.seconds >= 0 && duration.nanos >= 0;
+    is_positive.then(|| Duration::try_from(duration).ok()).flatten()
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The `MessagingService` of the gRPC client API (`GrpcMessagingApplication` in the RocketMQ
 //! proxy). Each method translates its request for the `Service` and encodes the result.
 
-use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,8 +37,6 @@ use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::api_types::parse_enum;
 use raftmq_core::clients::ClientKind;
-use raftmq_core::clients::Member;
-use raftmq_core::clients::Profile;
 use raftmq_core::consume;
 use raftmq_core::consume::Ack;
 use raftmq_core::consume::ChangeInvisible;
@@ -116,11 +113,13 @@ impl_status_response!(
 );
 
 impl MessagingService {
+    /// Creates the gRPC front end of `service`. It does not authenticate requests; wrap it in
+    /// [`AdmissionLayer`](crate::AdmissionLayer) for that.
     pub fn new(service: Service) -> Self {
         Self { service }
     }
 
-    /// Builds the context for a request to the method `call`, and records that the client is alive.
+    /// Builds the context for a request to `method`, and records that the client is alive.
     ///
     /// # Errors
     /// Returns an error if the client ID is missing, is too long, or belongs to another user.
@@ -163,7 +162,7 @@ impl MessagingService {
         caller.as_ref().map_or_else(anonymous, |caller| caller.response_permit.clone())
     }
 
-    /// Runs the handler of a unary method and records its metrics under the name `call`. An error
+    /// Runs the handler of a unary method and records its metrics under the name `method`. An error
     /// becomes a status in the response body.
     async fn handle_unary<Q, A, F>(
         &self,
@@ -280,11 +279,11 @@ impl MessagingService {
         if !group.is_empty() {
             self.service.node.authorize(&caller.access, Resources::group(&group))?;
         }
-        let kind = client_kind(request.client_type());
+        let kind = telemetry::client_kind(request.client_type());
         // Some clients do not resend their settings after a node restart. The heartbeat contains
         // enough to register them as alive.
         let registered = self.service.node.clients.profile(&caller.client_id);
-        let reported = || kind.map(|kind| profile(&caller, kind, &group));
+        let reported = || kind.map(|kind| telemetry::profile(&caller, kind, &group));
         let profile = registered.or_else(reported);
         let profile =
             profile.ok_or_else(|| RequestError::UnknownClient(caller.client_id.clone()))?;
@@ -329,35 +328,6 @@ fn overall_status(entries: &[v2::AckMessageResultEntry]) -> v2::Status {
         let text = "the entries have different results";
         v2::Status { code: Code::MultipleResults.into(), message: text.to_owned() }
     }
-}
-
-/// Builds the profile of the requesting client. `group` is its consumer group, or empty if it has
-/// none.
-pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) -> Profile {
-    let groups = Some(group).filter(|group| !group.is_empty());
-    Profile {
-        kind,
-        language: caller.language.clone(),
-        address: caller.address.clone(),
-        version: 0,
-        release: String::new(),
-        groups: groups.into_iter().map(|group| (group.to_owned(), Member::default())).collect(),
-        producer_groups: BTreeSet::new(),
-        user: None,
-    }
-}
-
-/// Converts the client type. Returns `None` if it is unspecified.
-pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
-    Some(match client_type {
-        v2::ClientType::Unspecified => return None,
-        v2::ClientType::Producer => ClientKind::Producer,
-        v2::ClientType::PushConsumer => ClientKind::PushConsumer,
-        v2::ClientType::SimpleConsumer => ClientKind::SimpleConsumer,
-        v2::ClientType::PullConsumer => ClientKind::PullConsumer,
-        v2::ClientType::LitePushConsumer => ClientKind::LitePushConsumer,
-        v2::ClientType::LiteSimpleConsumer => ClientKind::LiteSimpleConsumer,
-    })
 }
 
 /// Returns the client's language, or `unknown` for an unrecognized value. This bounds the
@@ -559,9 +529,9 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 let status =
                     match self.service.call(&caller, &forward).await.map_err(map_delivery_error) {
                         Ok(()) => codes::ok(),
-                        // Report success: clients retry this request until it succeeds, and some block the
-                        // rest of the received batch until then. If the message still exists, it is
-                        // redelivered automatically.
+                        // Report success: clients retry this request until it succeeds, and some
+                        // block the rest of the received batch until then. If the message still
+                        // exists, it is redelivered automatically.
                         Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
                             v2::Status { message: error.to_string(), ..codes::ok() }
                         }

@@ -12,6 +12,7 @@ use raftmq_proto::v2::receive_message_response::Content;
 
 use crate::codes;
 use crate::message;
+use crate::message::duration;
 use raftmq_core::api_types;
 use raftmq_core::api_types::parse_filter;
 use raftmq_core::consume::Delivered;
@@ -97,13 +98,6 @@ async fn filter(expression: Option<&v2::FilterExpression>) -> Result<Filter, Req
     let Some(expression) = expression else { return Ok(Filter::All) };
     let _permit = Filter::acquire_parse_permit(&expression.expression).await;
     parse_filter(expression)
-}
-
-/// Converts a protobuf duration, or returns `None` if it is negative. The sign is checked first
-/// because prost's conversion panics on the minimum value in debug builds.
-pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
-    let is_positive = duration.seconds >= 0 && duration.nanos >= 0;
-    is_positive.then(|| Duration::try_from(duration).ok()).flatten()
 }
 
 /// Validates an invisible duration. A missing duration counts as zero.

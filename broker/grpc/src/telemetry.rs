@@ -4,6 +4,7 @@
 //! it must use. The stream then stays open as a liveness signal and delivers the broker's
 //! notifications.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,13 +27,12 @@ use tonic::Status;
 use tonic::Streaming;
 
 use crate::codes;
-use crate::messaging::client_kind;
-use crate::messaging::profile;
 use crate::receive::qualified_name;
 use raftmq_core::admission::memory::RequestPermit;
 use raftmq_core::admission::memory::ResponsePermit;
 use raftmq_core::api_types;
 use raftmq_core::clients::ClientKind;
+use raftmq_core::clients::Member;
 use raftmq_core::clients::Profile;
 use raftmq_core::clients::QueuedNotification;
 use raftmq_core::clients::notification::Notification;
@@ -322,4 +322,33 @@ fn customized(delays_ms: impl Iterator<Item = i64>) -> v2::retry_policy::Strateg
 
 fn duration(ms: i64) -> prost_types::Duration {
     prost_types::Duration { seconds: ms / 1000, nanos: (ms % 1000 * 1_000_000) as i32 }
+}
+
+/// Builds the profile of the requesting client. `group` is its consumer group, or empty if it has
+/// none.
+pub(super) fn profile(caller: &RequestContext, kind: ClientKind, group: &str) -> Profile {
+    let groups = Some(group).filter(|group| !group.is_empty());
+    Profile {
+        kind,
+        language: caller.language.clone(),
+        address: caller.address.clone(),
+        version: 0,
+        release: String::new(),
+        groups: groups.into_iter().map(|group| (group.to_owned(), Member::default())).collect(),
+        producer_groups: BTreeSet::new(),
+        user: None,
+    }
+}
+
+/// Converts the client type. Returns `None` if it is unspecified.
+pub(super) fn client_kind(client_type: v2::ClientType) -> Option<ClientKind> {
+    Some(match client_type {
+        v2::ClientType::Unspecified => return None,
+        v2::ClientType::Producer => ClientKind::Producer,
+        v2::ClientType::PushConsumer => ClientKind::PushConsumer,
+        v2::ClientType::SimpleConsumer => ClientKind::SimpleConsumer,
+        v2::ClientType::PullConsumer => ClientKind::PullConsumer,
+        v2::ClientType::LitePushConsumer => ClientKind::LitePushConsumer,
+        v2::ClientType::LiteSimpleConsumer => ClientKind::LiteSimpleConsumer,
+    })
 }

@@ -1,7 +1,7 @@
 //! The broker's front end for the remoting protocol, which RocketMQ 4 clients and the RocketMQ
 //! admin tools use.
 //!
-//! This module decodes each request, translates it for the protocol-independent `Service`, and
+//! This crate decodes each request, translates it for the protocol-independent `Service`, and
 //! encodes the response. The wire formats are in `raftmq_proto::remoting`.
 //!
 //! # Broker names
@@ -13,9 +13,9 @@
 //!
 //! # Structure
 //!
-//! `session` owns a connection, authenticates its requests and dispatches them to the handlers in
-//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler returns a response frame
-//! or a `RemotingError`, which holds a RocketMQ response code.
+//! `connection` reads requests, authenticates them and dispatches them to the handlers in
+//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler receives the connection's
+//! `Session`, and returns a response frame or a `RemotingError` with a RocketMQ response code.
 //!
 //! # Concurrency
 //!
@@ -26,6 +26,7 @@
 
 mod admin;
 mod codes;
+mod connection;
 mod consume;
 mod members;
 mod message;
@@ -93,7 +94,7 @@ async fn serve_all(
 ) {
     let sessions = TaskTracker::new();
     while let Some(Some(connection)) = stop.run_until_cancelled(connections.next()).await {
-        sessions.spawn(session::serve(service.clone(), connection, broker_index, stop.clone()));
+        sessions.spawn(connection::serve(service.clone(), connection, broker_index, stop.clone()));
     }
     drop(connections);
     sessions.close();

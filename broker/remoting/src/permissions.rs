@@ -1,4 +1,4 @@
-//! Maps each remoting request code to its entry in the permission table (`service::permissions`).
+//! Maps each remoting request code to its entry in the permission table of `raftmq-core`.
 
 use crate::codes;
 use raftmq_core::request::RequestName;

@@ -45,7 +45,7 @@ impl PhysicalOffset {
             | self.offset) as i64
     }
 
-    /// Decodes the result of [`Self::number`]. Returns `None` for a negative number.
+    /// Decodes the result of [`Self::encode`]. Returns `None` for a negative number.
     pub(super) fn decode(physical_offset: i64) -> Option<Self> {
         let number = u64::try_from(physical_offset).ok()?;
         let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;

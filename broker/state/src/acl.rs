@@ -1,7 +1,7 @@
 //! Users and their access policies. The model follows RocketMQ's ACL 2.0, except that a deny policy
 //! overrides all allow policies.
 //!
-//! `service::access` authenticates callers and determines which permissions a request requires.
+//! `raftmq-core` authenticates callers and determines which permissions a request requires.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,10 +27,15 @@ pub enum Action {
     Pub,
     /// Receive messages.
     Sub,
+    /// Create the resource.
     Create,
+    /// Change the resource's configuration or state.
     Update,
+    /// Delete the resource.
     Delete,
+    /// Read the resource's configuration or status.
     Get,
+    /// List resources of this type.
     List,
 }
 
@@ -40,6 +45,7 @@ impl Action {
         [Pub, Sub, Create, Update, Delete, Get, List]
     };
 
+    /// Returns the name that policies and error messages use for the action, such as `Pub`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Pub => "Pub",
@@ -56,11 +62,14 @@ impl Action {
 /// A resource that policies protect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resource<'a> {
+    /// The cluster with this name. It covers operations that concern no single topic or group.
     Cluster(&'a str),
+    /// The topic with this name.
     Topic(&'a str),
     /// All topics at once. Access requires a policy that allows every topic, and no policy that
     /// denies any topic.
     AllTopics,
+    /// The consumer group with this name.
     Group(&'a str),
 }
 
@@ -84,6 +93,7 @@ pub struct AccessControl {
 }
 
 impl AccessControl {
+    /// Returns the user whose name (access key) is `name`, even if the user is disabled.
     pub fn user(&self, name: &str) -> Option<&Arc<wire::UserRecord>> {
         self.users.get(name)
     }

@@ -269,8 +269,12 @@ pub struct DecodeError(String);
 /// large body just to prepend it.
 #[derive(Debug)]
 pub struct EncodedCommand {
+    /// The number that identifies the [`Command`] variant in the log.
     pub kind: u8,
+    /// The encoded command, without its header.
     pub body: Bytes,
+    /// The number of messages, deliveries or names that the command changes. It estimates the time
+    /// to apply the command; see [`Self::cost`].
     pub changes: usize,
 }
 

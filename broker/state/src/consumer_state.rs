@@ -7,11 +7,14 @@
 //!
 //! Invariants:
 //!
-//! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::ready`, `ConsumerState::by_attempt_id` and
-//!   `QueueCursor::message_groups` are secondary indexes that can be derived from the deliveries.
+//! - `ConsumerState::unowned`, `ConsumerState::owned`, `ConsumerState::ready`,
+//!   `ConsumerState::by_attempt_id` and `QueueCursor::message_groups` are secondary indexes that
+//!   can be derived from the deliveries.
 //! - After an offset reset, all these indexes except `message_groups` contain stale entries until
 //!   `ConsumerStates::sweep` removes them.
 //! - A deferred message is ready only if it is the first unconsumed message of its message group.
+//! - Every lite subscription appears in both maps of `LiteConsumerState`, and is added through
+//!   [`ConsumerStates`].
 //!
 //! This module is purely in-memory. `apply` validates commands and writes the state store, and the
 //! leader's dispatchers choose which consumer receives which message.
@@ -28,7 +31,6 @@ use raftmq_proto::raftmq as wire;
 
 use crate::delivery::Delivery;
 use crate::delivery::Inflight;
-use crate::lite::LiteConsumerState;
 use crate::lite::is_lite;
 
 /// The lead time with which the leader renews a live client's delivery before it expires, so that
@@ -122,6 +124,65 @@ impl ReadySet {
     /// sequence number.
     pub fn since(&self, start: u64) -> impl Iterator<Item = (u64, (u32, u64))> + '_ {
         self.by_sequence.range(start..).map(|(sequence, position)| (*sequence, *position))
+    }
+}
+
+/// The cursors and subscriptions of one consumer group in the lite topics of one parent.
+#[derive(Clone, Debug, Default)]
+pub struct LiteConsumerState {
+    /// The cursors of the lite topics that the group has ever subscribed to, by queue ID.
+    pub cursors: BTreeMap<u32, QueueCursor>,
+    members: BTreeMap<Arc<str>, BTreeSet<u32>>,
+    subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
+    /// The total number of subscriptions of all members.
+    pub(super) subscription_count: usize,
+}
+
+impl LiteConsumerState {
+    /// Returns the queue IDs of the lite topics that a client subscribes to.
+    pub fn subscriptions(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
+        self.members.get(client_id)
+    }
+
+    /// Iterates over the subscribers of a lite topic, in client ID order.
+    pub fn subscribers(&self, queue_id: u32) -> impl Iterator<Item = &Arc<str>> {
+        self.subscribers.get(&queue_id).into_iter().flatten()
+    }
+
+    pub fn subscriber_count(&self, queue_id: u32) -> usize {
+        self.subscribers.get(&queue_id).map_or(0, BTreeSet::len)
+    }
+
+    /// Iterates over the subscribed clients, each with the queue IDs of its lite topics.
+    pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<u32>)> {
+        self.members.iter()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.cursors.is_empty() && self.members.is_empty()
+    }
+
+    fn subscribe(&mut self, client_id: &str, queue_id: u32) {
+        let existing = self.members.get_key_value(client_id).map(|(existing, _)| existing.clone());
+        let client_id = existing.unwrap_or_else(|| client_id.into());
+        let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
+        self.subscription_count += usize::from(is_new);
+        self.subscribers.entry(queue_id).or_default().insert(client_id);
+    }
+
+    fn unsubscribe(&mut self, client_id: &str, queue_id: u32) {
+        if let Some(subscribed) = self.members.get_mut(client_id) {
+            self.subscription_count -= usize::from(subscribed.remove(&queue_id));
+            if subscribed.is_empty() {
+                self.members.remove(client_id);
+            }
+        }
+        if let Some(subscribers) = self.subscribers.get_mut(&queue_id) {
+            subscribers.remove(client_id);
+            if subscribers.is_empty() {
+                self.subscribers.remove(&queue_id);
+            }
+        }
     }
 }
 
@@ -351,8 +412,8 @@ impl ConsumerState {
     }
 
     /// Iterates, in deadline order, over the unowned deliveries whose attempt number is in
-    /// `attempts` and whose [`DeadlineIndex`] key is in `range`. Deliveries that have reached the group's
-    /// attempt limit are candidates for dead-lettering.
+    /// `attempts` and whose `DeadlineIndex` key is in `range`. Deliveries that have reached the
+    /// group's attempt limit are candidates for dead-lettering.
     pub fn unowned(
         &self,
         attempts: impl RangeBounds<u32>,
@@ -511,7 +572,7 @@ pub struct ConsumerStates {
     /// Cursors replaced by a reset, by `ids` and queue ID. The secondary indexes still reference
     /// their deliveries. They contain no offset that has a new delivery.
     stale_cursors: BTreeMap<((u32, u32), u32), Vec<QueueCursor>>,
-    /// The IDs of deleted topics and groups whose consumer states await [`Self::take_deleted`].
+    /// The IDs of deleted topics and groups whose consumer states await `take_deleted`.
     /// Other methods skip these states.
     deleted_topics: BTreeSet<u32>,
     deleted_groups: BTreeSet<u32>,
@@ -525,6 +586,7 @@ pub struct ConsumerStates {
 }
 
 impl ConsumerStates {
+    /// Returns the state of a group in a topic, or `None` if it has none or either was deleted.
     pub fn get(&self, (group_id, topic_id): &(u32, u32)) -> Option<&ConsumerState> {
         if self.is_deleted((*group_id, *topic_id)) {
             return None;
@@ -708,7 +770,7 @@ impl ConsumerStates {
         }
     }
 
-    /// Returns whether `sweep` or [`Self::take_deleted`] has work left.
+    /// Returns whether `sweep` or `take_deleted` has work left.
     pub fn has_garbage(&self) -> bool {
         !(self.stale_cursors.is_empty()
             && self.deleted_topics.is_empty()
@@ -795,7 +857,7 @@ impl ConsumerStates {
         });
     }
 
-    /// Removes a delivery; see [`ConsumerState::remove`].
+    /// Removes a delivery; see `ConsumerState::remove`.
     pub fn remove_delivery(
         &mut self,
         ids: (u32, u32),
@@ -805,6 +867,8 @@ impl ConsumerStates {
         self.update(ids, (queue_id, offset), None, |state| state.remove(queue_id, offset))?
     }
 
+    /// Subscribes a client to the lite topic that `queue_id` backs. `ids` is (group ID, topic ID).
+    /// Subscribing twice has no effect.
     pub fn subscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
         let client = Some(client_id.into());
         self.update(ids, (queue_id, 0), client, |state| state.subscribe_lite(client_id, queue_id));
@@ -1030,5 +1094,22 @@ mod tests {
         assert_eq!(Vec::from_iter(all.ids_due_in(400..501)), [ids]);
         all.remove(ids);
         assert_eq!(all.ids_due_in(0..u64::MAX).count(), 0);
+    }
+
+    #[test]
+    fn subscriptions_are_indexed_by_client_and_by_queue() {
+        let mut lite = LiteConsumerState::default();
+        lite.subscribe("c", 1);
+        lite.subscribe("d", 1);
+        lite.subscribe("c", 2);
+        assert_eq!(
+            lite.subscribers(1).map(|client_id| &**client_id).collect::<Vec<_>>(),
+            ["c", "d"]
+        );
+        assert_eq!(lite.subscriptions("c"), Some(&BTreeSet::from([1, 2])));
+        lite.unsubscribe("c", 1);
+        lite.unsubscribe("d", 1);
+        assert_eq!(lite.subscriber_count(1), 0);
+        assert_eq!(lite.members().count(), 1);
     }
 }

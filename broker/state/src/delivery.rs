@@ -1,10 +1,10 @@
 //! State transitions of a single message that a consumer group has not consumed yet.
 //!
 //! Each transition is a pure function of the delivery, the command and the log's timestamp.
-//! `state::apply` stores the results, and `log::history` replays the log with the same functions to
+//! `apply` stores the results, and `raftmq-core` replays the log with the same functions to
 //! reconstruct the history of a message.
 //!
-//! `state::consumption` handles the order within a message group and tracks deadlines.
+//! `consumer_state` handles the order within a message group and tracks deadlines.
 
 use std::sync::Arc;
 
@@ -42,18 +42,23 @@ pub enum InflightState {
     Abandoned(Arc<str>),
 }
 
-/// A delivered but unacknowledged message. [`wire::InflightRecord`] documents the fields.
+/// A delivered but unacknowledged message. The state store holds it as a [`wire::InflightRecord`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inflight {
-    pub state: InflightState,
+    pub(crate) state: InflightState,
+    /// The delivery attempt number, starting at 1.
     pub attempt: u32,
+    /// The end of the invisible time, as Unix time in milliseconds.
     pub visible_at_ms: u64,
+    /// The value that a receipt must contain to match this delivery.
     pub nonce: u64,
+    /// The time of the latest delivery, as Unix time in milliseconds.
     pub delivered_ms: u64,
-    pub message_group_hash: u64,
+    pub(crate) message_group_hash: u64,
+    /// The hash of the receive request's attempt ID, or 0 if it had none.
     pub attempt_hash: u64,
     pub(crate) previous_nonce: u64,
-    pub filter_hash: u64,
+    pub(crate) filter_hash: u64,
 }
 
 /// A pop command that is being applied. It creates the in-flight record for each popped message.
@@ -164,7 +169,7 @@ impl Delivery {
         self.inflight().map_or(0, |inflight| inflight.attempt)
     }
 
-    pub fn message_group_hash(&self) -> u64 {
+    pub(crate) fn message_group_hash(&self) -> u64 {
         match self {
             Self::Deferred { message_group_hash } => *message_group_hash,
             Self::Inflight(inflight) => inflight.message_group_hash,

@@ -3,7 +3,7 @@
 //! The message ID and key tables are bucketed by hour. Lookups read one bucket at a time, newest
 //! first.
 //!
-//! `admin::find` reads the matching messages and resolves key hash collisions.
+//! The caller reads the matching messages and resolves key hash collisions.
 
 use std::ops::ControlFlow;
 
@@ -26,6 +26,7 @@ pub struct DedupEntry {
     pub position: Option<(u32, u64)>,
     /// The queue ID that was returned to the producer, even if the message was not enqueued.
     pub(super) queue_id: u32,
+    /// The time at which the row was written, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The message's timer, if it was delayed when the row was written.
     pub timer: Option<wire::Timer>,

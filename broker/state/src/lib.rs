@@ -58,7 +58,6 @@ pub use self::apply::Applier;
 pub use self::apply::ApplyError;
 pub use self::apply::CommandReply;
 pub use self::apply::FiredTimers;
-pub use self::apply::NO_OFFSET;
 pub use self::apply::PinHint;
 pub use self::apply::Popped;
 pub use self::apply::RELEASE_BATCH_MAX;
@@ -121,6 +120,9 @@ pub const TOMBSTONE_TTL_MS: u64 = 72 * 3_600_000;
 /// The time for which a deleted topic can be restored before the leader purges it.
 pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 
+/// The offset reported for a delayed message or half message that is not enqueued yet.
+pub const NO_OFFSET: u64 = u64::MAX;
+
 /// The maximum number of requeued index entries to scan while holding the state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
 /// The number of index entries to read sequentially before seeking instead. Reading this many costs
@@ -130,6 +132,7 @@ const SEQUENTIAL_READ_MAX: usize = 16;
 /// The in-memory part of the replicated state.
 #[derive(Debug)]
 pub struct State {
+    /// The topics by ID, excluding deleted ones.
     pub topics: BTreeMap<u32, Topic>,
     topic_ids: BTreeMap<String, u32>,
     /// Deleted topics that can still be restored, by ID. Their keys stay in the state store.
@@ -144,19 +147,23 @@ pub struct State {
     overdue: BTreeSet<(u32, u32)>,
     /// The IDs of compacted topics, which keep only the latest message for each key.
     pub compacted: BTreeSet<u32>,
+    /// The consumer groups by ID.
     pub groups: BTreeMap<u32, wire::GroupRecord>,
     group_ids: BTreeMap<String, u32>,
     /// Users and their policies. Copied on write, so that readers can keep a snapshot.
     pub acl: Arc<AccessControl>,
+    /// The versions with which broker groups reconcile their topics, consumer groups and users.
     pub catalog: MetadataCatalog,
     /// The ID of the cluster that this broker group has joined, or 0 if it has not joined one.
     pub cluster_id: u64,
     /// Whether producers should send to other broker groups instead.
     pub is_draining: bool,
+    /// The progress of every consumer group in every topic.
     pub consumer_states: ConsumerStates,
     /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
     /// their first message: (log index, topic ID, queue ID). May differ between replicas.
     queues_by_age: BTreeSet<(u64, u32, u32)>,
+    /// The newest index entries, which can be read without accessing the state store.
     pub index_cache: TailIndexCache,
     next_topic_id: u32,
     next_group_id: u32,
@@ -179,8 +186,8 @@ pub struct State {
     pub backup: wire::RecordBackup,
     /// The number of messages removed by `AcceptLoss` commands since the broker group was created.
     pub lost_messages: u64,
-    /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first queue ID
-    /// that remains to be removed.
+    /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first
+    /// queue ID that remains to be removed.
     purged_lite_parents: Vec<(Topic, u32)>,
     /// Deleted values that are expensive to drop. The applier drops them after it releases the
     /// lock.
@@ -266,19 +273,23 @@ impl Topic {
 /// The bounds of a queue. Offsets in `min..max` are readable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
+    /// The offset of the first message that retention has not deleted.
     pub min: u64,
+    /// The offset that the next message will get.
     pub max: u64,
     /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
     pub has_holes: bool,
     /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
     /// queue.
     pub compacted: Option<CompactedStats>,
+    /// The age of the first message, which retention uses to find the queues to trim.
     pub head: QueueHead,
 }
 
 /// The number and size of the live messages (one per key) in a queue of a compacted topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CompactedStats {
+    /// The number of messages that no later message with the same key has replaced.
     pub count: u64,
     /// The total size of the message records.
     pub bytes: u64,
@@ -521,8 +532,9 @@ impl State {
         }
     }
 
-    /// Moves the queues that have expired by `time_ms` to `overdue`, so that [`Self::expired_queues`]
-    /// yields them in ID order. Very many queues may stay expired, so each is sorted only once.
+    /// Moves the queues that have expired by `time_ms` to `overdue`, so that
+    /// [`Self::expired_queues`] yields them in ID order. Very many queues may stay expired, so each
+    /// is sorted only once.
     fn mark_overdue(&mut self, time_ms: u64) {
         while let Some((expires_ms, topic_id, queue_id)) = self.expiring.first().copied()
             && expires_ms < time_ms
@@ -855,11 +867,11 @@ pub fn first_index_entry(
     first
 }
 
-/// Binary-searches a queue for the first offset whose message satisfies `wanted`, and returns the
-/// end of the queue if there is none.
+/// Binary-searches a queue for the first offset whose message satisfies `predicate`, and returns
+/// the end of the queue if there is none.
 ///
-/// All non-matching messages must precede all matching ones. `first` returns the first index entry
-/// in an offset range.
+/// All non-matching messages must precede all matching ones. `first_in_range` returns the first
+/// index entry in an offset range.
 pub fn search_queue(
     queue: Queue,
     first_in_range: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,

@@ -5,24 +5,18 @@
 //! deliveries and receipts work as for any other queue. Each lite topic costs about 200 bytes in
 //! the maps of this module, and only its name on disk.
 //!
-//! Invariants:
-//!
-//! - The ID of an existing lite topic is never assigned to another lite topic of the same parent.
-//! - Every subscription appears in both maps of `LiteConsumerState`, and is added through
-//!   [`ConsumerStates`](crate::Consumptions).
+//! The ID of an existing lite topic is never assigned to another lite topic of the same parent.
 //!
 //! `apply` persists lite topics and enforces quotas. The leader's dispatchers choose which
 //! subscriber receives which message.
 
 use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 
 use crate::Queue;
-use crate::QueueCursor;
 
 /// The lowest queue ID of a lite topic. All regular queues have lower IDs.
 pub const FIRST_LITE_QUEUE_ID: u32 = 1 << 24;
@@ -67,17 +61,26 @@ pub struct LiteTopics {
 /// A lite topic and the queue that backs it.
 #[derive(Clone, Debug)]
 pub struct LiteTopic {
+    /// The name, which is unique within the parent topic.
     pub name: Arc<str>,
+    /// The offset range of the lite topic's messages.
     pub queue: Queue,
     /// The leader's timestamp at its creation or last message.
     pub touched_ms: u64,
 }
 
 impl LiteTopics {
+    /// Returns the number of lite topics, including empty ones that have not expired yet.
     pub fn len(&self) -> usize {
         self.by_id.len()
     }
 
+    /// Returns whether the parent has no lite topics.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    /// Returns the lite topic that `queue_id` backs, if it exists.
     pub fn get(&self, queue_id: u32) -> Option<&LiteTopic> {
         self.by_id.get(&queue_id)
     }
@@ -86,6 +89,7 @@ impl LiteTopics {
         self.by_id.get_mut(&queue_id).map(|lite| &mut lite.queue)
     }
 
+    /// Returns the queue ID of the lite topic with this name, if it exists.
     pub fn id(&self, name: &str) -> Option<u32> {
         self.ids.get(name).copied()
     }
@@ -117,14 +121,14 @@ impl LiteTopics {
         }
     }
 
-    pub fn insert(&mut self, queue_id: u32, name: &str, touched_ms: u64) {
+    pub(crate) fn insert(&mut self, queue_id: u32, name: &str, touched_ms: u64) {
         let name: Arc<str> = name.into();
         self.ids.insert(name.clone(), queue_id);
         let lite = LiteTopic { name, queue: Queue::default(), touched_ms };
         self.by_id.insert(queue_id, lite);
     }
 
-    pub fn remove(&mut self, queue_id: u32) {
+    pub(crate) fn remove(&mut self, queue_id: u32) {
         if let Some(lite) = self.by_id.remove(&queue_id) {
             self.ids.remove(&lite.name);
         }
@@ -135,86 +139,5 @@ impl LiteTopics {
         if let Some(lite) = self.by_id.get_mut(&queue_id) {
             lite.touched_ms = lite.touched_ms.max(time_ms);
         }
-    }
-}
-
-/// The cursors and subscriptions of one consumer group in the lite topics of one parent.
-#[derive(Clone, Debug, Default)]
-pub struct LiteConsumerState {
-    /// The cursors of the lite topics that the group has ever subscribed to, by queue ID.
-    pub cursors: BTreeMap<u32, QueueCursor>,
-    members: BTreeMap<Arc<str>, BTreeSet<u32>>,
-    subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
-    /// The total number of subscriptions of all members.
-    pub(super) subscription_count: usize,
-}
-
-impl LiteConsumerState {
-    /// Returns the queue IDs of the lite topics that a client subscribes to.
-    pub fn subscriptions(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
-        self.members.get(client_id)
-    }
-
-    /// Iterates over the subscribers of a lite topic, in client ID order.
-    pub fn subscribers(&self, queue_id: u32) -> impl Iterator<Item = &Arc<str>> {
-        self.subscribers.get(&queue_id).into_iter().flatten()
-    }
-
-    pub fn subscriber_count(&self, queue_id: u32) -> usize {
-        self.subscribers.get(&queue_id).map_or(0, BTreeSet::len)
-    }
-
-    /// Iterates over the subscribed clients, each with the queue IDs of its lite topics.
-    pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<u32>)> {
-        self.members.iter()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.cursors.is_empty() && self.members.is_empty()
-    }
-
-    pub(super) fn subscribe(&mut self, client_id: &str, queue_id: u32) {
-        let existing = self.members.get_key_value(client_id).map(|(existing, _)| existing.clone());
-        let client_id = existing.unwrap_or_else(|| client_id.into());
-        let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
-        self.subscription_count += usize::from(is_new);
-        self.subscribers.entry(queue_id).or_default().insert(client_id);
-    }
-
-    pub(super) fn unsubscribe(&mut self, client_id: &str, queue_id: u32) {
-        if let Some(subscribed) = self.members.get_mut(client_id) {
-            self.subscription_count -= usize::from(subscribed.remove(&queue_id));
-            if subscribed.is_empty() {
-                self.members.remove(client_id);
-            }
-        }
-        if let Some(subscribers) = self.subscribers.get_mut(&queue_id) {
-            subscribers.remove(client_id);
-            if subscribers.is_empty() {
-                self.subscribers.remove(&queue_id);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subscriptions_are_indexed_by_client_and_by_queue() {
-        let mut lite = LiteConsumerState::default();
-        lite.subscribe("c", 1);
-        lite.subscribe("d", 1);
-        lite.subscribe("c", 2);
-        assert_eq!(
-            lite.subscribers(1).map(|client_id| &**client_id).collect::<Vec<_>>(),
-            ["c", "d"]
-        );
-        assert_eq!(lite.subscriptions("c"), Some(&BTreeSet::from([1, 2])));
-        lite.unsubscribe("c", 1);
-        lite.unsubscribe("d", 1);
-        assert_eq!(lite.subscriber_count(1), 0);
-        assert_eq!(lite.members().count(), 1);
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! - Broker groups with the same versions have the same hash.
 //! - A broker group that missed a deletion cannot resurrect the object, as long as the deletion is
-//!   among the last [`TOMBSTONES_MAX`].
+//!   among the last `TOMBSTONES_MAX`.
 //! - A deletion targets a unique ID and leaves other objects with the same name intact.
 //!
 //! Two broker groups that concurrently create the same name choose different random IDs. Both adopt
@@ -65,6 +65,8 @@ impl MetadataCatalog {
         self.versions.get(&(kind, name.to_owned())).cloned().unwrap_or_default()
     }
 
+    /// Returns the version of the whole catalog. Broker groups with identical metadata have the
+    /// same hash.
     pub fn version(&self) -> wire::DefinitionsVersion {
         self.version
     }

@@ -20,9 +20,11 @@ const CANDIDATES_MAX: usize = 256;
 /// Reads the state on behalf of one receive request.
 #[derive(Clone, Copy)]
 pub struct PopReader<'a> {
+    /// The state to read. The reader holds its lock only during a method call.
     pub state: &'a SharedState,
     /// The group ID and the topic ID.
     pub ids: (u32, u32),
+    /// The time against which invisible times are compared, as Unix time in milliseconds.
     pub now_ms: u64,
     /// The consumer group's limit on delivery attempts.
     pub max_attempts: u32,
@@ -39,8 +41,10 @@ pub struct CursorSnapshot {
     pub queues: Vec<AvailableRange>,
     /// The log index of the last cursor reset; see [`ConsumerState::last_reset_index`].
     pub last_reset_index: u64,
+    /// The number of filters that members of the group use; see [`ConsumerState::subscriptions`].
     pub subscription_count: usize,
-    /// The log index of the last subscription change; see [`ConsumerState::subscriptions_revision`].
+    /// The log index of the last subscription change; see
+    /// [`ConsumerState::subscriptions_revision`].
     pub subscriptions_revision: u64,
 }
 
@@ -56,8 +60,11 @@ pub struct AvailableRange {
 /// A message in a queue and its delivery status in the consumer group.
 #[derive(Clone, Copy)]
 pub struct Candidate {
+    /// The ID of the regular queue or lite topic queue that holds the message.
     pub queue_id: u32,
+    /// The offset of the message in that queue.
     pub offset: u64,
+    /// The status at the time of the read, which determines whether the message can be popped.
     pub status: DeliveryStatus,
     /// The message group hash recorded in the delivery, or 0 if there is no delivery.
     pub message_group_hash: u64,
@@ -83,6 +90,8 @@ pub enum DeliveryStatus {
 }
 
 impl DeliveryStatus {
+    /// Returns the status of `delivery` at `now_ms` (Unix time in milliseconds), in a group that
+    /// allows `max_attempts` delivery attempts.
     pub fn from_delivery(delivery: &Delivery, now_ms: u64, max_attempts: u32) -> Self {
         match delivery {
             Delivery::Deferred { .. } => Self::Deferred,
@@ -95,6 +104,7 @@ impl DeliveryStatus {
 }
 
 impl Candidate {
+    /// Returns (queue ID, offset).
     pub fn position(&self) -> (u32, u64) {
         (self.queue_id, self.offset)
     }
@@ -122,6 +132,7 @@ impl PopReader<'_> {
         })
     }
 
+    /// Returns the filters that members of the group use, in order of registration.
     pub fn subscriptions(self) -> Vec<wire::Subscription> {
         self.read(|state| state.subscriptions.clone())
     }

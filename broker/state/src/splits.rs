@@ -21,6 +21,7 @@ pub struct Splits<'a> {
 }
 
 impl<'a> Splits<'a> {
+    /// Returns the layout that results from the splits recorded in `topic`.
     pub fn new(topic: &'a wire::TopicRecord) -> Self {
         let initial_count = match topic.message_group_queue_count {
             0 => topic.queue_count,
@@ -29,7 +30,7 @@ impl<'a> Splits<'a> {
         Self { initial_count, offsets: &topic.split_offsets }
     }
 
-    pub fn queue_count(self) -> u32 {
+    pub(crate) fn queue_count(self) -> u32 {
         self.initial_count + self.offsets.len() as u32
     }
 

@@ -55,8 +55,8 @@ impl Cluster {
         Self::start_with(count, |_| ()).await
     }
 
-    /// Starts `count` nodes, each with its configuration adjusted by `configure`, and waits until they
-    /// have a leader.
+    /// Starts `count` nodes, each with its configuration adjusted by `configure`, and waits until
+    /// they have a leader.
     pub async fn start_with(count: u64, configure: impl Fn(&mut Config)) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let hosts: Vec<Ipv4Addr> = (0..count).map(|_| new_host()).collect();
@@ -181,7 +181,7 @@ impl Cluster {
         admin.create_group(group).await.unwrap();
     }
 
-    /// Returns the number of retained messages in `topic`, queried through node `number`.
+    /// Returns the number of retained messages in `topic`, queried through node `index`.
     pub async fn retained_messages(&self, index: usize, topic: &str) -> u64 {
         let request = wire::DescribeTopicRequest { name: topic.into(), this_node: false };
         let topic = self.admin(index).await.describe_topic(request).await.unwrap().into_inner();

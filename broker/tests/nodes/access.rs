@@ -47,7 +47,7 @@ fn user(name: &str, is_super: bool) -> wire::CreateUserRequest {
     wire::CreateUserRequest { name: name.to_owned(), secret, is_super, disabled: false }
 }
 
-/// Polls `ask` until it returns true.
+/// Polls `condition` until it returns true.
 async fn wait_for(mut condition: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !condition().await {

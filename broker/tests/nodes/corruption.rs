@@ -95,7 +95,7 @@ pub(super) fn segments(data: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Transfers leadership to node `number`, and asserts that it serves every retained message.
+/// Transfers leadership to node `index`, and asserts that it serves every retained message.
 async fn assert_serves_all_messages(cluster: &Cluster, index: usize, group: &str) {
     wait_for("the node is the leader", async || {
         let leader = cluster.leader().await;
@@ -121,7 +121,7 @@ async fn assert_serves_all_messages(cluster: &Cluster, index: usize, group: &str
     .await;
 }
 
-/// Returns whether `condition` holds for the status that node `number` reports for itself.
+/// Returns whether `condition` holds for the status that node `index` reports for itself.
 async fn status_matches(
     cluster: &Cluster,
     index: usize,

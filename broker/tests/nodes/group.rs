@@ -199,7 +199,7 @@ async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     panic!("the log still starts at index {}", cluster.status(0).await[0].raft_first_index);
 }
 
-/// Returns the feature level of the broker group, as reported by node `number`.
+/// Returns the feature level of the broker group, as reported by node `index`.
 async fn feature_level(cluster: &Cluster, index: usize) -> u32 {
     let status = cluster.admin(index).await.cluster_status(wire::ClusterStatusRequest {}).await;
     status.unwrap().into_inner().feature_level

@@ -64,7 +64,8 @@ fn grouped(id: &str, message_group: &str) -> v2::Message {
     message
 }
 
-/// Sends one receive request, adjusted by `configure`, and returns the IDs of the received messages.
+/// Sends one receive request, adjusted by `configure`, and returns the IDs of the received
+/// messages.
 async fn receive(
     client: &mut Client,
     tag: &str,

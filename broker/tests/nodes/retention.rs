@@ -184,7 +184,7 @@ async fn send_and_relocate_twice(cluster: &Cluster, name: &str) -> PendingMessag
     panic!("retention is too slow to delete the segments");
 }
 
-/// Looks up a message by ID in the local state of node `number`.
+/// Looks up a message by ID in the local state of node `node`.
 async fn find(cluster: &Cluster, node: usize, id: &str) -> wire::FoundMessage {
     let request = wire::FindMessagesRequest {
         topic: "t".into(),

@@ -205,7 +205,7 @@ pub mod task {
         }
     }
 
-    /// Periodically wakes an idle worker of `threads`, so that sockets and timers are polled while
+    /// Periodically wakes an idle worker of `runtime`, so that sockets and timers are polled while
     /// another worker is blocked. When the worker that polled the I/O driver starts a task, tokio
     /// does not wake a replacement, and the other workers sleep until a task is spawned from
     /// outside.

@@ -274,8 +274,8 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    /// Runs `future` on the thread pool of `handle`, or on a dedicated thread if `dedicated_thread` is
-    /// set.
+    /// Runs `future` on the thread pool of `handle`, or on a dedicated thread if `dedicated_thread`
+    /// is set.
     pub(super) fn new(handle: Handle, dedicated_thread: bool, future: F) -> Self {
         let pool = (!dedicated_thread).then(|| handle.threads.clone());
         Self { handle, threaded: Some(Threaded::new(future, pool)) }

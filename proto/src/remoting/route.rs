@@ -65,8 +65,8 @@ pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
 
 /// Encodes the body of a `GET_ROUTEINFO_BY_TOPIC` response (`TopicRouteData` in RocketMQ).
 ///
-/// `groups` pairs each broker group with the topic's queue count in that group. If `standard_json` is
-/// false, integer keys are unquoted, as older clients expect.
+/// `groups` pairs each broker group with the topic's queue count in that group. If `standard_json`
+/// is false, integer keys are unquoted, as older clients expect.
 pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> Vec<u8> {
     let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard_json));
     let brokers = Vec::from_iter(brokers.map(|(_, text)| text)).join(",");

@@ -206,7 +206,8 @@ fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -
 /// Returns the total length of the first frame in `bytes`, reading only its header.
 ///
 /// # Errors
-/// [`FrameError::Incomplete`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid header.
+/// [`FrameError::Incomplete`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid
+/// header.
 pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
     let Some(header) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
         return Err(FrameError::Incomplete);

@@ -65,7 +65,8 @@ pub struct Corruption {
 /// Reads the node identity from the meta file. Returns `None` if that is missing or corrupt.
 ///
 /// # Errors
-/// [`OpenError::UnsupportedVersion`] for an unsupported format, [`OpenError::Io`] if the read fails.
+/// [`OpenError::UnsupportedVersion`] for an unsupported format, [`OpenError::Io`] if the read
+/// fails.
 pub fn identity(directory: &Path) -> Result<Option<Identity>, OpenError> {
     match Meta::load(directory) {
         Err(OpenError::Lost(_)) => Ok(None),
@@ -183,7 +184,8 @@ fn to_io_error(error: OpenError) -> io::Error {
     }
 }
 
-/// Reports a segment whose owner differs from `expected`. Corrupt or unreadable headers are ignored.
+/// Reports a segment whose owner differs from `expected`. Corrupt or unreadable headers are
+/// ignored.
 fn check_header(path: &Path, expected: Option<SegmentHeader>) -> io::Result<Option<Corruption>> {
     let path = path.to_owned();
     match (recovery::read_header(&File::open(&path)?), expected) {

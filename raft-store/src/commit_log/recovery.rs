@@ -153,8 +153,8 @@ fn find_missing_file(
     Some(DataLoss::Missing { path })
 }
 
-/// Opens the active segment up to its last intact frame. Also returns a `DataLoss` if data after that
-/// frame may have been acknowledged.
+/// Opens the active segment up to its last intact frame. Also returns a `DataLoss` if data after
+/// that frame may have been acknowledged.
 fn open_active(
     directory: &Path,
     path: PathBuf,

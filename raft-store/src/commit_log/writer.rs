@@ -387,8 +387,8 @@ impl Writer {
         last.map_or(Ok(()), |range| self.delete(0..range.end))
     }
 
-    /// Deletes the closed segments whose first index is in `first_indexes`. A suffix of the log is deleted
-    /// newest first, so that a crash cannot leave a gap.
+    /// Deletes the closed segments whose first index is in `first_indexes`. A suffix of the log is
+    /// deleted newest first, so that a crash cannot leave a gap.
     fn delete(&mut self, first_indexes: Range<u64>) -> io::Result<()> {
         let backwards = first_indexes.end == u64::MAX;
         let mut deleted: Vec<u64> = {

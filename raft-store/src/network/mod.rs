@@ -1,13 +1,16 @@
-//! The gRPC transport for Raft. This module is the client side, and `node::server` is the server side.
+//! The gRPC transport for Raft. This module is the client side, and `node::server` is the server
+//! side.
 //!
 //! The leader has three connections to each follower: one for the pipelined append stream (Raft
 //! thesis §10.2.2), one for heartbeats, which must not queue behind bulk data, and one for
 //! snapshots. Entries are sent in the frame format of the segment files.
 //!
 //! Each request names its recipient (`TargetIdentity`), and connections follow address changes
-//! (`AddressBook`). The broker, not this module, forwards client requests.
+//! (`AddressBook`). `probe` queries a node's status outside of Raft. The broker, not this module,
+//! forwards client requests.
 
 pub(crate) mod address_book;
+pub(crate) mod probe;
 mod snapshot;
 mod target_identity;
 
@@ -135,7 +138,7 @@ pub fn peer_client(address: &str) -> Result<PeerClient<Channel>, tonic::transpor
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX))
 }
 
-/// Returns a client for `addressee` at `address` (`host:port`).
+/// Returns a client for `target` at `address` (`host:port`).
 pub(crate) fn client(target: TargetIdentity, address: &str) -> RaftClient {
     let channel = match channel(address) {
         Ok(channel) => channel,

@@ -22,7 +22,6 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use std::time::UNIX_EPOCH;
 
 use openraft::Instant as _;
 use openraft::ServerState;
@@ -37,13 +36,15 @@ use super::Metrics;
 use super::membership::CAUGHT_UP_LAG_MAX;
 use super::membership::JoinError;
 use super::start;
-use crate::commit_log::CommitLog;
 use crate::commit_log::FlushMode;
 use crate::commit_log::Identity;
 use crate::commit_log::LogPosition;
-use crate::config::RaftConfig;
+use crate::group_id::new_group_id;
 use crate::network::TargetIdentity;
 use crate::network::peer_client;
+use crate::network::probe::fetch_statuses;
+use crate::network::probe::is_empty_node;
+use crate::network::probe::node_from_status;
 use crate::start_clock::StartClock;
 use crate::types;
 use crate::types::Node;
@@ -61,9 +62,6 @@ const FIRST_JOIN_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without leader contact after which a node verifies that it is still a member.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size limit of a status response, whose sender may not belong to the group.
-const STATUS_BYTES_MAX: usize = 64 << 10;
 /// The interval at which a running node increments its volume epoch. A copy of a live volume is
 /// detected once it is older than this.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
@@ -71,40 +69,6 @@ const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
 const PROBLEM_SOURCE: &str = "membership";
 /// Allows the leader to wait until a node id's previous owner is gone and to commit two changes.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-
-pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusResponse, String> {
-    let status = request_status(address, STATUS_TIMEOUT).await;
-    status.map_err(|error| format!("{:?}: {}", error.code(), error.message()))
-}
-
-/// Requests a peer's status. A gRPC error may name the volume of a starting peer; see
-/// [`volume_from_error`](super::early_entries::volume_of).
-pub(super) async fn request_status(
-    address: &str,
-    timeout: Duration,
-) -> Result<wire::NodeStatusResponse, Status> {
-    let client = peer_client(address);
-    let client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let mut client = client.max_decoding_message_size(STATUS_BYTES_MAX);
-    let mut request = tonic::Request::new(wire::NodeStatusRequest {});
-    request.set_timeout(timeout);
-    match tokio::time::timeout(timeout, client.node_status(request)).await {
-        Ok(result) => result.map(tonic::Response::into_inner),
-        Err(_) => {
-            let text = format!("no response within {} ms", timeout.as_millis());
-            Err(Status::deadline_exceeded(text))
-        }
-    }
-}
-
-/// Requests the status of all `addresses` concurrently. Returns the responses by address.
-pub(super) async fn fetch_statuses(
-    addresses: &BTreeSet<String>,
-) -> BTreeMap<String, wire::NodeStatusResponse> {
-    let requests = addresses.iter().map(async |address| (address, fetch_status(address).await));
-    let results = futures::future::join_all(requests).await.into_iter();
-    results.filter_map(|(address, result)| Some((address.clone(), result.ok()?))).collect()
-}
 
 /// Joins the group, then keeps this node's membership record up to date until shutdown.
 pub(super) async fn maintain_membership(member: Arc<Member>) {
@@ -156,21 +120,6 @@ async fn is_sole_instance(member: &Member) -> bool {
         Reason::NotNow | Reason::NotAMember => member.set_problem(PROBLEM_SOURCE, message),
     }
     false
-}
-
-/// Restores the group id from a peer, for a node that lost the id but kept other group data.
-pub(super) async fn restore_group_id(config: &RaftConfig, log: &CommitLog) {
-    for (_, address) in &config.members {
-        if let Ok(status) = fetch_status(address).await
-            && status.is_member
-            && (&status.cluster, &status.group) == (&config.cluster, &config.group)
-        {
-            let identity = Identity { group_id: status.group_id, ..log.identity() };
-            // A failed log write terminates the process.
-            let _ = log.store_identity(identity).await;
-            return;
-        }
-    }
 }
 
 /// Requests the status of all configured and recorded peers.
@@ -291,24 +240,6 @@ async fn create_if_all_are_empty(
     }
 }
 
-/// Builds the membership record of the node that reported `status`.
-pub(super) fn node_from_status(status: &wire::NodeStatusResponse) -> Node {
-    Node {
-        peer_address: status.peer_address.clone(),
-        client_address: status.client_address.clone(),
-        remoting_port: status.remoting_port,
-        volume_id: status.volume_id.clone(),
-        feature_level: status.feature_level,
-        version: status.version.clone(),
-        ..Node::default()
-    }
-}
-
-/// Returns whether a node is empty: it is not a member and has no vote or log entries.
-pub(super) fn is_empty_node(status: &wire::NodeStatusResponse) -> bool {
-    !status.is_member && status.term == 0 && status.last_log_index == 0
-}
-
 async fn create_group(member: &Member, nodes: BTreeMap<NodeId, Node>) {
     let group_id = new_group_id();
     let is_alone = nodes.len() == 1;
@@ -337,24 +268,6 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
         }
         Err(error) => tracing::warn!(%error, "failed to store the first entry of the group"),
     }
-}
-
-/// The random low bits of a group id. The high bits are Unix time: 32 bits of seconds and 10 bits
-/// of fraction.
-const RANDOM_BITS: u32 = 22;
-
-/// Generates a group id. Older groups have smaller ids, so a name server can determine which of two
-/// unknown groups used a name first.
-pub(crate) fn new_group_id() -> u64 {
-    let unix_time = raftmq_env::time::wall().duration_since(UNIX_EPOCH).unwrap_or_default();
-    group_id(unix_time, rand::random())
-}
-
-fn group_id(unix_time: Duration, random: u32) -> u64 {
-    let fraction = (u64::from(unix_time.subsec_nanos()) << 32) / 1_000_000_000;
-    let time = unix_time.as_secs() << 32 | fraction;
-    // The id 0 is reserved for "no group".
-    time >> RANDOM_BITS << RANDOM_BITS | u64::from(random >> (32 - RANDOM_BITS)).max(1)
 }
 
 /// Sends a join request to each of `contacts` and to the leader that they report.
@@ -658,12 +571,5 @@ mod tests {
         assert!(!has_voter_clock(&voter, 8));
         let learner = wire::NodeStatusResponse { membership: "learner".to_owned(), ..voter };
         assert!(!has_voter_clock(&learner, 7));
-    }
-
-    #[test]
-    fn group_ids_are_ordered_within_one_second() {
-        let id = |ms, random| group_id(Duration::from_millis(ms), random);
-        assert!(id(5_000, u32::MAX) < id(5_002, 0) && id(5_998, u32::MAX) < id(6_000, 0));
-        assert_ne!(id(5_000, 1 << 31), id(5_000, 0));
     }
 }

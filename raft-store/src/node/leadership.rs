@@ -17,9 +17,9 @@ use tokio::sync::watch;
 
 use super::Member;
 use super::RaftHandle;
-use super::membership::fetch_verified_status;
-use super::membership::match_index;
+use super::match_index;
 use crate::network::address_book::STOP_TIMEOUT;
+use crate::network::probe::fetch_verified_status;
 use crate::types;
 use crate::types::NodeId;
 use crate::types::TypeConfig;
@@ -212,7 +212,8 @@ fn choose_successor(
     voters.difference(unreachable).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// Notifies the transfer subscriber and waits for it; see [`super::RaftHandle::subscribe_to_transfers`].
+/// Notifies the transfer subscriber and waits for it; see
+/// [`super::RaftHandle::subscribe_to_transfers`].
 async fn prepare(member: &Member) {
     let is_leader = member.metrics().state == ServerState::Leader;
     let subscriber = member.transfer_subscriber.lock().clone();

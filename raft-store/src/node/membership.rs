@@ -27,14 +27,17 @@ use tokio::sync::MutexGuard;
 use super::Member;
 use super::Metrics;
 use super::RaftHandle;
-use super::bootstrap::STATUS_TIMEOUT;
-use super::bootstrap::fetch_status;
-use super::bootstrap::is_empty_node;
-use super::bootstrap::node_from_status;
-use super::bootstrap::request_status;
 use super::leadership;
+use super::match_index;
 use crate::commit_log::Identity;
 use crate::feature_level;
+use crate::network::probe::STATUS_TIMEOUT;
+use crate::network::probe::accepts_connections;
+use crate::network::probe::fetch_status;
+use crate::network::probe::fetch_verified_status;
+use crate::network::probe::is_empty_node;
+use crate::network::probe::node_from_status;
+use crate::network::probe::request_status;
 use crate::node::recovery::startup_log_server::volume_from_error;
 use crate::types;
 use crate::types::Node;
@@ -368,7 +371,7 @@ enum AddressOwner {
     Unrelated,
 }
 
-/// Identifies the process at the address of `place`. Fails if a process other than the sender of
+/// Identifies the process at the address of `node`. Fails if a process other than the sender of
 /// `request` owns the node id, or may own it.
 async fn probe_address(
     node: &Node,
@@ -399,22 +402,6 @@ async fn probe_address(
             ))
         }
         Err(_) => Ok(AddressOwner::Unreachable),
-    }
-}
-
-/// Returns whether a connection to `address` can be established.
-pub(crate) async fn accepts_connections(address: &str) -> bool {
-    let connect = raftmq_env::net::Stream::connect(address);
-    matches!(tokio::time::timeout(STATUS_TIMEOUT, connect).await, Ok(Ok(_)))
-}
-
-/// Requests the status at the address of `node`, and verifies that it comes from that node.
-pub(super) async fn fetch_verified_status(node: &Node) -> Result<wire::NodeStatusResponse, String> {
-    let address = &node.peer_address;
-    match fetch_status(address).await {
-        Ok(status) if status.volume_id == node.volume_id => Ok(status),
-        Ok(status) => Err(format!("node {} responds at {address}", status.node_id)),
-        Err(error) => Err(format!("no response from {address}: {error}")),
     }
 }
 
@@ -510,11 +497,6 @@ fn progress(metrics: &Metrics, node_id: NodeId, replaces: NodeId) -> AddNodeProg
 fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
     let entries = metrics.last_log_index.map_or(0, |last| last + 1);
     (entries, entries.saturating_sub(match_index(metrics, node_id).map_or(0, |last| last + 1)))
-}
-
-/// Returns the highest index known to be replicated on a node (Raft's `matchIndex`).
-pub(super) fn match_index(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
-    metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
 }
 
 impl RaftHandle {

@@ -48,19 +48,15 @@ use tokio::sync::oneshot;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
-pub(crate) use self::bootstrap::fetch_status;
-pub(crate) use self::bootstrap::new_group_id;
 pub use self::leadership::Leadership;
 pub use self::membership::AddNodeProgress;
 pub use self::membership::ChangeError;
-pub(crate) use self::membership::accepts_connections;
 pub use self::propose::ProposeError;
 pub use self::read::RecordLocation;
 use self::recovery::rebuild;
 use self::recovery::startup_log_server::StartupLogServer;
 use self::recovery::unverified_tail;
 use self::server::PeerService;
-pub(crate) use self::start::lock;
 pub use self::status::MemberInfo;
 use crate::commit_log::CommitLog;
 use crate::commit_log::LogPosition;
@@ -241,6 +237,11 @@ pub(crate) struct Member {
 }
 
 type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+/// Returns the highest index known to be replicated on a node (Raft's `matchIndex`).
+fn match_index(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
+    metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
+}
 
 impl Member {
     fn metrics(&self) -> Metrics {
@@ -652,9 +653,4 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
     }
     .validate()
     .map_err(|error| StartError::Raft(error.to_string()))
-}
-
-/// Returns the hash that distinguishes the files of differently named groups.
-pub(crate) fn group_hash(cluster: &str, group: &str) -> u64 {
-    xxhash_rust::xxh3::xxh3_64(format!("{cluster}/{group}").as_bytes())
 }

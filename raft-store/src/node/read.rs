@@ -40,8 +40,8 @@ pub struct RecordLocation {
 }
 
 impl RaftHandle {
-    /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread, and
-    /// records missing locally are fetched from the object store or a peer.
+    /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread,
+    /// and records missing locally are fetched from the object store or a peer.
     ///
     /// # Errors
     /// Each record can fail as in [`Self::read_record`].
@@ -61,8 +61,8 @@ impl RaftHandle {
         self.query_records(|_| ((), locations)).await.1
     }
 
-    /// Runs a query like [`Self::look_up`], then reads the records at the returned locations like
-    /// [`Self::read_records`], on the same blocking thread.
+    /// Runs a query like [`Self::query_state`], then reads the records at the returned locations
+    /// like [`Self::read_records`], on the same blocking thread.
     pub async fn query_records<T: Send + 'static>(
         &self,
         query: impl FnOnce(&StateStore) -> (T, Vec<RecordLocation>) + Send + 'static,
@@ -177,7 +177,8 @@ impl RaftHandle {
         })
     }
 
-    /// Reads `locations` locally. One file read covers many small entries; the needed ones are cached.
+    /// Reads `locations` locally. One file read covers many small entries; the needed ones are
+    /// cached.
     fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
         let mut indexes = Vec::from_iter(locations.iter().map(|location| location.index));
         indexes.sort_unstable();

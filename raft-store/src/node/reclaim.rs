@@ -12,9 +12,9 @@ use raftmq_env::time::Instant;
 use super::Member;
 use super::Metrics;
 use super::RaftHandle;
-use super::bootstrap::fetch_status;
-use super::membership::match_index;
+use super::match_index;
 use crate::ballast;
+use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
 use crate::types;
 use crate::types::TypeConfig;
@@ -74,8 +74,8 @@ impl RaftHandle {
     }
 
     /// Purges the entries before `index` that a snapshot covers and no reader needs, waiting up to
-    /// [`SNAPSHOT_TIMEOUT`] for the snapshot. With `is_low_on_space`, only active snapshot readers can hold
-    /// back the purge.
+    /// [`SNAPSHOT_TIMEOUT`] for the snapshot. With `is_low_on_space`, only active snapshot readers
+    /// can hold back the purge.
     async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
         let Member { log, snapshots, raft, .. } = &*self.member;
         let needed_from = || {
@@ -105,8 +105,8 @@ impl RaftHandle {
     }
 
     /// Deletes the files of segments that are expired, lost, or remote and readable from this node.
-    /// Files that a reader still needs are left for a later call. Set `is_low_on_space` if disk space is
-    /// low, to stop waiting for followers and stalled readers.
+    /// Files that a reader still needs are left for a later call. Set `is_low_on_space` if disk
+    /// space is low, to stop waiting for followers and stalled readers.
     ///
     /// # Errors
     /// Fails if Raft has stopped or the log has failed.

@@ -13,19 +13,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::StartError;
-use super::bootstrap;
-use super::group_hash;
 use super::install;
 use crate::ballast;
 use crate::commit_log::CommitLog;
 use crate::commit_log::FlushMode;
+use crate::commit_log::Identity;
 use crate::commit_log::LogConfig;
 use crate::commit_log::LogPosition;
 use crate::commit_log::VoteRecord;
 use crate::commit_log::format;
 use crate::config::RaftConfig;
 use crate::files;
+use crate::group_id::group_hash;
 use crate::log_store::LogStore;
+use crate::network::probe::fetch_status;
 use crate::node::recovery::rebuild;
 use crate::node::recovery::startup_log_server::StartupLogServer;
 use crate::offline;
@@ -54,8 +55,6 @@ const SEGMENTS_PER_DISK: u64 = 64;
 
 /// The directories that can be rebuilt from the log or copied from a peer.
 const DERIVED_DATA: [&str; 3] = ["state", "snapshots", "repair"];
-/// The directory of the snapshot that a running node fetches to rebuild its state.
-pub(super) const REBUILD_DIR: &str = "rebuild";
 /// The marker file that makes the next start delete the derived data.
 const STATE_RESET_MARKER: &str = "start-over";
 
@@ -91,14 +90,14 @@ pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
 async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     let add_path = |error| files::with_path(&config.directory, error);
     fs::create_dir_all(&config.directory).map_err(add_path)?;
-    let Some(lock) = lock(&config.directory)? else {
+    let Some(lock) = files::lock_directory(&config.directory)? else {
         return Err(StartError::InUse(config.directory.clone()));
     };
     if !offline::finish_recovery(&config.directory)? {
         return Err(StartError::Restoring(config.directory.clone()));
     }
     remove_stray_files(&config.directory);
-    files::remove_if_exists(&config.directory.join(REBUILD_DIR))?;
+    files::remove_if_exists(&config.directory.join(rebuild::REBUILD_DIR))?;
     let incoming = Incoming::new(config.directory.join("incoming"));
     finish_state_reset(&config.directory, &incoming)?;
     ballast::release(&config.directory, fs::space(&config.directory)?)?;
@@ -137,7 +136,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
         && all_state_dirs.iter().any(|state_dir| group_file::read(state_dir) != 0)
     {
         // The log is gone, so get the group id from a peer to validate the state store.
-        Box::pin(bootstrap::restore_group_id(config, &log)).await;
+        Box::pin(restore_group_id(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;
     let throttle = Throttle::new(config.transfer_bytes_per_second.clone());
@@ -193,11 +192,19 @@ async fn initialize_recovered_group(
     log.flush().await
 }
 
-/// Locks the data directory until the file is dropped. Returns `None` if it is already locked.
-pub(crate) fn lock(directory: &Path) -> io::Result<Option<fs::File>> {
-    let path = directory.join("lock");
-    let lock = fs::File::create(&path).map_err(|error| files::with_path(&path, error))?;
-    Ok(lock.try_lock().is_ok().then_some(lock))
+/// Restores the group id from a peer, for a node that lost the id but kept other group data.
+async fn restore_group_id(config: &RaftConfig, log: &CommitLog) {
+    for (_, address) in &config.members {
+        if let Ok(status) = fetch_status(address).await
+            && status.is_member
+            && (&status.cluster, &status.group) == (&config.cluster, &config.group)
+        {
+            let identity = Identity { group_id: status.group_id, ..log.identity() };
+            // A failed log write terminates the process.
+            let _ = log.store_identity(identity).await;
+            return;
+        }
+    }
 }
 
 /// Deletes files and dangling symlinks at the paths of directories that can be recreated.
@@ -336,7 +343,7 @@ impl StateRecovery<'_> {
     async fn copy_peer_state(&self, segments: &Segments, needed: u64) {
         let Self { log, snapshots, incoming, .. } = *self;
         if log.identity().group_id == 0 {
-            bootstrap::restore_group_id(&self.with_recorded_members(), log).await;
+            restore_group_id(&self.with_recorded_members(), log).await;
         }
         for (node_id, address) in segments.peers.all() {
             let copy = async {
@@ -537,7 +544,7 @@ mod tests {
         assert_eq!(left, ["log", "snapshots"]);
 
         fs::create_dir_all(directory.join("lock")).unwrap();
-        let error = lock(directory).err().unwrap().to_string();
+        let error = files::lock_directory(directory).err().unwrap().to_string();
         assert!(error.contains(directory.join("lock").to_str().unwrap()), "{error}");
     }
 

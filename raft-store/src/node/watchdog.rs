@@ -14,9 +14,9 @@ use raftmq_env::fs;
 use raftmq_env::task;
 
 use super::Member;
-use super::bootstrap::request_status;
 use super::leadership;
 use crate::ballast;
+use crate::network::probe::request_status;
 use crate::types::NodeId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

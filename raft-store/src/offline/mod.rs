@@ -36,7 +36,7 @@ use crate::commit_log::LogPosition;
 use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
 use crate::files;
-use crate::node;
+use crate::group_id::new_group_id;
 use crate::objects::ObjectStore;
 use crate::objects::object_name;
 use crate::segments::Throttle;
@@ -143,7 +143,7 @@ impl Target {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
             }
         }
-        let lock = node::lock(directory)?.ok_or(io::ErrorKind::ResourceBusy)?;
+        let lock = files::lock_directory(directory)?.ok_or(io::ErrorKind::ResourceBusy)?;
         Self::begin(directory, Some(lock))
     }
 
@@ -291,7 +291,7 @@ impl Recovery {
             });
             self.sources.push(Source::committed(parts.collect()));
         }
-        let mut report = Report { group_id: node::new_group_id(), ..Report::default() };
+        let mut report = Report { group_id: new_group_id(), ..Report::default() };
         let mut writer = LogWriter::new(work.join("log"), report.group_id, self.is_dry_run);
         let gaps = self.replay(&mut replica, &mut writer, &mut report).await?;
         let last = shared

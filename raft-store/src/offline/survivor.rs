@@ -14,7 +14,9 @@ use crate::commit_log::format::FrameKind;
 use crate::commit_log::inspect;
 use crate::commit_log::inspect::Corruption;
 use crate::commit_log::inspect::InspectedEntry;
-use crate::node;
+use crate::files;
+use crate::group_id::group_hash;
+use crate::network::probe;
 use crate::snapshot;
 use crate::types::NodeId;
 
@@ -57,7 +59,7 @@ impl Survivor {
             // Check before locking: a lock file would make the directory non-empty for a restore.
             return Err(not_found());
         }
-        let Some(lock) = node::lock(directory)? else {
+        let Some(lock) = files::lock_directory(directory)? else {
             let text = "a node is running in this directory; stop it first";
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
         };
@@ -120,16 +122,16 @@ impl Survivor {
     /// prevents creating a new group, or `None` if it does not.
     pub async fn find_conflict(&self, address: &str) -> Option<&'static str> {
         let has_same_name = |status: &wire::NodeStatusResponse| {
-            self.group_hash == Some(node::group_hash(&status.cluster, &status.group))
+            self.group_hash == Some(group_hash(&status.cluster, &status.group))
         };
-        match node::fetch_status(address).await {
+        match probe::fetch_status(address).await {
             Ok(status) if status.group_id == self.group_id => Some("is running in this group"),
             Ok(status) if status.is_member && has_same_name(&status) => {
                 Some("belongs to a group that has already replaced this group")
             }
             Ok(_) => None,
             Err(_) => {
-                node::accepts_connections(address).await.then_some("does not report its status")
+                probe::accepts_connections(address).await.then_some("does not report its status")
             }
         }
     }

@@ -112,7 +112,8 @@ impl CacheEntry {
 }
 
 impl TieredStorage {
-    /// Creates a client for the store at `place` without sending a request; see [`ObjectStore::open`].
+    /// Creates a client for the store at `url` without sending a request; see
+    /// [`ObjectStore::open`].
     pub(crate) fn new(
         url: Option<&str>,
         cache_bytes_max: u64,
@@ -242,7 +243,7 @@ impl TieredStorage {
         Ok(Arc::new(frames))
     }
 
-    /// Uploads `content` as `object`. The caller must then verify it with [`Self::check`].
+    /// Uploads `content` as `object`. The caller must then verify it with [`Self::verify`].
     pub(crate) async fn write(
         &self,
         object: StoredObject,

@@ -1,4 +1,4 @@
-//! The staging directory of a snapshot that `group::install` is downloading.
+//! The staging directory of a snapshot that `node::install` is downloading.
 //!
 //! Once `COMPLETE` is written, the snapshot will be installed, at the next startup if necessary. An
 //! interrupted transfer resumes with the first incomplete file.

@@ -512,8 +512,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 impl SnapshotDirectory {
-    /// Replaces the hard links in `state_directory` with copies, so that a single bad sector cannot corrupt
-    /// both the live store and the snapshot of a node without peers. Earlier copies are reused.
+    /// Replaces the hard links in `state_directory` with copies, so that a single bad sector cannot
+    /// corrupt both the live store and the snapshot of a node without peers. Earlier copies are
+    /// reused.
     fn replace_links_with_copies(&self, state_directory: &Path) -> io::Result<()> {
         let last = self.newest()?;
         let part = state_directory.join("part");

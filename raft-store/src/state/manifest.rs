@@ -50,7 +50,8 @@ impl Manifest<'_> {
         self.0.scan(&from, &key(ROW, u64::MAX), |_, value| visit(decode(value)));
     }
 
-    /// Returns the first segment that matches `predicate`, starting with the one that holds `index`.
+    /// Returns the first segment that matches `predicate`, starting with the one that holds
+    /// `index`.
     pub fn find(
         self,
         index: u64,

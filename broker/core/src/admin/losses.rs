@@ -14,7 +14,7 @@ const RECORDS_MAX: usize = 10_000;
 /// The maximum number of messages that one command removes. Bounds how long it blocks the applier.
 const REMOVED_MAX: u32 = 5_000;
 
-pub async fn list(
+pub(crate) async fn list(
     node: &Node,
     _: wire::ListLossesRequest,
 ) -> Result<wire::ListLossesResponse, Status> {
@@ -30,6 +30,12 @@ pub async fn list(
     })
 }
 
+/// Removes the messages that were stored in the given ranges of log entries, and returns the
+/// updated list of losses.
+///
+/// # Errors
+/// Returns `FAILED_PRECONDITION` unless each range is exactly one that is listed as unavailable.
+/// Also fails if the command cannot be committed.
 pub async fn accept(
     node: &Node,
     request: wire::AcceptLossRequest,

@@ -3,10 +3,10 @@
 //! A handler takes the [`Node`] and a protobuf request, and returns a protobuf response or a gRPC
 //! [`Status`]. Most writes validate the request, propose commands on the leader and wait for them
 //! to be applied. Reads use the state of the local node. Long reads run on the blocking thread pool
-//! through [`reading`], and release the state lock between steps.
+//! through [`run_blocking`], and release the state lock between steps.
 //!
-//! `service::operator` authorizes each request and routes it to the right node before it calls a
-//! handler. `state::apply` defines the effect of each command.
+//! `service::admin_api` authorizes each request and routes it to the right node before it calls a
+//! handler. `raftmq-state` defines the effect of each command.
 
 pub(crate) mod backups;
 pub(crate) mod cluster;
@@ -143,10 +143,12 @@ pub fn validate_limit(name: &str, value: u32, default: u32, max: u32) -> Result<
     }
 }
 
+/// Returns a `NOT_FOUND` status that tells the user how to create the topic.
 pub fn topic_not_found(name: &str) -> Status {
     Status::not_found(RequestError::TopicNotFound(name.to_owned()).to_string())
 }
 
+/// Returns a `NOT_FOUND` status that tells the user how to create the consumer group.
 pub fn group_not_found(name: &str) -> Status {
     Status::not_found(RequestError::GroupNotFound(name.to_owned()).to_string())
 }

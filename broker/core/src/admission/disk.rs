@@ -15,7 +15,7 @@
 //!
 //! Invariant: between two disk checks, no more is stored than was free at the earlier check.
 //!
-//! `background::disk` checks the disks, and `background::retention` frees space.
+//! `tasks::disk` checks the disks, and `tasks::retention` frees space.
 
 use std::fmt;
 use std::sync::atomic::AtomicBool;
@@ -40,7 +40,7 @@ pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
 /// The disk usage of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    pub node_id: u64,
+    pub(crate) node_id: u64,
     directory: String,
     free_bytes: u64,
     total_bytes: u64,
@@ -208,7 +208,7 @@ impl DiskBudget {
         is_granted
     }
 
-    /// Updates the budget from a disk check. The caller must read [`Self::written_bytes`] before the
+    /// Updates the budget from a disk check. The caller must read `written_bytes` before the
     /// check begins.
     pub fn update(&self, fullest_disk: DiskUsage, written_bytes: i64) {
         let was_exhausted = self.spare_bytes.load(Ordering::Relaxed) <= 0;

@@ -79,10 +79,12 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
+    /// Returns the bytes that requests in progress count against the budget, across all clients.
     pub fn request_bytes(&self) -> usize {
         self.requests.bytes()
     }
 
+    /// Returns the bytes that unsent responses count against the budget, across all clients.
     pub fn response_bytes(&self) -> usize {
         self.responses.lock().by_client.bytes
     }
@@ -207,7 +209,7 @@ impl ResponsePermit {
 }
 
 impl ResponsePermit {
-    /// Wraps `answer` in a gRPC response that holds this permit until it is sent. See
+    /// Wraps `message` in a gRPC response that holds this permit until it is sent. See
     /// [`raftmq_transport::hold_until_sent`].
     pub fn into_response<T>(self: Arc<Self>, message: T) -> tonic::Response<T> {
         let mut response = tonic::Response::new(message);

@@ -7,7 +7,7 @@
 //! stored atomically and may exceed that capacity, so an oversized batch is admitted when the
 //! bucket is full and leaves the bucket in debt.
 //!
-//! `produce::try_acquire_send` rejects throttled sends, and `consume::try_acquire_receive` delays throttled receives.
+//! `produce` rejects throttled sends, and `consume` delays throttled receives.
 
 use std::collections::HashMap;
 use std::time::Duration;

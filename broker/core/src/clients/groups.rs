@@ -128,7 +128,7 @@ impl ClientRegistry {
         self.index.lock().filter(group, topic)
     }
 
-    /// Waits until the group's registered filter for `topic` differs from `known`.
+    /// Waits until the group's registered filter for `topic` differs from `previous`.
     pub async fn wait_for_filter_change(&self, group: &str, topic: &str, previous: &TopicFilter) {
         let mut changes = self.filter_signal(group).subscribe();
         while self.filter(group, topic).is_none_or(|current| current.has_same_expression(previous))

@@ -22,6 +22,7 @@ use super::profile::ConnectionLabels;
 use super::profile::Member;
 use super::profile::Profile;
 use super::profile::TopicFilter;
+use super::sources::HEARTBEAT_TTL;
 use super::sources::HeartbeatSource;
 use super::sources::HeartbeatSources;
 
@@ -36,9 +37,6 @@ const BATCH_SIZE: usize = 1000;
 /// The time for which a gRPC client without an open stream stays alive after its last request: two
 /// missed heartbeats plus a margin.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(25);
-/// The validity of a remoting client's heartbeat, including one reported by another node. Clients
-/// send a heartbeat every 30 s.
-pub(super) const HEARTBEAT_TTL: Duration = Duration::from_secs(75);
 
 /// A registered client instance.
 #[derive(Clone, Debug)]
@@ -196,7 +194,7 @@ impl ClientIndex {
     }
 
     /// Records a disconnect and removes the client unless it is still alive. See
-    /// [`super::Clients::disconnected`].
+    /// [`super::ClientRegistry::disconnected`].
     pub(super) fn disconnected(&mut self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
         let Some(client) = self.by_id.peek_mut(id) else { return BTreeSet::new() };
         if let Some(node_id) = via_node {

@@ -1,7 +1,7 @@
 //! The client registry: each client's profile, notification streams and liveness.
 //!
 //! Each node registers the clients that are connected to it. Followers also report their clients to
-//! the leader (`service::rebalancing_members`), which decides which members share the queues of a consumer
+//! the leader (`service::members`), which decides which members share the queues of a consumer
 //! group and whose in-flight messages stay invisible.
 //!
 //! A client ID belongs to the user that registered it for as long as the client is alive. Without
@@ -101,7 +101,7 @@ impl ClientListProgress {
 }
 
 impl ClientRegistry {
-    pub fn new(memory: Arc<MemoryBudget>) -> Self {
+    pub(crate) fn new(memory: Arc<MemoryBudget>) -> Self {
         let (index, started) = (Mutex::new(ClientIndex::new()), Instant::now());
         let next_id = AtomicU64::new(0);
         let (changed, client_lists) =
@@ -124,11 +124,11 @@ impl ClientRegistry {
     }
 
     /// Registers or updates a client and returns the consumer groups whose members or filters
-    /// changed. `elsewhere` is the reporting node, or `None` for a local client.
+    /// changed. `via_node` is the reporting node, or `None` for a local client.
     ///
     /// # Errors
-    /// Returns [`RequestError::ForeignClient`] if the ID belongs to another user, or [`Limit::Clients`]
-    /// if the registry is full.
+    /// Returns [`RequestError::ForeignClient`] if the ID belongs to another user, or
+    /// [`Limit::Clients`] if the registry is full.
     pub fn register(
         &self,
         id: &str,
@@ -344,7 +344,7 @@ impl ClientRegistry {
         }
     }
 
-    /// Records that a client has disconnected from node `elsewhere`, or from this node if `None`.
+    /// Records that a client has disconnected from node `via_node`, or from this node if `None`.
     /// Returns the consumer groups that lose the client as a member.
     pub fn disconnected(&self, id: &str, via_node: Option<u64>) -> BTreeSet<String> {
         self.index.lock().disconnected(id, via_node)

@@ -11,32 +11,59 @@ use crate::log::Record;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Notification {
     /// A transaction check: the producer must report whether the transaction was committed.
-    CheckTransaction { transaction_id: String, message: Box<Record> },
+    CheckTransaction {
+        /// The ID with which the producer ends the transaction.
+        transaction_id: String,
+        /// The half message, which is not visible to consumers yet.
+        message: Box<Record>,
+    },
     /// Another client has taken over the named lite topic, so the recipient must not request it
     /// again.
     LiteTopicTaken(String),
     /// The members or subscriptions of the named consumer group have changed.
     MembersChanged(String),
-    /// The offsets of a consumer group were reset. `offsets` holds `(queue_id, offset)` pairs.
-    OffsetsReset { group: String, topic: String, offsets: Vec<(u32, u64)> },
-    /// A request to the client, whose response must carry `number` as its correlation ID.
-    Question { number: i32, question: ClientQuery },
+    /// The offsets of a consumer group were reset.
+    OffsetsReset {
+        /// The consumer group of the recipient.
+        group: String,
+        /// The topic in which the offsets were reset.
+        topic: String,
+        /// The new offsets, as `(queue_id, offset)` pairs.
+        offsets: Vec<(u32, u64)>,
+    },
+    /// A request that the client must respond to.
+    Question {
+        /// The correlation ID that the response must carry.
+        number: i32,
+        /// The remoting command to send.
+        question: ClientQuery,
+    },
     /// The reply message of a request-reply exchange that the client started.
-    Reply { reply: Box<Record>, sent_ms: u64 },
+    Reply {
+        /// The message that the responder sent.
+        reply: Box<Record>,
+        /// The time at which the broker received the reply, as Unix time in milliseconds.
+        sent_ms: u64,
+    },
 }
 
 /// An admin request to a remoting client, in the form of a remoting command.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClientQuery {
+    /// The remoting request code, such as `GET_CONSUMER_RUNNING_INFO`.
     pub code: i32,
+    /// The header fields (`extFields` in RocketMQ).
     pub fields: BTreeMap<String, String>,
+    /// The request body, which may be empty.
     pub body: Vec<u8>,
 }
 
-/// A remoting client's response to a [`Question`].
+/// A remoting client's response to a [`ClientQuery`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClientQueryResponse {
+    /// The remoting response code, which is 0 on success.
     pub code: i32,
+    /// The client's description of an error. May be empty.
     pub remark: String,
     /// The response body, in JSON.
     pub body: String,

@@ -10,11 +10,17 @@ use serde::Serialize;
 /// The type of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientKind {
+    /// A gRPC client that sends messages.
     Producer,
+    /// A gRPC consumer whose SDK receives in the background and calls a listener.
     PushConsumer,
+    /// A gRPC consumer whose application receives and acknowledges explicitly.
     SimpleConsumer,
+    /// A gRPC consumer that reads queues by offset and commits its own offsets.
     PullConsumer,
+    /// A push consumer that subscribes to lite topics.
     LitePushConsumer,
+    /// A simple consumer that subscribes to lite topics.
     LiteSimpleConsumer,
     /// A remoting client, which may be a producer and a consumer at the same time.
     Classic,
@@ -51,6 +57,7 @@ pub(crate) type ConnectionLabels = (String, String, &'static str);
 /// The self-reported description of a client.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
+    /// The client's protocol and role.
     pub kind: ClientKind,
     /// A recognized language name or `unknown`, because the value is used as a metric label.
     pub language: String,
@@ -129,9 +136,12 @@ impl Member {
 /// (`ConsumeFromWhere` in RocketMQ).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsumeFrom {
+    /// The end of the queue (`CONSUME_FROM_LAST_OFFSET`).
     #[default]
     Last,
+    /// The oldest retained message (`CONSUME_FROM_FIRST_OFFSET`).
     First,
+    /// A time that only the client knows (`CONSUME_FROM_TIMESTAMP`).
     Timestamp,
 }
 
@@ -140,6 +150,7 @@ pub enum ConsumeFrom {
 pub struct TopicFilter {
     /// Whether `expression` is an SQL92 condition instead of a list of tags.
     pub is_sql: bool,
+    /// Tags separated by `||`, `*` for all messages, or an SQL92 condition.
     pub expression: String,
     /// The subscription version, which increases with each change.
     pub version: i64,

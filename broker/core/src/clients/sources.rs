@@ -5,12 +5,16 @@
 //! therefore does not remove groups that only other sources have reported.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::index::HEARTBEAT_TTL;
 use super::profile::Profile;
+
+/// The validity of a remoting client's heartbeat, including one reported by another node. Clients
+/// send a heartbeat every 30 s.
+pub(super) const HEARTBEAT_TTL: Duration = Duration::from_secs(75);
 
 /// The maximum number of sources tracked per client ID. A process has up to three connections to a
 /// node.
@@ -31,8 +35,8 @@ pub(super) enum HeartbeatSource {
 pub(super) struct HeartbeatSources(Vec<(HeartbeatSource, Instant, BTreeSet<u64>)>);
 
 impl HeartbeatSources {
-    /// Records a heartbeat and adds to `profile` the groups of `known` that only other sources have
-    /// reported.
+    /// Records a heartbeat and adds to `profile` the groups of `registered` that only other sources
+    /// have reported.
     pub(super) fn merge(
         &mut self,
         source: HeartbeatSource,

@@ -15,9 +15,12 @@ const LAGGING_QUEUES_MAX: usize = 256;
 /// The lag of a consumer group in one topic.
 #[derive(Default)]
 pub struct Lag {
-    pub group: String,
-    pub topic: String,
+    pub(crate) group: String,
+    pub(crate) topic: String,
+    /// An upper bound on the number of messages that the queue cursors have not reached yet.
     pub ready: u64,
+    /// The number of messages that the cursors have passed but that are not acknowledged yet,
+    /// including deferred ones.
     pub inflight: u64,
     /// The number of messages that the queue cursors have passed.
     pub passed: u64,

@@ -7,7 +7,8 @@
 //! at least 9.95 s, and a one-minute offset takes 200 minutes to correct.
 //!
 //! A process starts at the wall clock's time, so a restart corrects a large error. If that time is
-//! far ahead of the other nodes' clocks, the process uses their time instead (see `clock_ahead_ms`).
+//! far ahead of the other nodes' clocks, the process uses their time instead (see
+//! `clock_ahead_ms`).
 //!
 //! A new leader continues from the last timestamp in its log, so time never goes backwards across
 //! leader changes. The clocks of followers do not affect the state.

@@ -1,7 +1,7 @@
 //! Reconstructs the delivery history of one message by replaying commands.
 //!
 //! A command records what the leader decided or a client requested; whether it took effect is known
-//! only when it is applied. This module therefore applies the rules of `state::delivery` to a
+//! only when it is applied. This module therefore applies the rules of [`Delivery`] to a
 //! single message. `admin::history` reads the log.
 //!
 //! The replay has one blind spot: the leader may select a FIFO message that the applier then
@@ -137,8 +137,8 @@ impl History {
         self.record_requeues(commands);
     }
 
-    fn replay_command(&mut self, nonce: u64, replay_command: &Command) {
-        match replay_command {
+    fn replay_command(&mut self, nonce: u64, command: &Command) {
+        match command {
             Command::Pop(pop) => self.pop(nonce, pop),
             Command::Ack(ack) => self.ack(&ack.receipt.unwrap_or_default()),
             Command::ChangeInvisible(change) => self.change_invisible(nonce, change),

@@ -5,8 +5,8 @@
 //! - `record` holds a message together with its stored encoding.
 //! - `history` reconstructs the deliveries of one message from past entries.
 //!
-//! The `state` module defines the commands and their effects. The `raft-store` crate implements the
-//! log itself.
+//! The `raftmq-state` crate defines the commands and their effects. The `raft-store` crate
+//! implements the log itself.
 
 pub mod clock;
 pub(crate) mod history;

@@ -28,6 +28,7 @@ pub struct Record {
 }
 
 impl Record {
+    /// Encodes `message`. A large message then shares its body with the encoding.
     pub fn new(message: wire::Message) -> Self {
         let bytes = Bytes::from(message.encode_to_vec());
         if bytes.len() < LARGE_BYTES {
@@ -47,6 +48,7 @@ impl Record {
         Ok(Self { message, bytes })
     }
 
+    /// Returns the Protobuf encoding of the message, exactly as it is stored in the log.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -56,7 +58,7 @@ impl Record {
         (self.keys.len() + self.properties.len()).saturating_sub(TYPICAL_ENTRY_COUNT) * ENTRY_BYTES
     }
 
-    /// Iterates over `all`. Records with nonzero [`Self::decoded_bytes`] keep only their encoding
+    /// Iterates over `items`. Records with nonzero `decoded_bytes` keep only their encoding
     /// until they are yielded.
     pub fn decode_lazily<T>(
         mut items: Vec<T>,

@@ -1,9 +1,9 @@
 //! Broker metrics. Names follow RocketMQ 5 where it has an equivalent, and otherwise start with
 //! `raftmq_`.
 //!
-//! Counters and histograms are recorded where the events occur. [`Counters`] holds the per-topic
+//! Counters and histograms are recorded where the events occur. `Counters` holds the per-topic
 //! and per-group series, and the global `metrics` recorder holds all other series. The `gauges`
-//! module computes gauges at scrape time, and [`MetricsPage`] renders the output.
+//! module computes gauges at scrape time, and `MetricsPage` renders the output.
 
 mod counters;
 mod page;

@@ -21,7 +21,9 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// An estimate of the messages and bytes delivered to a consumer group in the last minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ConsumedVolume {
+    /// The number of messages. It is interpolated, so it may be fractional.
     pub messages: f64,
+    /// The total size of these messages.
     pub bytes: f64,
 }
 
@@ -88,7 +90,7 @@ impl Sample {
 }
 
 impl Throughput {
-    /// Records a send of `count` messages that took `time` to store.
+    /// Records a send of `count` messages that took `latency` to store.
     pub(crate) fn record_send(&self, count: u64, latency: Duration) {
         self.stored.fetch_add(count, Ordering::Relaxed);
         self.sends.fetch_add(1, Ordering::Relaxed);

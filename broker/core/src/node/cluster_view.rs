@@ -72,7 +72,7 @@ impl Drop for TopicMoveGuard<'_> {
 
 impl Node {
     /// Returns whether this leader has synced metadata with the other broker groups
-    /// (`background::definitions`) or has timed out waiting for them. Always `true` without name
+    /// (`tasks::metadata_sync`) or has timed out waiting for them. Always `true` without name
     /// servers, because no other group can be discovered.
     pub(crate) fn is_synced(&self) -> bool {
         if self.config.name_servers.is_empty() {
@@ -164,9 +164,9 @@ impl Node {
         !self.config.require_auth || self.config.authenticates_peers()
     }
 
-    /// Returns the other broker groups that match `request`, according to the first name server with
-    /// a usable response. The list is empty if no name server responds; the registrar reports that
-    /// condition.
+    /// Returns the other broker groups that match `request`, according to the first name server
+    /// with a usable response. The list is empty if no name server responds; the registrar reports
+    /// that condition.
     ///
     /// # Errors
     /// Fails if other groups exist but [`Self::trusts_broker_groups`] is `false`.

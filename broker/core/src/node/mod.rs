@@ -1,8 +1,8 @@
 //! The shared context of a broker node.
 //!
 //! Every request handler and background task holds a clone of [`Node`], which [`assemble`] builds.
-//! Apart from the Raft handle and the replicated state, its components are local to the node and are
-//! lost on restart.
+//! Apart from the Raft handle and the replicated state, its components are local to the node and
+//! are lost on restart.
 //!
 //! The components synchronize internally, so any thread may use them. Async code must not block on
 //! the disk: it uses `Node::spawn_blocking` or the async read methods.
@@ -75,25 +75,33 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(300);
 /// The context shared by all components of a broker node. Cheap to clone.
 #[derive(Clone)]
 pub struct Node {
+    /// The settings with which the node was started.
     pub config: Arc<Config>,
+    /// The node's Raft replica, which also gives access to the commit log and the state store.
     pub raft: RaftHandle,
+    /// The current leader and term, as known to this node.
     pub leadership: watch::Receiver<Leadership>,
+    /// This replica's in-memory state. On a follower it may lag behind the leader's.
     pub state: Arc<SharedState>,
+    /// Batches commands into log entries. Proposals succeed only on the leader.
     pub proposer: Proposer,
+    /// The clients that this node knows, with their profiles and notification streams.
     pub clients: Arc<ClientRegistry>,
     pub(crate) dispatchers: Arc<Dispatchers>,
-    pub pulls: Arc<WaitingPulls>,
+    pub(crate) pulls: Arc<WaitingPulls>,
     pub(crate) pull_commits: Arc<PullCommitBuffer>,
     /// The last time that this node, as a follower, took too long to read messages for a pull.
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
     /// The content hashes of message copies that are being stored, by topic ID and message ID. See
-    /// `produce::pending_copies`.
+    /// `produce::copies`.
     pub(crate) pending_copies: Arc<Mutex<HashMap<(u32, String), u64>>>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
-    pub throughput: Arc<Throughput>,
+    pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) disk_budget: Arc<DiskBudget>,
+    /// The budgets for the memory of requests and responses.
     pub memory: Arc<MemoryBudget>,
+    /// The pooled connections to other brokers and to name servers.
     pub peers: Arc<PeerPool>,
     pub(crate) cluster_view: Arc<ClusterView>,
     /// Signals each change to a topic or consumer group.

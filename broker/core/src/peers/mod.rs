@@ -62,7 +62,7 @@ struct Channels {
 }
 
 impl PeerPool {
-    pub fn new(raft: RaftHandle) -> Self {
+    pub(crate) fn new(raft: RaftHandle) -> Self {
         Self { raft, channels: Mutex::default(), request_streams: Mutex::default() }
     }
 
@@ -176,8 +176,8 @@ impl Interceptor for BrokerGroupTag {
 
 /// A server interceptor that rejects requests addressed to a different broker group.
 #[derive(Clone)]
-pub struct BrokerGroupCheck {
-    pub raft: RaftHandle,
+pub(crate) struct BrokerGroupCheck {
+    pub(crate) raft: RaftHandle,
     /// Whether the caller's connection is protected from eviction when the port is at its
     /// connection limit.
     pub(crate) protects_connections: bool,

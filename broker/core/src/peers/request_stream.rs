@@ -4,7 +4,7 @@
 //! requests that are ready together leave in one frame, and so do their responses. Nothing is
 //! delayed to fill a frame.
 //!
-//! `service::relay` implements the leader's side.
+//! `service::forward` implements the leader's side.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -41,7 +41,7 @@ pub struct PeerRequestStream {
 }
 
 impl PeerRequestStream {
-    pub fn open(peer: Peer) -> Self {
+    pub(crate) fn open(peer: Peer) -> Self {
         let (requests, queue) = mpsc::channel(STREAM_QUEUE_CAPACITY);
         let pending = Arc::new(Mutex::new(Ok(BTreeMap::new())));
         let shared = pending.clone();

@@ -2,8 +2,9 @@
 //! share a message id.
 //!
 //! RocketMQ stores a retried send twice, often in different queues. RaftMQ would deduplicate the
-//! second copy, and `SendMessages::store_with_new_ids` would then store it after the rest of its batch.
-//! The consumer groups' offsets would then refer to different messages than in the source cluster.
+//! second copy, and `SendMessages::store_with_new_ids` would then store it after the rest of its
+//! batch. The consumer groups' offsets would then refer to different messages than in the source
+//! cluster.
 
 use raftmq_proto::names::COPY_OF;
 use raftmq_raft_store::state::StateStore;

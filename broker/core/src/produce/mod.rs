@@ -4,8 +4,8 @@
 //! - [`EndTransaction`] commits or rolls back a transactional (half) message.
 //! - [`Recall`] cancels a delayed message before it is delivered.
 //!
-//! Each request type implements `Call`. The node that receives a request validates it, and the
-//! leader handles it by proposing commands to the Raft log. The response is sent only after the
+//! Each request type implements `BrokerRequest`. The node that receives a request validates it, and
+//! the leader handles it by proposing commands to the Raft log. The response is sent only after the
 //! commands are applied. A request may be retried after a leader change, so sends are deduplicated
 //! by message id and the other requests are idempotent.
 

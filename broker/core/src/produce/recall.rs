@@ -19,7 +19,9 @@ use raftmq_state::command::Command;
 /// is rejected if the message was already delivered or never existed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Recall {
+    /// The topic that the message was sent to.
     pub topic: String,
+    /// The handle that the send response contained.
     pub recall_handle: String,
 }
 

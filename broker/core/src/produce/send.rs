@@ -63,6 +63,7 @@ static NEXT_QUEUE: AtomicU32 = AtomicU32::new(0);
 /// A request to store messages in one topic atomically. Retries are deduplicated by message id.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SendMessages {
+    /// The topic that receives all messages of the request.
     pub topic: String,
     /// The messages, at least one. A message that a remoting client sends to its group's retry
     /// topic names its original topic.
@@ -78,7 +79,9 @@ pub struct SendMessages {
 /// The position at which a message was stored.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Stored {
+    /// The ID of the topic that stores the message.
     pub topic_id: u32,
+    /// The queue that holds the message, or that will hold it once it is due or committed.
     pub queue_id: u32,
     /// The queue offset, or [`raftmq_state::NO_OFFSET`] if the message is not in a queue yet.
     pub offset: u64,
@@ -468,8 +471,8 @@ fn check_grpc_fields(message: &wire::Message) -> Result<(), InvalidMessage> {
 /// Validates the rules that depend on the topic.
 ///
 /// # Errors
-/// Returns `InvalidMessage::KeyCount` if a message for a compacted topic does not have exactly one key, or
-/// `InvalidMessage::NoBody` if a message for any other topic has an empty body.
+/// Returns `InvalidMessage::KeyCount` if a message for a compacted topic does not have exactly one
+/// key, or `InvalidMessage::NoBody` if a message for any other topic has an empty body.
 fn check_for_topic(
     topic: &wire::TopicRecord,
     message: &wire::Message,

@@ -1,7 +1,7 @@
 //! Transactional messages: applies a producer's commit or rollback, and sends transaction checks
 //! for unresolved half messages.
 //!
-//! `state::apply` uses replicated timers to decide when a check is due and when a transaction is
+//! The state machine uses replicated timers to decide when a check is due and when a transaction is
 //! abandoned.
 
 use bytes::Bytes;
@@ -36,7 +36,9 @@ const CONCURRENT_CHECKS_MAX: usize = 32;
 /// already has the opposite outcome.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct EndTransaction {
+    /// The topic that the half message was sent to.
     pub topic: String,
+    /// The ID from the send response or from a transaction check. Must not be blank.
     pub transaction_id: String,
     /// Whether to commit the message rather than roll it back.
     pub commit: bool,

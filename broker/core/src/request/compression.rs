@@ -48,8 +48,8 @@ static VALIDATION_PERMIT: Semaphore = Semaphore::const_new(1);
 /// on an oversized body.
 ///
 /// # Errors
-/// Returns [`InvalidMessage::Compression`] if a body cannot be decompressed, or [`RequestError::Unavailable`] if
-/// the deadline passes before a large body can be validated.
+/// Returns [`InvalidMessage::Compression`] if a body cannot be decompressed, or
+/// [`RequestError::Unavailable`] if the deadline passes before a large body can be validated.
 pub async fn check(messages: &[Record], deadline: Instant) -> Result<(), RequestError> {
     let mut inline_budget = INLINE_BUDGET_BYTES;
     for message in messages {
@@ -78,8 +78,8 @@ pub async fn check(messages: &[Record], deadline: Instant) -> Result<(), Request
     Ok(())
 }
 
-/// Computes [`decompressed_len`] if that takes little time and memory. Returns `None` if the body may be
-/// expensive to decode or is invalid.
+/// Computes [`decompressed_len`] if that takes little time and memory. Returns `None` if the body
+/// may be expensive to decode or is invalid.
 fn decompressed_len_inline(encoding: Encoding, body: &[u8], bytes_max: u64) -> Option<u64> {
     if body.len() as u64 > bytes_max {
         return None;
@@ -127,7 +127,7 @@ pub(crate) fn decompressed_body(message: &Message) -> io::Result<Bytes> {
 /// large bodies are recompressed with zlib.
 ///
 /// # Errors
-/// See [`decompressed_body`].
+/// See `decompressed_body`.
 pub fn transcode_gzip(message: &Message) -> io::Result<(Encoding, Bytes)> {
     let plain = decompressed_body(message)?;
     if plain.len() <= UNCOMPRESSED_DELIVERY_MAX {

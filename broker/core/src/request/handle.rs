@@ -65,6 +65,8 @@ fn parse_numbers(text: &str) -> Option<Vec<u64>> {
     Some(numbers)
 }
 
+/// Appends `-` and the hexadecimal checksum of `text`. Decoding rejects a handle without a valid
+/// checksum, so the fuzz target uses this to reach the parser.
 pub fn append_checksum(mut text: String) -> String {
     let check = checksum(&text);
     let _ = write!(text, "-{check:x}");

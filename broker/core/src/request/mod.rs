@@ -1,8 +1,8 @@
 //! Protocol-independent client requests.
 //!
-//! [`BrokerRequest`] describes a request that the leader executes, [`RequestContext`] carries the client's identity
-//! and deadline, and [`RequestError`] is the error returned to the client. Each request type is defined
-//! next to its handler, in `produce` or `consume`.
+//! [`BrokerRequest`] describes a request that the leader executes, [`RequestContext`] carries the
+//! client's identity and deadline, and [`RequestError`] is the error returned to the client. Each
+//! request type is defined next to its handler, in `produce` or `consume`.
 //!
 //! The `service` module authorizes requests and routes them to the leader.
 
@@ -81,7 +81,7 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     }
 
     /// Returns the receipt handles of the deliveries to confirm once the response has been sent.
-    /// See [`crate::consume::confirm`].
+    /// See [`crate::consume::confirm_deliveries`].
     fn receipt_handles(&self, _response: &Self::Response) -> Vec<String> {
         Vec::new()
     }
@@ -89,8 +89,8 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Executes the request on the leader.
     ///
     /// # Errors
-    /// After [`HandleError::Rejected`] the request has had no effect, unless the implementation
-    /// documents otherwise. After [`HandleError::RetryOnLeader`] it may have taken effect.
+    /// After `HandleError::Rejected` the request has had no effect, unless the implementation
+    /// documents otherwise. After `HandleError::RetryOnLeader` it may have taken effect.
     fn handle(
         &self,
         node: &Node,
@@ -101,19 +101,25 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
 /// The topic and consumer group that a request accesses, if any.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Resources<'a> {
+    /// The topic's name, or `None` if the request is not limited to one topic.
     pub topic: Option<&'a str>,
+    /// The consumer group's name, or `None` if the request is not limited to one group.
     pub group: Option<&'a str>,
 }
 
 impl<'a> Resources<'a> {
+    /// Returns the resources of a request that accesses only a topic, such as a send.
     pub fn topic(topic: &'a str) -> Self {
         Self { topic: Some(topic), group: None }
     }
 
+    /// Returns the resources of a request that accesses only a consumer group.
     pub fn group(group: &'a str) -> Self {
         Self { topic: None, group: Some(group) }
     }
 
+    /// Returns the resources of a request that accesses a group's state in a topic, such as a
+    /// receive.
     pub fn topic_and_group(topic: &'a str, group: &'a str) -> Self {
         Self { topic: Some(topic), group: Some(group) }
     }
@@ -123,7 +129,9 @@ impl<'a> Resources<'a> {
 /// method whose permission it requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestName {
+    /// The name of a gRPC method.
     Method(&'static str),
+    /// A remoting request code, and the name of the gRPC method whose permission it requires.
     Code(i32, &'static str),
 }
 
@@ -145,6 +153,7 @@ pub struct AuthContext {
     /// The user's record at authentication time, including the signing key. `None` if this node did
     /// not verify the signature.
     pub signed_by: Option<Arc<wire::UserRecord>>,
+    /// The client's source address, which policies may restrict.
     pub from: IpAddr,
     /// The request name, which determines the required permission.
     pub request: RequestName,
@@ -173,6 +182,7 @@ pub struct RequestContext {
     pub deadline: Instant,
     /// The permit that accounts for the memory of the response.
     pub response_permit: Arc<ResponsePermit>,
+    /// The identity against which the request is authorized.
     pub access: AuthContext,
 }
 

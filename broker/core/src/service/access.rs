@@ -2,10 +2,10 @@
 //!
 //! Each protocol calls [`Node::authenticate`] before it reads more of a request than necessary. The
 //! handler then calls [`Node::authorize`] for the request's topic and consumer group. Every
-//! [`Call`](raftmq_broker::call::Call) is authorized before it is routed to the leader, so a request that
+//! `BrokerRequest` is authorized before it is routed to the leader, so a request that
 //! arrives on the peer port has already been authorized by the forwarding node.
 //!
-//! `service::permissions` defines the required permissions, and `state::acl` evaluates the
+//! `service::permissions` defines the required permissions, and [`raftmq_state::acl`] evaluates the
 //! policies.
 
 use std::net::IpAddr;

@@ -4,7 +4,7 @@
 //! resource exists. Clients cannot create resources with reserved names, such as dead-letter
 //! topics, this way.
 //!
-//! Name servers synthesize the routes of topics that do not exist yet (see `namesrv`).
+//! Name servers synthesize the routes of topics that do not exist yet (see `raftmq-namesrv`).
 
 use std::time::Duration;
 
@@ -168,7 +168,7 @@ pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleEr
 /// Creates a consumer group unless it exists. Must run on the leader.
 ///
 /// # Errors
-/// Fails under the same conditions as [`topic`].
+/// Fails under the same conditions as [`ensure_topic`].
 pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleError> {
     if node.state.read().group(name).is_some() {
         return Ok(());

@@ -442,7 +442,8 @@ async fn decode_and_handle<C: BrokerRequest>(
     Ok(EncodedResponse { bytes, receipt_handles, permit: context.response_permit })
 }
 
-/// Decodes `bytes` as every message type that peers exchange. See `raftmq_broker::fuzzing::relayed`.
+/// Decodes `bytes` as every message type that peers exchange. See
+/// `raftmq_broker::fuzzing::relayed`.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(bytes: &[u8]) {
     fn request_and_response<C: BrokerRequest>(bytes: &[u8]) {

@@ -7,7 +7,7 @@
 //! Nodes also report the deliveries that recently reached their clients, because the previous
 //! leader may have crashed before renewing them.
 //!
-//! `node::clients` stores the clients.
+//! The `clients` module stores the clients.
 
 use std::collections::BTreeSet;
 use std::collections::HashMap;
@@ -94,7 +94,7 @@ impl Service {
     /// member that missed the notification would wait 20 s for its queues.
     ///
     /// # Errors
-    /// See [`Self::introduce`].
+    /// See [`Self::register_client`].
     pub fn heartbeat(
         &self,
         context: &RequestContext,
@@ -123,7 +123,7 @@ impl Service {
     /// there is no leader.
     ///
     /// # Errors
-    /// See [`Self::introduce`].
+    /// See [`Self::register_client`].
     pub async fn register_client_and_wait(
         &self,
         context: &RequestContext,
@@ -357,6 +357,7 @@ impl BrokerRequest for ClientListComplete {
 /// A request for the sorted IDs of the clients that share the queues of a consumer group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListMembers {
+    /// The consumer group whose members are listed.
     pub group: String,
 }
 
@@ -381,7 +382,9 @@ impl BrokerRequest for ListMembers {
 /// producer group. An empty producer group name selects all remoting producers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListGroupClients {
+    /// The name of the consumer group or producer group.
     pub group: String,
+    /// Whether `group` names a producer group instead of a consumer group.
     pub producers: bool,
 }
 
@@ -405,7 +408,9 @@ impl BrokerRequest for ListGroupClients {
 /// A request for the filter that the members of a consumer group have registered for a topic.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetGroupFilter {
+    /// The topic that the filter applies to.
     pub topic: String,
+    /// The consumer group whose members registered the filter.
     pub group: String,
 }
 

@@ -1,12 +1,12 @@
 //! The protocol-independent entry point for client requests.
 //!
-//! Each protocol decodes a request into a [`BrokerRequest`] and passes it to [`Service`]. Any node accepts
-//! any request, and authorizes and validates it. The leader then executes the request, and a
-//! follower forwards it to the leader over the peer port.
+//! Each protocol decodes a request into a [`BrokerRequest`] and passes it to [`Service`]. Any node
+//! accepts any request, and authorizes and validates it. The leader then executes the request, and
+//! a follower forwards it to the leader over the peer port.
 //!
 //! While there is no leader, a request waits until one is elected or its deadline is near. A
 //! request with an unknown outcome is retried, so handlers must tolerate duplicates. Retries stop
-//! once [`LEADER_FAILURES_MAX`] leaders have failed while handling the request, because the request
+//! once `LEADER_FAILURES_MAX` leaders have failed while handling the request, because the request
 //! itself may be crashing them.
 //!
 //! Admin requests follow different rules; see [`admin_api`].
@@ -72,6 +72,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(480);
 /// Admits client requests and routes them to the leader. Cheap to clone.
 #[derive(Clone)]
 pub struct Service {
+    /// The local node, for requests that are served without contacting the leader.
     pub node: Node,
     request_permits: Arc<Semaphore>,
     long_poll_permits: Arc<Semaphore>,
@@ -80,6 +81,8 @@ pub struct Service {
 }
 
 impl Service {
+    /// Creates the service. Concurrency limits are shared only between clones, so a node should
+    /// have one instance.
     pub fn new(node: Node) -> Self {
         let semaphore = |count| Arc::new(Semaphore::new(count));
         let (request_permits, long_poll_permits) =
@@ -96,8 +99,8 @@ impl Service {
     /// Authorizes and validates a request, then executes it on the leader.
     ///
     /// # Errors
-    /// Returns the error of the checks or the handler, or [`RequestError::Unavailable`] if no leader
-    /// responds before the deadline.
+    /// Returns the error of the checks or the handler, or [`RequestError::Unavailable`] if no
+    /// leader responds before the deadline.
     pub fn call<'a, C: BrokerRequest>(
         &'a self,
         context: &'a RequestContext,
@@ -292,7 +295,7 @@ pub fn validate_names(resources: Resources<'_>) -> Result<(), RequestError> {
     Ok(())
 }
 
-/// Waits until the leadership differs from `known`. Never completes if Raft has stopped, because
+/// Waits until the leadership differs from `previous`. Never completes if Raft has stopped, because
 /// the process then exits.
 async fn wait_for_leader_change(
     leadership: &mut watch::Receiver<Leadership>,

@@ -1,7 +1,7 @@
 //! The permission table, shared by all protocols.
 //!
 //! The table maps gRPC method names, in `snake_case`, to the required actions.
-//! `remoting::permissions` maps each remoting request code to one of these methods. The topic and
+//! `raftmq-remoting` maps each remoting request code to one of these methods. The topic and
 //! consumer group to check are supplied where the request is handled; see [`super::access`].
 
 use crate::request::RequestName;
@@ -51,7 +51,7 @@ const fn cluster(cluster: &'static [Action]) -> RequiredPermission {
 
 impl RequestName {
     /// Returns the required permission, or `None` if the method is not in the table. A test in
-    /// `broker/remoting/src/session.rs` checks that only unsupported requests lack an entry.
+    /// `broker/remoting/src/connection.rs` checks that only unsupported requests lack an entry.
     pub fn lookup_permission(self) -> Option<RequiredPermission> {
         let (Method(method) | Code(_, method)) = self;
         Some(match method {

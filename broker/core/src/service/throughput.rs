@@ -17,7 +17,9 @@ use raftmq_state::State;
 /// and 10 min.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct FlowStats {
+    /// The number of messages since the broker group was created.
     pub total: u64,
+    /// The average messages per second over the last 10 s, 1 min and 10 min, in this order.
     pub per_second: [f64; 3],
     /// The value of `total` at the start of yesterday and at the start of today (UTC).
     pub day_begins: [u64; 2],
@@ -48,7 +50,7 @@ impl BrokerRequest for GetThroughput {
     }
 }
 
-/// A request for the leader's average send latency. See [`crate::metrics::throughput::Throughput::send_latency_ms`].
+/// A request for the leader's average send latency. See `Throughput::send_latency_ms`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetSendLatency;
 
@@ -69,7 +71,9 @@ impl BrokerRequest for GetSendLatency {
 /// from all topics.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetConsumed {
+    /// The names of the consumer groups. The response has one volume for each, in the same order.
     pub groups: Vec<String>,
+    /// The topic to count, or `None` to sum over all topics.
     pub topic: Option<String>,
 }
 

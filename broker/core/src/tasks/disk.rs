@@ -1,4 +1,4 @@
-//! Monitors free disk space in the broker group and updates the disk budget (`node::disk_budget`). A
+//! Monitors free disk space in the broker group and updates the disk budget (`admission::disk`). A
 //! leader whose disk is filling up transfers leadership to a follower with free space.
 
 use std::cmp::Reverse;

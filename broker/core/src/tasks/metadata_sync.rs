@@ -8,9 +8,9 @@
 //! A leader syncs before it registers routes or accepts sends to shared topics, because a topic may
 //! have been deleted and recreated while its group was offline. It syncs after each election and
 //! after a process pause, usually with a single name server request. The wait is bounded by
-//! [`FAILOVER_SYNC_TIMEOUT`] or [`OUTAGE_SYNC_TIMEOUT`], and ends early if the requests fail.
+//! `FAILOVER_SYNC_TIMEOUT` or `OUTAGE_SYNC_TIMEOUT`, and ends early if the requests fail.
 //!
-//! `state::apply::definitions` resolves conflicts, and `state::definitions` tracks the versions.
+//! The state machine resolves conflicts, and [`raftmq_state::metadata`] tracks the versions.
 
 use std::collections::BTreeMap;
 use std::collections::HashSet;

@@ -231,7 +231,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
         .store(subscribed.iter().map(|usage| usage.2).sum(), Ordering::Relaxed);
     // Include filters from previous terms, because they may use up a consumer group's filter limit.
     for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
-        node.dispatchers.get_or_create(term, ids).refresh_filters(&node.state, ids);
+        node.dispatchers.get_or_create(term, ids).queues.refresh_filters(&node.state, ids);
     }
     let mut unused = Vec::new();
     for (ids, dispatcher) in node.dispatchers.active(term) {
@@ -241,8 +241,8 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
             continue;
         }
         dispatcher.prune(&node.state, ids);
-        let unseen = dispatcher.idle_subscriptions(SUBSCRIPTION_TTL, &node.state, ids).into_iter();
-        unused.extend(unseen.map(|subscription| wire::Unsubscribe {
+        let unseen = dispatcher.queues.idle_subscriptions(SUBSCRIPTION_TTL, &node.state, ids);
+        unused.extend(unseen.into_iter().map(|subscription| wire::Unsubscribe {
             group_id: ids.0,
             topic_id: ids.1,
             subscription: Some(subscription),
@@ -254,7 +254,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
 /// Runs one scan and executes the resulting actions. Returns whether urgent work remains, in which
 /// case the caller must not sleep: live clients must not lose their messages.
 async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
-    // Start this term's collection of client lists, which `Clients::is_alive` depends on.
+    // Start this term's collection of client lists, which `ClientRegistry::is_alive` depends on.
     node.clients.begin_client_lists(term);
     let now_ms = clock::not_before(node.state.read().time_ms);
     let mut due = DueActions::default();
@@ -476,7 +476,7 @@ pub(crate) mod tests {
         }
         assert!(sweep_dispatchers(&node, term).is_empty());
         assert_eq!(node.dispatchers.filter_bytes.load(Ordering::Relaxed), 2000);
-        let unseen = node.dispatchers.get_or_create(term, (1, 1)).idle_subscriptions(
+        let unseen = node.dispatchers.get_or_create(term, (1, 1)).queues.idle_subscriptions(
             Duration::ZERO,
             &node.state,
             (1, 1),

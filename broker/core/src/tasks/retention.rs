@@ -37,7 +37,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::disk;
-use super::tiering;
 use crate::log::clock::now_ms;
 use crate::node::Node;
 use raftmq_state as state;
@@ -97,8 +96,8 @@ pub async fn run(node: Node, stop: CancellationToken) {
     }
 }
 
-/// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more` reports
-/// remaining work.
+/// Waits for the next round. The wait is short while a disk is nearly full, or if `has_more`
+/// reports remaining work.
 pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
     if has_more && node.disk_budget.shortfall_bytes() == 0 {
         return;
@@ -377,7 +376,7 @@ fn compute_cutoffs(
     let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
     // With tiered storage, excess segments are uploaded instead. Consumed messages are deleted
     // early only if uploads fail and sends are being rejected.
-    if tiering::is_enabled(node)
+    if node.config.tier_to.is_some()
         && (node.raft.tier_write_failure().is_none()
             || node.disk_budget.send_block_reason().is_none())
     {
@@ -385,7 +384,7 @@ fn compute_cutoffs(
     }
     // Deleting a local segment also deletes all remote segments, which are older, even if they are
     // unconsumed. So the size limit does not apply.
-    let is_tiered = tiering::is_enabled(node) || manifest.has_remote();
+    let is_tiered = node.config.tier_to.is_some() || manifest.has_remote();
     let exceeds_size_limit =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
     let mut usage = Usage::from_manifest(node, node.raft.log().log_start_index());
@@ -578,8 +577,8 @@ fn next_relocation_batch(
     timers.take_while(|(_, location)| has_budget || location.length == 0).collect()
 }
 
-/// Returns the first log index that must be retained, capped at `old`. It protects timer records,
-/// and messages that were in flight at `since_ms` or later.
+/// Returns the first log index that must be retained, capped at `cutoff`. It protects timer
+/// records, and messages that were in flight at `since_ms` or later.
 fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
     let cut = first_timer_index(node.raft.store(), cutoff);
     let cut = first_enqueued(node, cut, |topic_id, queue_id| {

@@ -34,11 +34,6 @@ const RELOCATE_DIVISOR: u64 = 4;
 /// The interval between scans for orphaned objects. It is long because listing objects costs money.
 const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// Returns whether tiered storage is configured.
-pub(super) fn is_enabled(node: &Node) -> bool {
-    node.config.tier_to.is_some()
-}
-
 /// Runs tiering rounds until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
     tokio::select! {
@@ -52,7 +47,7 @@ async fn run_rounds(node: &Node) {
     let mut cursor = 0;
     loop {
         retention::wait_for_next_round(node, false).await;
-        if node.leading_term().is_none() || !is_enabled(node) {
+        if node.leading_term().is_none() || node.config.tier_to.is_none() {
             last_orphan_scan = None;
             report_inherited(node, 0);
             continue;
@@ -65,8 +60,8 @@ async fn run_rounds(node: &Node) {
                 );
             }
         }
-        // Scan only after `upload_due_segments`, which redoes the uploads that the previous leader did not
-        // finish.
+        // Scan only after `upload_due_segments`, which redoes the uploads that the previous leader
+        // did not finish.
         if last_orphan_scan.is_none_or(|last_scan| last_scan.elapsed() >= ORPHAN_SCAN_INTERVAL) {
             last_orphan_scan = Some(Instant::now());
             if let Err(error) = node.raft.delete_orphans().await {

@@ -1,10 +1,10 @@
-//! The timer task: the leader proposes a `FireTimers` command when a delayed message or a transaction
-//! check is due.
+//! The timer task: the leader proposes a `FireTimers` command when a delayed message or a
+//! transaction check is due.
 //!
 //! Timers never fire early. The timestamp of the log entry determines which timers fire; this task
 //! only waits for that time.
 //!
-//! `state::apply` fires the timers, and `produce::transaction` sends the checks to producers.
+//! The state machine fires the timers, and `produce::transaction` sends the checks to producers.
 
 use std::time::Duration;
 

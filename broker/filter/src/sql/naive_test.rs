@@ -275,7 +275,7 @@ impl Printer<'_> {
         self.word(format!("'{}'", text.replace('\'', "''")));
     }
 
-    /// Prints a tree in a context that requires a precedence of at least `least`.
+    /// Prints a tree in a context that requires a precedence of at least `min_precedence`.
     fn tree(&mut self, tree: &Tree, min_precedence: u8) {
         if tree.precedence() < min_precedence || self.choose(5) == 0 {
             self.word("(");

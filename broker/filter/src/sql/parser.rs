@@ -299,8 +299,8 @@ impl Parser<'_> {
         ParseError::new(self.next.start, expected)
     }
 
-    /// Returns the error for an unexpected token after a complete operand. `terminator` names the token
-    /// that is valid there in addition to an operator.
+    /// Returns the error for an unexpected token after a complete operand. `terminator` names the
+    /// token that is valid there in addition to an operator.
     fn expected_operator(&self, terminator: &str) -> Box<ParseError> {
         if let Token::Identifier(name) = self.next.token
             && name.eq_ignore_ascii_case("LIKE")

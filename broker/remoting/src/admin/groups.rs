@@ -273,8 +273,8 @@ pub(super) async fn consumed(
     Ok(session.service.call(caller, &query).await?.pop().unwrap_or_default())
 }
 
-/// Formats a `ConsumeStats` body. `got` is the group's consumption in the last minute. This blocks,
-/// because it reads the state store once per queue.
+/// Formats a `ConsumeStats` body. `throughput` is the group's consumption in the last minute. This
+/// blocks, because it reads the state store once per queue.
 fn consume_stats_json(node: &Node, throughput: &ConsumedVolume, rows: &[QueueProgress]) -> String {
     let offsets = object_keyed_map(rows.iter().map(|row| {
         let offsets = json!({
@@ -328,8 +328,8 @@ pub(super) async fn all_progress(
     read.await?.ok_or_else(|| bad_request(text))
 }
 
-/// Returns a group's progress in the broker name's queues, for the topic `topic_filter` or, if that is
-/// empty, for all topics.
+/// Returns a group's progress in the broker name's queues, for the topic `topic_filter` or, if that
+/// is empty, for all topics.
 ///
 /// An unknown group yields an empty list, because the tools query the brokers of all clusters and
 /// abort at the first error.

@@ -8,7 +8,7 @@
 //! delivery ends with its invisible time, because removing it on replacement would take time
 //! proportional to the number of consumer groups.
 //!
-//! `produce::send` rejects messages without a key before they reach the state machine.
+//! The send handler rejects messages without a key before they reach the state machine.
 
 use raftmq_proto::raftmq as wire;
 

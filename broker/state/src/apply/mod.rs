@@ -1,9 +1,9 @@
 //! Applies committed commands to the state.
 //!
-//! [`Applier`] decodes each log entry and runs its commands in one `ApplyContext`, which collects their
-//! writes in a single state store batch. Applying is deterministic: results never depend on local
-//! clocks, randomness or task scheduling. An invalid command returns a [`ApplyError`] and changes
-//! nothing.
+//! [`Applier`] decodes each log entry and runs its commands in one `ApplyContext`, which collects
+//! their writes in a single state store batch. Applying is deterministic: results never depend on
+//! local clocks, randomness or task scheduling. An invalid command returns an [`ApplyError`] and
+//! changes nothing.
 //!
 //! The applier holds the state's write lock for a whole entry, so commands bound their work and the
 //! leader repeats them as needed. Waiting consumers and other watchers are notified after the lock
@@ -49,7 +49,6 @@ pub use self::deliveries::RELEASE_BATCH_MAX;
 pub use self::reply::ApplyError;
 pub use self::reply::CommandReply;
 pub use self::reply::FiredTimers;
-pub use self::reply::NO_OFFSET;
 pub use self::reply::Popped;
 pub use self::reply::Sent;
 pub use self::reply::TransactionCheck;
@@ -61,6 +60,7 @@ pub use self::retention::prefetch_candidates;
 pub use self::retention::trim_candidates;
 pub use self::retention::trim_candidates_by_index;
 use crate::DEDUP_WINDOW_MS;
+use crate::NO_OFFSET;
 use crate::QueueHead;
 use crate::SharedState;
 use crate::State;

@@ -61,16 +61,14 @@ pub enum CommandReply {
 pub struct Sent {
     /// The ID of the message's queue.
     pub queue_id: u32,
-    /// The offset in the queue, or [`NO_OFFSET`] if the message is not enqueued yet.
+    /// The offset in the queue, or [`NO_OFFSET`](crate::NO_OFFSET) if the message is not enqueued
+    /// yet.
     pub offset: u64,
     /// Whether an earlier send with the same message ID had already stored the message.
     pub is_duplicate: bool,
     /// The timer of a delayed message that is not enqueued yet.
     pub timer: Option<wire::Timer>,
 }
-
-/// The offset reported for a delayed message or half message that is not enqueued yet.
-pub const NO_OFFSET: u64 = u64::MAX;
 
 /// The result of firing timers.
 #[derive(Clone, Debug, Default, PartialEq)]

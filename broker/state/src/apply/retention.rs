@@ -34,7 +34,7 @@ const QUEUE_COST_MIN: usize = 5;
 pub(super) const POINT_DELETES_MAX: usize = 64;
 
 /// The budget that one trim has used. Each trimmed queue costs one unit per consumer group of its
-/// topic, and at least [`QUEUE_COST_MIN`], so a trim covers at most 200 queues.
+/// topic, and at least `QUEUE_COST_MIN`, so a trim covers at most 200 queues.
 #[derive(Default)]
 pub struct TrimBudget(usize);
 
@@ -451,8 +451,8 @@ impl TrimCandidate {
         .then_some(candidate)
     }
 
-    /// Returns the new minimum offset, given that the messages before offset `old` have expired, or
-    /// `None` if nothing can be trimmed. Messages that a group holds, or has held since
+    /// Returns the new minimum offset, given that the messages before offset `expired_end` have
+    /// expired, or `None` if nothing can be trimmed. Messages that a group holds, or has held since
     /// `stored_before_ms`, are retained.
     fn new_min_offset(&self, state: &State, expired_end: u64) -> Option<u64> {
         let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
@@ -523,14 +523,15 @@ pub(super) fn prefetch_trim(
     });
 }
 
-/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries. Returns the
-/// number of deliveries to remove if any cut was shortened.
+/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries.
+/// Returns the number of deliveries to remove if any cut was shortened.
 fn limit_cuts(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
     limit_cuts_to(state, cuts, RELEASE_BATCH_MAX)
 }
 
-/// Shortens the cuts so that they remove at most about `max` deliveries; see `ConsumerStates::limit_trim`.
-/// Returns the number of deliveries to remove if any cut was shortened.
+/// Shortens the cuts so that they remove at most about `max` deliveries; see
+/// `ConsumerStates::limit_trim`. Returns the number of deliveries to remove if any cut was
+/// shortened.
 fn limit_cuts_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
     let (mut count, mut is_complete) = (0, true);
     for ((topic_id, queue_id), min) in cuts {

@@ -64,11 +64,8 @@ impl ApplyContext<'_> {
 
     /// Returns the record of a timer for a delayed message or half message. Ignores timers of
     /// compacted topics.
-    fn pending_message_timer(
-        &self,
-        pending_message_timer: &wire::Timer,
-    ) -> Option<wire::TimerRecord> {
-        self.timer_record(pending_message_timer).filter(|record| record.newest.is_none())
+    fn pending_message_timer(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
+        self.timer_record(timer).filter(|record| record.newest.is_none())
     }
 
     pub(super) fn remove_timer(&mut self, timer: &wire::Timer, entry: &IndexEntry) {

@@ -17,9 +17,9 @@ use tokio::sync::watch;
 use tonic::Status;
 use tonic::Streaming;
 
+use crate::network::probe::STATUS_TIMEOUT;
 use crate::node::Member;
 use crate::node::RaftHandle;
-use crate::node::bootstrap::STATUS_TIMEOUT;
 use crate::node::install;
 use crate::node::leadership;
 use crate::node::server::snapshot::ChunkStream;
@@ -37,6 +37,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The key of this module's problem in the node status.
 const PROBLEM_SOURCE: &str = "state";
+/// The directory of the snapshot that a running node fetches to rebuild its state.
+pub(crate) const REBUILD_DIR: &str = "rebuild";
 
 /// Verifies the state until shutdown. `corruption` reports local corruption that was found after a
 /// follower rejected a snapshot.
@@ -142,7 +144,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
 async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let Member { segments, snapshots, shared, log, .. } = &*member;
     // Use a separate directory, which startup never installs and the leader's offers do not touch.
-    let incoming = Incoming::new(member.config.directory.join(crate::node::start::REBUILD_DIR));
+    let incoming = Incoming::new(member.config.directory.join(REBUILD_DIR));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
     install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
     let snapshot = incoming.describe(&offer)?;

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
     use crate::commit_log::CommitLog;
     use crate::commit_log::LogConfig;
-    use crate::node::bootstrap::request_status;
+    use crate::network::probe::request_status;
     use crate::segments::Throttle;
     use crate::segments::tiered::TieredStorage;
 

@@ -13,9 +13,9 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use crate::commit_log::LogPosition;
+use crate::network::probe::fetch_statuses;
 use crate::node::Member;
 use crate::node::Metrics;
-use crate::node::bootstrap::fetch_statuses;
 use crate::types;
 use crate::types::Node;
 

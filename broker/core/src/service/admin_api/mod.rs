@@ -1,7 +1,7 @@
 //! The protocol-independent entry point for admin requests: access control, routing and audit
 //! logging.
 //!
-//! Any node accepts every request in [`table`]. Writes go to the leader. Reads also go to the
+//! Any node accepts every request in `table`. Writes go to the leader. Reads also go to the
 //! leader, unless they target a specific node. A request may also target another broker group.
 //! Nodes forward requests through the `Admin` gRPC service on the peer port. Unlike client
 //! requests, admin requests are never retried.
@@ -44,6 +44,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The maximum wait for a leader before a request is rejected.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The result of an admin method: its response message, or a gRPC error status.
 pub type AdminResult<T> = Result<Response<T>, Status>;
 /// An admin client for another node.
 type PeerAdminClient = AdminClient<BrokerGroupChannel>;
@@ -119,6 +120,7 @@ impl<R, A> MethodSpec<R, A> {
 }
 
 impl AdminService {
+    /// Creates the service. `origin` determines how its requests are authenticated.
     pub fn new(node: Node, origin: AdminOrigin) -> Self {
         Self { node, origin }
     }

@@ -106,7 +106,9 @@ macro_rules! methods {
         [$($read:ident($read_request:ident) -> $stream:ident($part:ident) { $in_file:ident::$reader:ident })*]
     ) => {
         impl AdminService {
-            $(pub fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, AdminResult<wire::$response>> {
+            $(
+            /// Authorizes the `Admin` method of this name and runs it on the responsible node.
+            pub fn $call(&self, request: Request<wire::$request>) -> BoxFuture<'_, AdminResult<wire::$response>> {
                 let spec = MethodSpec::<wire::$request, wire::$response> {
                     $(resources: |message| Resources::$about($(&message.$field),+),)?
                     $(second_topic: |message| message.$also.as_str(),)?
@@ -118,7 +120,9 @@ macro_rules! methods {
                 self.call(spec, request)
             })*
 
-            $(pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
+            $(
+            /// Authorizes the streaming `Admin` method of this name and runs it on this node.
+            pub fn $read(&self, request: Request<wire::$read_request>) -> BoxFuture<'_, AdminResult<ResponseStream<wire::$part>>> {
                 let spec = MethodSpec::new(stringify!($read), |node, message| Box::pin(admin::$in_file::$reader(node, message)));
                 self.call(MethodSpec { target: Target::Here, ..spec }, request)
             })*

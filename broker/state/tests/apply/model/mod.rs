@@ -4,7 +4,7 @@
 //! and due messages, timers and pending transactions.
 //!
 //! Log indexes, nonces and timers depend on how commands are batched into log entries. The model
-//! therefore numbers them independently, and `Run` translates between the model and a replica.
+//! therefore numbers them independently, and `Harness` translates between the model and a replica.
 
 mod coverage;
 mod generate;

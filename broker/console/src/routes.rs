@@ -1,0 +1,78 @@
+//! The table that maps each route of the JSON API to a gRPC method and a permission.
+
+use std::sync::LazyLock;
+
+use prost_reflect::DescriptorPool;
+use prost_reflect::MessageDescriptor;
+use prost_reflect::MethodDescriptor;
+
+/// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
+/// required). The permission table is in `raftmq-core`.
+pub(super) const ROUTES: &[(&str, &str, &str, &str)] = &[
+    ("GET", "/v1/overview", "Console/GetOverview", "cluster_status"),
+    ("GET", "/v1/traffic", "Console/GetTrafficHistory", "cluster_status"),
+    ("GET", "/v1/cluster", "Admin/ClusterStatus", "cluster_status"),
+    ("POST", "/v1/cluster/leader", "Admin/TransferLeader", "transfer_leader"),
+    ("POST", "/v1/cluster/nodes", "Admin/AddNode", "add_node"),
+    ("DELETE", "/v1/cluster/nodes/{node_id}", "Admin/RemoveNode", "remove_node"),
+    ("GET", "/v1/cluster/nodes/{node_id}/settings", "Admin/ListSettings", "list_settings"),
+    ("PATCH", "/v1/cluster/nodes/{node_id}/settings", "Admin/ChangeSetting", "change_setting"),
+    ("GET", "/v1/cluster/broker-groups", "Admin/ListBrokerGroups", "list_broker_groups"),
+    ("POST", "/v1/cluster/drain", "Admin/DrainBrokerGroup", "drain_broker_group"),
+    ("POST", "/v1/cluster/snapshot", "Admin/TriggerSnapshot", "trigger_snapshot"),
+    ("GET", "/v1/cluster/losses", "Admin/ListLosses", "list_losses"),
+    ("POST", "/v1/cluster/losses", "Admin/AcceptLoss", "accept_loss"),
+    ("GET", "/v1/topics", "Console/PageTopics", "list_topics"),
+    ("POST", "/v1/topics", "Admin/CreateTopic", "create_topic"),
+    ("GET", "/v1/topics/{name}", "Admin/DescribeTopic", "describe_topic"),
+    ("PATCH", "/v1/topics/{name}", "Admin/UpdateTopic", "update_topic"),
+    ("DELETE", "/v1/topics/{name}", "Admin/DeleteTopic", "delete_topic"),
+    ("POST", "/v1/topics/{name}/undelete", "Admin/UndeleteTopic", "undelete_topic"),
+    ("GET", "/v1/topics/{topic}/lite-topics", "Admin/ListLiteTopics", "list_lite_topics"),
+    ("POST", "/v1/topics/{topic}/messages", "Console/Send", "send_message"),
+    ("GET", "/v1/topics/{topic}/messages", "Admin/PeekMessages", "peek_messages"),
+    ("GET", "/v1/topics/{topic}/messages/find", "Admin/FindMessages", "find_messages"),
+    ("GET", "/v1/topics/{topic}/messages/history", "Admin/MessageHistory", "message_history"),
+    ("POST", "/v1/topics/{topic}/messages/recall", "Console/RecallDelayed", "recall_message"),
+    ("GET", "/v1/delayed", "Console/ListDelayed", "list_transactions"),
+    ("GET", "/v1/transactions", "Admin/ListTransactions", "list_transactions"),
+    ("GET", "/v1/groups", "Console/PageGroups", "list_groups"),
+    ("POST", "/v1/groups", "Admin/CreateGroup", "create_group"),
+    ("GET", "/v1/groups/{name}", "Admin/DescribeGroup", "describe_group"),
+    ("PATCH", "/v1/groups/{name}", "Admin/UpdateGroup", "update_group"),
+    ("DELETE", "/v1/groups/{name}", "Admin/DeleteGroup", "delete_group"),
+    ("GET", "/v1/groups/{group}/lag", "Console/GetLagHistory", "describe_group"),
+    ("POST", "/v1/groups/{group}/offsets", "Admin/ResetOffset", "reset_offset"),
+    ("POST", "/v1/groups/{group}/topics/{topic}/receive", "Console/Receive", "receive_message"),
+    ("POST", "/v1/groups/{group}/topics/{topic}/ack", "Console/Acknowledge", "ack_message"),
+    ("GET", "/v1/dead-letters", "Admin/ListDeadLetters", "list_dead_letters"),
+    (
+        "POST",
+        "/v1/dead-letters/{group}/redrive",
+        "Admin/RedriveDeadLetters",
+        "redrive_dead_letters",
+    ),
+    ("POST", "/v1/dead-letters/{group}/purge", "Admin/PurgeDeadLetters", "purge_dead_letters"),
+    ("GET", "/v1/users", "Admin/ListUsers", "list_users"),
+    ("POST", "/v1/users", "Admin/CreateUser", "create_user"),
+    ("PATCH", "/v1/users/{name}", "Admin/UpdateUser", "update_user"),
+    ("DELETE", "/v1/users/{name}", "Admin/DeleteUser", "delete_user"),
+    ("POST", "/v1/users/{user}/policies", "Admin/UpdatePolicies", "update_policies"),
+];
+
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
+    DescriptorPool::decode(raftmq_proto::DESCRIPTORS).expect("the embedded descriptors are valid")
+});
+
+/// Returns the descriptor of a method such as `Admin/ListUsers`. Panics if it does not exist.
+pub(super) fn method(name: &str) -> MethodDescriptor {
+    let (service, method) = name.split_once('/').expect("the name has the form Service/Method");
+    let service = DESCRIPTORS.get_service_by_name(&format!("raftmq.v1.{service}"));
+    let found = service.and_then(|service| service.methods().find(|found| found.name() == method));
+    found.expect("every route refers to an existing method")
+}
+
+/// Returns whether the HTTP body is passed through unparsed, as the body of a message.
+pub(super) fn has_raw_body(input: &MessageDescriptor) -> bool {
+    input.get_field_by_name("body").is_some()
+}

@@ -1,0 +1,907 @@
+//! Serves one connection of a remoting client: reads, authenticates and dispatches its requests.
+//!
+//! Requests are handled concurrently, and each response is written as soon as it is ready,
+//! interleaved with the notifications that the broker sends to the client. RocketMQ implements this
+//! layer in `NettyRemotingServer`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use raftmq_proto::raftmq::RouteMember;
+use raftmq_proto::remoting::Frame;
+use raftmq_proto::remoting::read_frame;
+use raftmq_proto::remoting::route::address_at;
+use raftmq_proto::signature::SignedRequest;
+use raftmq_transport::Connection;
+use raftmq_transport::TRANSFER_TIMEOUT;
+use tokio::io::AsyncBufReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::io::BufReader;
+use tokio::io::BufWriter;
+use tokio::io::ReadHalf;
+use tokio::io::WriteHalf;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::admin;
+use crate::codes;
+use crate::codes::RemotingError;
+use crate::consume;
+use crate::members;
+use crate::ordering::RequestSequencer;
+use crate::ordering::Ticket;
+use crate::permissions::request_name;
+use crate::pop;
+use crate::produce;
+use crate::route;
+use crate::session::REQUEST_TIMEOUT;
+use crate::session::Session;
+use raftmq_core::admission::memory::RequestPermit;
+use raftmq_core::admission::memory::ResponsePermit;
+use raftmq_core::admission::memory::response_budget_exceeded;
+use raftmq_core::clients::QueuedNotification;
+use raftmq_core::config::Config;
+use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
+use raftmq_core::request::AuthContext;
+use raftmq_core::request::RequestContext;
+use raftmq_core::request::RequestError;
+use raftmq_core::request::Resources;
+use raftmq_core::service::Service;
+
+/// The maximum number of in-flight requests per connection, excluding sends. Further requests wait
+/// in the socket buffers.
+const REQUESTS_MAX: usize = 4096;
+/// The maximum number of in-flight sends per connection. It keeps a single client from filling the
+/// proposal queue.
+const SENDS_MAX: usize = 512;
+/// An upper bound on the bytes that a message gains when it is forwarded to the leader: addresses,
+/// an ID and length prefixes.
+const MESSAGE_OVERHEAD_BYTES: usize = 192;
+/// The maximum number of responses queued for writing.
+const RESPONSES_MAX: usize = 1024;
+/// The maximum number of queued notifications. Further ones are dropped, because clients also poll
+/// periodically.
+const NOTIFICATIONS_MAX: usize = 256;
+/// The idle timeout of a connection. Clients send a heartbeat every 30 s and use the same idle
+/// timeout.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The timeout for the first recognized request, which clients send immediately after connecting.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a write that makes no progress. The responses of a client that has stopped
+/// reading hold memory that other clients need.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before a stopping node resets a connection, because the reset discards responses that
+/// are still in transit.
+const SHUTDOWN_LINGER: Duration = Duration::from_millis(100);
+/// The maximum time that a stopping node waits for a moment without in-flight sends.
+const SEND_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const SEND_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The last frame that a stopping node sends to a Java client.
+///
+/// The frame is empty, so the client fails to decode it and closes the connection, which
+/// immediately fails all its pending requests. A TCP reset is less reliable: if another client
+/// thread reconnects first, the pending requests wait until no time is left for a retry.
+const CLOSE_REQUEST: [u8; 4] = [0; 4];
+/// The maximum wait for the client to close the connection after `CLOSE_REQUEST`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout of a queue lock request, for which clients wait only 1 s.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(850);
+/// The maximum body size in bytes of any request other than a send.
+const SMALL_REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The body size from which signature verification counts as blocking work. Hashing this many bytes
+/// takes at least 0.1 ms, which would delay other clients.
+const LARGE_BODY_BYTES: usize = 64 << 10;
+/// The maximum size in bytes of a small response. Small responses are sent even if the client has
+/// exhausted its budget with unread responses.
+const SMALL_RESPONSE_BYTES_MAX: usize = 4 << 10;
+/// The number of bytes reserved for a response whose size is not known in advance.
+const RESPONSE_RESERVATION_BYTES: usize = 4 << 20;
+
+/// RocketMQ's template topic for automatic topic creation, which does not exist in RaftMQ. Java
+/// clients before 5.1.1 request its route every 30 s, regardless of the topics that they use.
+const AUTO_CREATE_TEMPLATE_TOPIC: &str = "TBW102";
+
+/// Limits the hashing of large bodies to one at a time, which leaves CPU cores for other work.
+static HASHING: Semaphore = Semaphore::const_new(1);
+
+/// A response with the memory reservation that it holds until it is written.
+struct PendingResponse {
+    frame: Frame,
+    permit: Arc<ResponsePermit>,
+}
+
+/// The resources that a request holds until it completes: a concurrency permit of its connection
+/// and a memory reservation.
+type RequestPermits = (OwnedSemaphorePermit, RequestPermit);
+
+/// Single-message sends that arrived together and can be merged into one request to the leader,
+/// whose overhead exceeds the cost of a small message.
+///
+/// The sends are dispatched as soon as reading another request would block, or when this value is
+/// dropped.
+struct SendCoalescer<'a> {
+    session: &'a Arc<Session>,
+    responses: &'a mpsc::Sender<PendingResponse>,
+    requests: Vec<Frame>,
+    permits: Vec<RequestPermits>,
+    bytes: usize,
+}
+
+impl<'a> SendCoalescer<'a> {
+    fn new(session: &'a Arc<Session>, responses: &'a mpsc::Sender<PendingResponse>) -> Self {
+        Self { session, responses, requests: Vec::new(), permits: Vec::new(), bytes: 0 }
+    }
+
+    fn add(&mut self, request: Frame, permits: RequestPermits) {
+        let bytes = request.body.len() + request.fields.bytes() + MESSAGE_OVERHEAD_BYTES;
+        // Keep the merged request small, so that it does not queue behind large requests to the
+        // leader.
+        let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
+        if !fits
+            || self
+                .requests
+                .first()
+                .is_some_and(|first| !produce::has_same_user_and_topic(first, &request))
+        {
+            self.flush();
+        }
+        self.requests.push(request);
+        self.permits.push(permits);
+        self.bytes += bytes;
+    }
+
+    fn flush(&mut self) {
+        let (requests, permits) =
+            (std::mem::take(&mut self.requests), std::mem::take(&mut self.permits));
+        self.bytes = 0;
+        let Some(first) = requests.first() else { return };
+        let can_merge = requests.len() > 1 && produce::can_merge(self.session, first);
+        let (session, responses) = (self.session.clone(), self.responses.clone());
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        if !can_merge {
+            return session.spawn_each(requests, permits, deadline, &responses);
+        }
+        tokio::spawn(async move {
+            let Some(merged) = session.handle_merged(&requests, deadline).await else {
+                return session.spawn_each(requests, permits, deadline, &responses);
+            };
+            for response in merged.into_iter().flatten() {
+                // The send fails only if the client has disconnected.
+                let _ = responses.send(response).await;
+            }
+        });
+    }
+}
+
+impl Drop for SendCoalescer<'_> {
+    fn drop(&mut self) {
+        self.flush();
+    }
+}
+
+/// Serves a connection until the client closes it or `stop` is cancelled. In-flight requests still
+/// get their responses.
+pub(super) async fn serve(
+    service: Service,
+    mut connection: Connection,
+    broker_index: Option<u32>,
+    stop: CancellationToken,
+) {
+    // Java clients before 5.1.3 fail their pending requests only on a TCP reset. After a normal
+    // close, a send waits until no time is left for a retry, and a pull waits for 30 s.
+    connection.reset_unless_shut_down();
+    let connection_info = connection.connection_info().clone();
+    let local_address = advertised_address(
+        &service.node.config,
+        broker_index.unwrap_or(0),
+        connection.local_address(),
+    );
+    let (mut reader, mut writer) = tokio::io::split(connection);
+    let (notifications, notification_rx) = mpsc::channel(NOTIFICATIONS_MAX);
+    let (responses, response_rx) = mpsc::channel(RESPONSES_MAX);
+    let address = connection_info.address;
+    let session =
+        Arc::new(Session::new(service, broker_index, [address, local_address], notifications));
+    let reading = async {
+        match session.clone().read(&mut reader, &connection_info, responses, &stop).await {
+            // The connection was evicted for a new one, which waits for it to close. Abandon the
+            // in-flight requests.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Err(error),
+            ended => Ok(ended),
+        }
+    };
+    let writing = async { Ok(session.write(&mut writer, response_rx, notification_rx).await) };
+    let ended = tokio::try_join!(reading, writing);
+    if let Err(error) | Ok((Err(error), _) | (_, Err(error))) = &ended {
+        tracing::debug!(%error, %address, "remoting connection closed with an error");
+    }
+    session.close();
+    if stop.is_cancelled()
+        && ended.is_ok_and(|(read, written)| read.and(written).is_ok())
+        && session.is_java.load(Ordering::Relaxed)
+    {
+        // If the client does not close the connection, it is reset.
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, request_close(reader, writer)).await;
+    }
+}
+
+/// Makes a Java client close the connection, and discards incoming data until it does.
+async fn request_close(
+    mut reader: ReadHalf<Connection>,
+    mut writer: WriteHalf<Connection>,
+) -> io::Result<u64> {
+    writer.write_all(&CLOSE_REQUEST).await?;
+    writer.flush().await?;
+    tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
+}
+
+/// Returns the address that routes advertise for a broker name on this node.
+///
+/// The connection may have arrived on a different port, such as a forwarded port or the VIP channel
+/// that the Dashboard uses. The admin tools connect to the address in a message ID, and report a
+/// message as consumed only if that address matches its queue's address in the route.
+fn advertised_address(config: &Config, broker_index: u32, local_address: SocketAddr) -> SocketAddr {
+    let member = RouteMember {
+        client_address: config.client_advertise.clone(),
+        remoting_port: config.advertised_remoting_port().into(),
+        ..Default::default()
+    };
+    let address = address_at(&member, broker_index);
+    address.parse().unwrap_or_else(|_| {
+        // A message ID cannot hold a host name, so use the connection's local IP address.
+        let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        SocketAddr::new(local_address.ip(), port.unwrap_or(local_address.port()))
+    })
+}
+
+impl Session {
+    async fn read(
+        self: Arc<Self>,
+        reader: &mut ReadHalf<Connection>,
+        connection_info: &raftmq_transport::ConnectionInfo,
+        responses: mpsc::Sender<PendingResponse>,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
+        // The buffer is small because there can be many connections. Large frames bypass the read
+        // and write buffers.
+        let mut reader = BufReader::new(reader);
+        let requests = Arc::new(Semaphore::new(REQUESTS_MAX));
+        let sends = Arc::new(Semaphore::new(SENDS_MAX));
+        let mut sequencer = RequestSequencer::default();
+        let mut read_timeout = FIRST_REQUEST_TIMEOUT;
+        // Cancel pending long polls when this function returns. On shutdown the guard is disarmed,
+        // so that they return an empty result instead.
+        let cancel_polls = self.disconnected.clone().drop_guard();
+        let mut stopped = pin!(wait_for_drain(stop, &requests, &sends));
+        let mut closed = pin!(responses.closed());
+        let mut coalescer = SendCoalescer::new(&self, &responses);
+        loop {
+            let reservation = self.service.node.memory.request_permit(Some(self.peer_address));
+            let next = async {
+                let mut reading = pin!(async {
+                    if reader.buffer().is_empty() {
+                        tokio::time::timeout(read_timeout, reader.fill_buf()).await??;
+                    }
+                    let frame = read_frame(&mut reader, |bytes| reservation.add(bytes));
+                    tokio::time::timeout(TRANSFER_TIMEOUT, frame).await?
+                });
+                if !coalescer.requests.is_empty() {
+                    match futures::poll!(&mut reading) {
+                        Poll::Ready(frame) => return frame,
+                        Poll::Pending => coalescer.flush(),
+                    }
+                }
+                reading.await
+            };
+            let frame = tokio::select! {
+                frame = next => frame?,
+                () = &mut closed => return Ok(()),
+                () = &mut stopped => {
+                    cancel_polls.disarm();
+                    return Ok(());
+                }
+            };
+            let Some(frame) = frame else { return Ok(()) };
+            if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
+                // When the port is full, the listener evicts only connections that are not marked
+                // as kept. With access control, the client must first identify itself in a signed
+                // request.
+                if !self.service.node.config.require_auth || self.is_identified() {
+                    connection_info.protect_connection();
+                }
+                read_timeout = IDLE_TIMEOUT;
+                self.is_java.store(frame.language == "JAVA", Ordering::Relaxed);
+            }
+            if is_send(frame.code) && !reservation.add(produce::overhead_bytes(&frame)) {
+                return Err(io::ErrorKind::OutOfMemory.into());
+            }
+            if frame.is_response() {
+                self.handle_client_response(&frame);
+                continue;
+            }
+            if stop.is_cancelled() && !is_send(frame.code) {
+                // The node is stopping. The client retries the request after the connection is
+                // reset.
+                continue;
+            }
+            let is_single_send = produce::is_single(&frame);
+            if !is_single_send || sends.available_permits() == 0 {
+                coalescer.flush();
+            }
+            let semaphore = if is_send(frame.code) { &sends } else { &requests };
+            // The semaphore is never closed, so acquiring cannot fail.
+            let Ok(permit) = semaphore.clone().acquire_owned().await else { return Ok(()) };
+            if is_single_send {
+                coalescer.add(frame, (permit, reservation));
+                continue;
+            }
+            let (ticket, deadline) =
+                (sequencer.enqueue(&frame), Instant::now() + request_timeout(frame.code));
+            self.spawn_request(frame, ticket, (permit, reservation), deadline, &responses);
+        }
+    }
+
+    /// Spawns a task that handles the request and queues its response.
+    fn spawn_request(
+        self: &Arc<Self>,
+        request: Frame,
+        ticket: Ticket,
+        permits: RequestPermits,
+        deadline: Instant,
+        responses: &mpsc::Sender<PendingResponse>,
+    ) {
+        let (session, responses) = (self.clone(), responses.clone());
+        tokio::spawn(async move {
+            if let Some(response) = session.handle(request, ticket, deadline).await {
+                // The send fails only if the client has disconnected.
+                let _ = responses.send(response).await;
+            }
+            drop(permits);
+        });
+    }
+
+    /// Spawns a separate task for each send that is not merged.
+    fn spawn_each(
+        self: &Arc<Self>,
+        sends: Vec<Frame>,
+        permits: Vec<RequestPermits>,
+        deadline: Instant,
+        responses: &mpsc::Sender<PendingResponse>,
+    ) {
+        for (send, permits) in sends.into_iter().zip(permits) {
+            self.spawn_request(send, Ticket::default(), permits, deadline, responses);
+        }
+    }
+
+    /// Writes responses and notifications until the response channel closes.
+    async fn write(
+        &self,
+        writer: &mut WriteHalf<Connection>,
+        mut responses: mpsc::Receiver<PendingResponse>,
+        mut notifications: mpsc::Receiver<QueuedNotification>,
+    ) -> io::Result<()> {
+        let mut writer = BufWriter::new(writer);
+        loop {
+            let (frame, permit) = tokio::select! {
+                response = responses.recv() => match response {
+                    Some(PendingResponse { frame, permit }) => (frame, permit),
+                    None => break,
+                },
+                Some((notification, permit)) = notifications.recv() => match members::notification(self, notification) {
+                    Some(frame) => (frame, permit),
+                    None => continue,
+                },
+            };
+            // A task that was just woken runs before all others (tokio's LIFO slot). Yielding lets
+            // other ready requests finish first, so that their responses share one write.
+            if writer.buffer().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            let bytes = frame.encode();
+            permit.resize_unless_small(bytes.len());
+            let mut rest = &bytes[..];
+            while !rest.is_empty() {
+                let written = tokio::time::timeout(WRITE_TIMEOUT, writer.write(rest)).await??;
+                rest = &rest[written..];
+            }
+            if responses.is_empty() && notifications.is_empty() {
+                tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await??;
+            }
+        }
+        if !self.service.node.stop.is_cancelled() {
+            return writer.shutdown().await;
+        }
+        // The node is stopping and may have ignored some requests. Skip the graceful shutdown, so
+        // that the connection is reset.
+        tokio::time::timeout(WRITE_TIMEOUT, writer.flush()).await?
+    }
+
+    /// Handles a request and returns its response, or `None` if no response must be sent.
+    async fn handle(
+        &self,
+        request: Frame,
+        mut ticket: Ticket,
+        deadline: Instant,
+    ) -> Option<PendingResponse> {
+        let started = std::time::Instant::now();
+        let mut caller = self.context(deadline);
+        ticket.wait().await;
+        let mut result = match self.admit(&mut caller, &request).await {
+            Ok(()) => self.dispatch(&caller, &request).await,
+            Err(error) => Err(error),
+        };
+        // A response that is usually small can be large, such as the member list of a big group. It
+        // then needs response budget.
+        if let Ok(response) = &result
+            && has_small_response(request.code)
+            && response.body.len() > SMALL_RESPONSE_BYTES_MAX
+            && !caller.response_permit.has_capacity()
+        {
+            result = Err(response_budget_exceeded().into());
+        }
+        ticket.complete();
+        self.respond(&request, result, caller.response_permit, started)
+    }
+
+    /// Handles mergeable single-message sends with one request to the leader. Returns `None` if
+    /// they must be handled separately.
+    async fn handle_merged(
+        &self,
+        requests: &[Frame],
+        deadline: Instant,
+    ) -> Option<Vec<Option<PendingResponse>>> {
+        let started = std::time::Instant::now();
+        let mut caller = self.context(deadline);
+        for request in requests {
+            self.admit(&mut caller, request).await.ok()?;
+        }
+        let results = produce::send_merged(self, &caller, requests).await?;
+        let responses = requests.iter().zip(results).map(|(request, result)| {
+            self.respond(request, result, caller.response_permit.clone(), started)
+        });
+        Some(responses.collect())
+    }
+
+    /// Records the outcome of a request in the metrics and builds its response. Returns `None` if
+    /// no response must be sent.
+    fn respond(
+        &self,
+        request: &Frame,
+        result: Result<Frame, RemotingError>,
+        permit: Arc<ResponsePermit>,
+        started: std::time::Instant,
+    ) -> Option<PendingResponse> {
+        let (outcome, frame) = match result {
+            Ok(response) => (codes::outcome_label(response.code), response),
+            Err(error) => (error.outcome, request.response_with_remark(error.code, error.remark)),
+        };
+        let name = codes::request_label(request.code);
+        self.service.node.record_request("remoting", name, outcome, started.elapsed());
+        if frame.code != codes::SUCCESS {
+            tracing::debug!(
+                code = request.code,
+                response_code = frame.code,
+                reason = frame.remark,
+                "rejected a remoting request"
+            );
+        }
+        permit.resize_unless_small(frame.body.len() + frame.fields.bytes());
+        // The Go client 2.1.2 treats any response to a send-back as success and drops the message.
+        // Without a response, it keeps the message.
+        let would_lose = request.code == codes::CONSUMER_SEND_MSG_BACK
+            && request.language == "GO"
+            && frame.code != codes::SUCCESS;
+        (!request.is_one_way() && !would_lose).then_some(PendingResponse { frame, permit })
+    }
+
+    /// Validates, authenticates and authorizes a request, and then waits to reserve memory for its
+    /// response.
+    async fn admit(
+        &self,
+        caller: &mut RequestContext,
+        request: &Frame,
+    ) -> Result<(), RemotingError> {
+        if let Some(message) = request.unsupported_namespace_error() {
+            return Err(codes::bad_request(message));
+        }
+        if request.body.len() > SMALL_REQUEST_BYTES_MAX && !is_send(request.code) {
+            return Err(codes::bad_request(format!(
+                "the request has {} bytes; at most {SMALL_REQUEST_BYTES_MAX} are allowed",
+                request.body.len()
+            )));
+        }
+        caller.access = self.authenticate(request).await?;
+        // `END_TRANSACTION` may name its topic without the namespace, so the half message's topic
+        // is authorized later instead.
+        if caller.access.user.is_some() && request.code != codes::END_TRANSACTION {
+            self.authorize_fields(&caller.access, request)?;
+        }
+        if has_small_response(request.code) || reads_queue(request.code) {
+            return Ok(());
+        }
+        let reservation = caller.response_permit.reserve(RESPONSE_RESERVATION_BYTES);
+        tokio::time::timeout_at(caller.deadline, reservation)
+            .await
+            .map_err(|_| response_budget_exceeded().into())
+    }
+
+    async fn authenticate(&self, request: &Frame) -> Result<AuthContext, RequestError> {
+        let (node, name) = (&self.service.node, request_name(request.code));
+        let signed = || SignedRequest::from_frame(request);
+        let authenticate = || node.authenticate(name, self.peer_address.ip(), signed);
+        if !node.config.require_auth || request.body.len() < LARGE_BODY_BYTES {
+            return authenticate();
+        }
+        // The semaphore is never closed, so acquiring cannot fail.
+        let _permit = HASHING.acquire().await;
+        tokio::task::block_in_place(authenticate)
+    }
+
+    /// Authorizes the request for every topic and consumer group in its header fields. The handlers
+    /// authorize any names in the body.
+    fn authorize_fields(&self, access: &AuthContext, request: &Frame) -> Result<(), RequestError> {
+        let field = |name: &str| Some(request.field(name)).filter(|value| !value.is_empty());
+        if request.code == codes::GET_ROUTEINFO_BY_TOPIC
+            && field("topic") == Some(AUTO_CREATE_TEMPLATE_TOPIC)
+        {
+            return Ok(());
+        }
+        let subjects = [
+            Resources { topic: field("topic"), group: field("consumerGroup") },
+            // `b` is the topic field of `SendMessageRequestHeaderV2`.
+            Resources { topic: field("b"), group: field("group") },
+            Resources { topic: None, group: field("groupName") },
+        ];
+        subjects.into_iter().try_for_each(|subject| self.service.node.authorize(access, subject))
+    }
+
+    async fn dispatch(
+        &self,
+        caller: &RequestContext,
+        request: &Frame,
+    ) -> Result<Frame, RemotingError> {
+        match request.code {
+            codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE => {
+                produce::send(self, caller, request).await
+            }
+            // Without boxing, the future of every send would be as large as the largest handler's
+            // future.
+            _ => Box::pin(self.dispatch_other(caller, request)).await,
+        }
+    }
+
+    async fn dispatch_other(
+        &self,
+        caller: &RequestContext,
+        request: &Frame,
+    ) -> Result<Frame, RemotingError> {
+        match request.code {
+            codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => {
+                produce::reply(self, caller, request).await
+            }
+            codes::END_TRANSACTION => produce::end_transaction(self, caller, request).await,
+            codes::RECALL_MESSAGE => produce::recall(self, caller, request).await,
+            codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE => {
+                self.while_connected(Box::pin(consume::pull(self, caller, request))).await
+            }
+            codes::QUERY_ASSIGNMENT => pop::query_assignment(self, caller, request).await,
+            codes::POP_MESSAGE => {
+                self.while_connected(Box::pin(pop::receive(self, caller, request))).await
+            }
+            codes::ACK_MESSAGE => pop::ack(self, caller, request).await,
+            codes::CHANGE_MESSAGE_INVISIBLETIME => {
+                pop::change_invisible(self, caller, request).await
+            }
+            codes::CONSUMER_SEND_MSG_BACK => consume::send_back(self, caller, request).await,
+            codes::QUERY_CONSUMER_OFFSET => {
+                consume::query_consumer_offset(self, caller, request).await
+            }
+            codes::UPDATE_CONSUMER_OFFSET => consume::commit(self, caller, request).await,
+            codes::SEARCH_OFFSET_BY_TIMESTAMP | codes::GET_MAX_OFFSET | codes::GET_MIN_OFFSET => {
+                consume::query_offset(self, caller, request).await
+            }
+            codes::VIEW_MESSAGE_BY_ID => consume::view_message(self, caller, request).await,
+            codes::QUERY_MESSAGE => admin::find::query_messages(self, caller, request).await,
+            codes::GET_EARLIEST_MSG_STORETIME => {
+                admin::find::earliest_store_time(self, request).await
+            }
+            codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => {
+                consume::lock(self, caller, request).await
+            }
+            codes::HEART_BEAT => members::heartbeat(self, caller, request).await,
+            codes::UNREGISTER_CLIENT => members::unregister(self, caller, request).await,
+            codes::CHECK_CLIENT_CONFIG => members::check_config(request).await,
+            codes::GET_CONSUMER_LIST_BY_GROUP => members::list(self, caller, request).await,
+            codes::GET_ROUTEINFO_BY_TOPIC => route::topic_route(self, request),
+            codes::GET_BROKER_CLUSTER_INFO => route::cluster_info(self, request),
+            _ => admin::dispatch(self, caller, request).await,
+        }
+    }
+
+    /// Runs a long poll and cancels it if the client disconnects.
+    ///
+    /// Otherwise other consumers would get the client's queues only after the poll ends, and
+    /// messages popped by the poll only after their invisible time.
+    async fn while_connected(
+        &self,
+        poll: impl Future<Output = Result<Frame, RemotingError>>,
+    ) -> Result<Frame, RemotingError> {
+        let result = self.disconnected.run_until_cancelled(poll).await;
+        result.unwrap_or_else(|| {
+            Err(RequestError::Unavailable("client disconnected".to_owned()).into())
+        })
+    }
+}
+
+/// Resolves when the node is stopping and the connection can be closed, preferably at a moment
+/// without in-flight sends.
+///
+/// Sends are served until then, because the Go client does not notice a reset and lets each pending
+/// send time out.
+async fn wait_for_drain(stop: &CancellationToken, requests: &Semaphore, sends: &Semaphore) {
+    stop.cancelled().await;
+    // Acquire all permits, so that no further request starts. The semaphore is never closed, so
+    // this cannot fail.
+    let _all = requests.acquire_many(REQUESTS_MAX as u32).await;
+    tokio::time::sleep(SHUTDOWN_LINGER).await;
+    let deadline = Instant::now() + SEND_DRAIN_TIMEOUT;
+    while sends.available_permits() < SENDS_MAX && Instant::now() < deadline {
+        tokio::time::sleep(SEND_DRAIN_POLL_INTERVAL).await;
+    }
+}
+
+fn request_timeout(code: i32) -> Duration {
+    if code == codes::LOCK_BATCH_MQ { LOCK_TIMEOUT } else { REQUEST_TIMEOUT }
+}
+
+fn is_send(code: i32) -> bool {
+    matches!(
+        code,
+        codes::SEND_MESSAGE
+            | codes::SEND_MESSAGE_V2
+            | codes::SEND_BATCH_MESSAGE
+            | codes::SEND_REPLY_MESSAGE
+            | codes::SEND_REPLY_MESSAGE_V2
+    )
+}
+
+/// Returns whether the request reads messages from a queue. These requests reserve their response
+/// memory themselves.
+fn reads_queue(code: i32) -> bool {
+    matches!(code, codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE | codes::POP_MESSAGE)
+}
+
+/// Returns whether the response is usually too small to need a memory reservation in advance.
+fn has_small_response(code: i32) -> bool {
+    is_send(code)
+        || matches!(
+            code,
+            codes::ACK_MESSAGE
+                | codes::CHANGE_MESSAGE_INVISIBLETIME
+                | codes::END_TRANSACTION
+                | codes::RECALL_MESSAGE
+                | codes::CONSUMER_SEND_MSG_BACK
+                | codes::QUERY_CONSUMER_OFFSET
+                | codes::UPDATE_CONSUMER_OFFSET
+                | codes::SEARCH_OFFSET_BY_TIMESTAMP
+                | codes::GET_MAX_OFFSET
+                | codes::GET_MIN_OFFSET
+                | codes::GET_EARLIEST_MSG_STORETIME
+                | codes::HEART_BEAT
+                | codes::UNREGISTER_CLIENT
+                | codes::CHECK_CLIENT_CONFIG
+                | codes::LOCK_BATCH_MQ
+                | codes::UNLOCK_BATCH_MQ
+                | codes::GET_CONSUMER_LIST_BY_GROUP
+                | codes::QUERY_ASSIGNMENT
+                | codes::GET_ROUTEINFO_BY_TOPIC
+                | codes::GET_BROKER_CLUSTER_INFO
+        )
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmq_proto::raftmq as wire;
+    use raftmq_proto::remoting::properties;
+    use raftmq_proto::remoting::record::BatchMessage;
+    use raftmq_proto::remoting::record::Record;
+    use raftmq_proto::remoting::record::encode_batch;
+
+    use super::*;
+    use raftmq_core::clients::ClientKind;
+    use raftmq_core::clients::notification::Notification;
+    use raftmq_core::clients::test_profile;
+    use raftmq_core::node::Node;
+    use raftmq_core::node::test_util::single_node_fixture;
+    use raftmq_core::node::test_util::single_node_fixture_with;
+
+    fn session(node: &Node) -> Session {
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        Session::new(Service::new(node.clone()), Some(0), [address; 2], mpsc::channel(1).0)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stopping_node_closes_a_connection_between_sends() {
+        let (requests, sends) = (Semaphore::new(REQUESTS_MAX), Semaphore::new(SENDS_MAX));
+        let stop = CancellationToken::new();
+        stop.cancel();
+        for (send_ms, ends_ms) in [(0, 100), (300, 300), (5_000, 1_100)] {
+            let (begin, send) = (Instant::now(), sends.acquire().await);
+            let sending = async {
+                tokio::time::sleep(Duration::from_millis(send_ms)).await;
+                drop(send);
+            };
+            let draining = async {
+                wait_for_drain(&stop, &requests, &sends).await;
+                begin.elapsed().as_millis()
+            };
+            let ((), took_ms) = tokio::join!(sending, draining);
+            assert!((ends_ms..ends_ms + 5).contains(&took_ms), "{took_ms}");
+        }
+    }
+
+    #[test]
+    fn lock_timeout_is_shorter_than_the_client_timeout() {
+        assert!(request_timeout(codes::LOCK_BATCH_MQ) < Duration::from_secs(1));
+    }
+
+    #[test]
+    fn send_timeout_outlasts_an_election_and_leaves_time_to_retry() {
+        let timeout_ms = request_timeout(codes::SEND_MESSAGE_V2).as_millis();
+        assert!((2_400..2_500).contains(&timeout_ms), "{timeout_ms}");
+    }
+
+    #[test]
+    fn store_host_matches_the_address_in_routes() {
+        let vip_port = SocketAddr::from(([10, 0, 0, 2], 10912));
+        let advertised = |client_advertise: &str, remoting_advertise_port| {
+            let config = Config {
+                client_advertise: client_advertise.to_owned(),
+                remoting_listen: Some("0.0.0.0:10911".to_owned()),
+                remoting_advertise_port,
+                ..Config::single("unused".into())
+            };
+            advertised_address(&config, 1, vip_port).to_string()
+        };
+        assert_eq!(advertised("10.0.0.2:8081", None), "10.0.0.2:10914");
+        assert_eq!(advertised("192.0.2.1:8081", Some(30111)), "192.0.2.1:30114");
+        assert_eq!(advertised("broker-1.example:8081", None), "10.0.0.2:10914");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn every_supported_request_has_a_permission() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let session = session(&node);
+        let caller = session.context(Instant::now() + REQUEST_TIMEOUT);
+        let all = (0..1200).chain(3000..3100).chain(200_000..200_200);
+        for code in all.filter(|code| request_name(*code).lookup_permission().is_none()) {
+            let result = session.dispatch(&caller, &Frame::request(code)).await;
+            let error = result.err().map(|error| error.code);
+            assert_eq!(
+                error,
+                Some(codes::REQUEST_CODE_NOT_SUPPORTED),
+                "request code {code} has no entry in the permission table"
+            );
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn failed_send_back_from_a_go_client_gets_no_response() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        for (language, expects_response) in [("JAVA", true), ("GO", false)] {
+            let mut request = Frame::request(codes::CONSUMER_SEND_MSG_BACK).with("group", "g");
+            request.language = language.to_owned();
+            let response = session(&node)
+                .handle(request, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+                .await;
+            assert_eq!(response.is_some(), expects_response, "{language}");
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn transaction_check_for_a_reused_message_has_the_new_id() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        let half = wire::Message {
+            topic: "t".to_owned(),
+            message_id: "one".to_owned(),
+            properties: [("__transactionId__".to_owned(), "one".to_owned())].into(),
+            ..Default::default()
+        };
+        let (transaction_id, message) =
+            ("one-2".to_owned(), Box::new(raftmq_core::log::Record::new(half)));
+        let check = members::notification(
+            &session(&node),
+            Notification::CheckTransaction { transaction_id, message },
+        );
+        let half = Record::decode_all(check.unwrap().body).unwrap();
+        assert_eq!(properties::parse(&half[0].properties)["__transactionId__"], "one-2");
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn sends_are_merged_unless_rejected_or_rate_limited() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        for (name, send_rate_max) in [("limited", 1), ("t", 0)] {
+            let (name, queue_count) = (name.to_owned(), 1);
+            let topic =
+                wire::CreateTopic { name, queue_count, send_rate_max, ..Default::default() };
+            let create = raftmq_state::command::Command::CreateTopic(topic);
+            node.proposer.propose(&create).await.unwrap();
+        }
+        let session = session(&node);
+        let send = |topic: &str, body: &'static str| {
+            Frame::request(codes::SEND_MESSAGE_V2).with("b", topic).with_body(body)
+        };
+        assert!(produce::can_merge(&session, &send("t", "a")));
+        assert!(!produce::can_merge(&session, &send("limited", "a")));
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        assert!(session.handle_merged(&[send("t", "a"), send("t", "b")], deadline).await.is_some());
+        assert!(session.handle_merged(&[send("t", "c"), send("t", "")], deadline).await.is_none());
+        let signed = send("t", "a").with("AccessKey", "other");
+        for other in [signed, send("limited", "a")] {
+            assert!(!produce::has_same_user_and_topic(&send("t", "a"), &other));
+        }
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unread_batch_responses_count_against_the_memory_budget() {
+        let (node, raft, _directory) =
+            single_node_fixture_with(|config| config.auto_create_topics = true).await;
+        node.wait_for_leadership().await;
+        let session = session(&node);
+        let sent = BatchMessage { flag: 0, body: "x".into(), properties: String::new() };
+        let batch = Frame::request(codes::SEND_BATCH_MESSAGE).with("b", "t");
+        let batch = batch.with_body(encode_batch(&vec![sent; 200]));
+        let unread = session
+            .handle(batch.clone(), Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
+        assert!(node.memory.response_bytes() > 200 * 32);
+        unread.permit.resize(32 << 20);
+        let rejected = session
+            .handle(batch, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(rejected.frame.code, codes::SERVICE_NOT_AVAILABLE);
+        raft.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn member_list_is_rejected_while_responses_are_unread() {
+        let (node, raft, _directory) = single_node_fixture().await;
+        node.wait_for_leadership().await;
+        let (notifications, _notification_rx) = mpsc::channel(1);
+        for number in 0..100 {
+            let id = format!("{number:0100}");
+            node.clients.register(&id, test_profile(ClientKind::Classic, &["g"]), None).unwrap();
+            node.clients.stream_opened(&id, notifications.clone());
+        }
+        let session = session(&node);
+        let list_members = async || {
+            let request = Frame::request(codes::GET_CONSUMER_LIST_BY_GROUP);
+            let request = request.with("consumerGroup", "g");
+            session
+                .handle(request, Ticket::default(), Instant::now() + REQUEST_TIMEOUT)
+                .await
+                .unwrap()
+        };
+        let unread = list_members().await;
+        assert_eq!(unread.frame.code, codes::SUCCESS, "{}", unread.frame.remark);
+        unread.permit.resize(32 << 20);
+        assert_eq!(list_members().await.frame.code, codes::SERVICE_NOT_AVAILABLE);
+        raft.shutdown().await;
+    }
+}
