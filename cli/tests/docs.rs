@@ -23,7 +23,9 @@ fn every_file_named_in_the_documentation_exists() {
 
 #[test]
 fn every_test_target_named_in_the_documentation_exists() {
-    let crates: Vec<_> = fs::read_dir(root()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let parents = [root().to_owned(), root().join("broker")];
+    let entries = parents.iter().flat_map(|parent| fs::read_dir(parent).unwrap());
+    let crates: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     let exists = |name: &str| {
         let files = [format!("tests/{name}.rs"), format!("tests/{name}/main.rs")];
         crates.iter().any(|directory| files.iter().any(|file| directory.join(file).is_file()))
