@@ -388,7 +388,7 @@ impl Cluster {
         let mut admin = AdminClient::new(connect(&node.address(node.admin_port)).await?);
         let members =
             admin.cluster_status(wire::ClusterStatusRequest {}).await?.into_inner().members;
-        let statuses = Vec::from_iter(members.into_iter().filter_map(|member| member.status));
+        let statuses: Vec<_> = members.into_iter().filter_map(|member| member.status).collect();
         let leader = find_leader(&statuses).context("there is no leader")?;
         let follows_leader =
             |status: &&wire::NodeStatusResponse| status.leader_id == leader.node_id;

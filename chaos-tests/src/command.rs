@@ -334,7 +334,7 @@ fn show_probe() -> Verdict {
 fn list() {
     let mut rows = vec![["plan", "brokers", "needs", "what"].map(str::to_owned).to_vec()];
     let names =
-        |needs: &[Requirement]| Vec::from_iter(needs.iter().map(|need| need.name())).join(" ");
+        |needs: &[Requirement]| needs.iter().map(|need| need.name()).collect::<Vec<_>>().join(" ");
     for plan in drill::PLANS {
         let brokers = plan.size.brokers.to_string();
         rows.push(vec![

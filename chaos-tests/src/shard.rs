@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn every_item_is_in_exactly_one_shard() {
-        let select = |text: &str| Vec::from_iter(text.parse::<Shard>().unwrap().select(1..=7));
+        let select = |text: &str| text.parse::<Shard>().unwrap().select(1..=7).collect::<Vec<_>>();
         assert_eq!(["1/3", "2/3", "3/3"].map(select), [vec![1, 4, 7], vec![2, 5], vec![3, 6]]);
         for invalid in ["0/3", "4/3", "1/0", "1", "a/b"] {
             assert!(invalid.parse::<Shard>().is_err(), "{invalid}");

@@ -121,7 +121,7 @@ async fn run_leader_kills(
         println!("{name}: {failed} of {} sends failed; send gaps in ms: {gaps_ms:?}", sends.len());
         ensure!(lost.is_empty(), "{name}: acknowledged messages were lost: {lost:?}");
         ensure!(stored_twice.is_empty(), "{name}: stored twice: {stored_twice:?}");
-        let errors = Vec::from_iter(sends.iter().filter_map(|send| send.error.as_ref()).take(10));
+        let errors: Vec<_> = sends.iter().filter_map(|send| send.error.as_ref()).take(10).collect();
         ensure!(*failed <= failed_max(client), "{name}: {failed} sends failed: {errors:#?}");
         let longest_ms = gaps_ms.iter().copied().max().unwrap_or(0);
         report_measurement(&format!("{scratch}_{name}_send_gap_ms"), longest_ms.into());

@@ -157,7 +157,7 @@ async fn cut_over(
         sorted_bodies(&events).into_iter().filter_map(|body| body.split(' ').next()?.parse().ok());
     let mut numbers: Vec<usize> = received.collect();
     numbers.sort_unstable();
-    ensure!(numbers == Vec::from_iter(40..100), "{topic}: received {numbers:?}");
+    ensure!(numbers == (40..100).collect::<Vec<_>>(), "{topic}: received {numbers:?}");
     Ok(())
 }
 
@@ -189,7 +189,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
         "deleteSubGroup -c DefaultCluster -g gone",
         "updateBrokerConfig -c DefaultCluster -k autoCreateSubscriptionGroup -v true",
     ] {
-        let args = Vec::from_iter(command.split(' '));
+        let args = command.split(' ').collect::<Vec<_>>();
         old_client.request("mqadmin", "mqadmin", json!({ "args": args })).await?;
     }
     send(&old_client, "orders", CONSUMED..SENT).await?;
@@ -338,7 +338,7 @@ async fn a_remoting_consumer_catches_up_as_fast_as_on_rocketmq() -> anyhow::Resu
     fill(&rocketmq.name_server).await?;
     let mut servers = vec![("RocketMQ, one broker", driver, Vec::new())];
 
-    let groups = Vec::from_iter((0..=ROUNDS).map(|round| format!("round-{round}")));
+    let groups: Vec<_> = (0..=ROUNDS).map(|round| format!("round-{round}")).collect();
     // Use the same number of queues as on RocketMQ.
     let topic = CreateTopicRequest { name: "bench".into(), queue_count: 4, ..Default::default() };
     let mut clusters = Vec::new();

@@ -86,7 +86,7 @@ async fn start(directory: &Path) -> anyhow::Result<Cluster> {
 
 /// Runs an `mqadmin` command against the whole cluster, and returns its output.
 async fn mqadmin(driver: &Driver, user: &str, line: &str) -> anyhow::Result<String> {
-    let args = Vec::from_iter(line.split(' ').chain(["-c", "DefaultCluster"]));
+    let args: Vec<_> = line.split(' ').chain(["-c", "DefaultCluster"]).collect();
     let command = json!({ "args": args, "access_key": user, "secret_key": SECRET });
     let response = driver.request("mqadmin", "mqadmin", command).await?;
     response["printed"].as_str().map(str::to_owned).context("mqadmin printed nothing")

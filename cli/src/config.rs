@@ -369,9 +369,10 @@ which override the file. Write lists as `a:1,b:1`, or as `[\"a:1\", \"b:1\"]` in
                 help.trim_end_matches(']').split_once(" [default: ").unwrap();
             let names = argument.get_value_names().unwrap_or_default();
             let possible = argument.get_possible_values();
-            let value: Vec<&str> = match possible.is_empty() {
-                true => names.iter().map(|name| name.as_str()).collect(),
-                false => possible.iter().map(|value| value.get_name()).collect(),
+            let value: Vec<&str> = if possible.is_empty() {
+                names.iter().map(|name| name.as_str()).collect()
+            } else {
+                possible.iter().map(|value| value.get_name()).collect()
             };
             let (key, value) = (argument.get_id().as_str(), value.join(", "));
             format!("| `{key}` | {value} | {default} | {description} |\n")

@@ -199,7 +199,7 @@ mod tests {
                 let parts = line.split('\'').zip([" ", "_"].into_iter().cycle());
                 let command: String = parts.map(|(part, space)| part.replace(' ', space)).collect();
                 let is_word = |word: &&str| !word.starts_with(['#', '|', '&', ';', '<', '>']);
-                let words = Vec::from_iter(command.split_whitespace().take_while(is_word));
+                let words: Vec<_> = command.split_whitespace().take_while(is_word).collect();
                 count += 1;
                 // With `--help`, clap stops before it checks for missing required arguments.
                 let parsed = Cli::try_parse_from(words.iter().copied().chain(["--help"]));

@@ -46,7 +46,7 @@ pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure
 
 /// Keeps, for each broker group, the status from the node that reaches the most members. Groups
 /// that share a name by mistake are kept apart by their ids.
-fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
+pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusResponse> {
     let reached = |status: &ClusterStatusResponse| {
         status.members.iter().filter(|member| member.unreachable.is_empty()).count()
     };
@@ -57,7 +57,7 @@ fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStatusRe
             broker_groups.insert(key, status);
         }
     }
-    let mut broker_groups = Vec::from_iter(broker_groups.into_values());
+    let mut broker_groups: Vec<_> = broker_groups.into_values().collect();
     // A node that has not joined yet reports group id 0 and sorts first. Prefer the more complete
     // status of the group that it is about to join.
     broker_groups.dedup_by(|next, known| {

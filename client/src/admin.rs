@@ -149,11 +149,10 @@ impl Admin {
     /// Returns one client per broker group of the cluster, or one client for the selected group.
     pub async fn by_broker_group(&self) -> Vec<Self> {
         let broker_groups = self.target_broker_groups().await;
-        match broker_groups.is_empty() {
-            true => vec![self.clone()],
-            false => {
-                broker_groups.into_iter().map(|group| self.for_broker_group(group.name)).collect()
-            }
+        if broker_groups.is_empty() {
+            vec![self.clone()]
+        } else {
+            broker_groups.into_iter().map(|group| self.for_broker_group(group.name)).collect()
         }
     }
 
@@ -243,9 +242,10 @@ impl Admin {
                 }
             }
         }
-        Err(match has_responded {
-            true => AdminError::Unavailable(causes),
-            false => AdminError::Unreachable(causes),
+        Err(if has_responded {
+            AdminError::Unavailable(causes)
+        } else {
+            AdminError::Unreachable(causes)
         })
     }
 
@@ -306,8 +306,8 @@ impl Admin {
         if broker_groups.is_empty() {
             return vec![(String::new(), self.call(request, call).await)];
         }
-        let clients =
-            Vec::from_iter(broker_groups.iter().map(|group| self.for_broker_group(&group.name)));
+        let clients: Vec<_> =
+            broker_groups.iter().map(|group| self.for_broker_group(&group.name)).collect();
         let requests = clients.iter().map(|client| client.call(request.clone(), &call));
         let responses = join_all(requests).await;
         broker_groups.into_iter().map(|group| group.name).zip(responses).collect()

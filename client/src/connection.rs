@@ -144,9 +144,10 @@ impl Connection {
         let response = await_response(&self.0.address, RPC, self.0.timeout, pending).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
         let route = Route::from_wire(response.message_queues);
-        match route.queues.is_empty() {
-            true => Err(self.malformed(RPC, "the route has no usable queue".to_owned())),
-            false => Ok(route),
+        if route.queues.is_empty() {
+            Err(self.malformed(RPC, "the route has no usable queue".to_owned()))
+        } else {
+            Ok(route)
         }
     }
 

@@ -167,9 +167,10 @@ impl Consumer {
     /// Returns a [`RpcError`] if no endpoint has a route for the topic, the consumer group does
     /// not exist, or no broker responds.
     pub async fn start(options: ConsumerOptions) -> Result<Self, RpcError> {
-        let client_type = match options.lite_topics.is_empty() {
-            true => ClientType::SimpleConsumer,
-            false => ClientType::LiteSimpleConsumer,
+        let client_type = if options.lite_topics.is_empty() {
+            ClientType::SimpleConsumer
+        } else {
+            ClientType::LiteSimpleConsumer
         };
         let (endpoints, topic) = (&options.endpoints, &options.topic);
         let subscription = options.subscription();
@@ -310,9 +311,10 @@ impl Consumer {
         let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
         let queue = &route.queues[sequence % route.queues.len()];
         let (position, connection) = self.pool.pick(route, queue.broker)?;
-        let queue = match position == queue.broker {
-            true => queue,
-            false => route.queues.iter().find(|other| other.broker == position).unwrap_or(queue),
+        let queue = if position == queue.broker {
+            queue
+        } else {
+            route.queues.iter().find(|other| other.broker == position).unwrap_or(queue)
         };
         Ok((queue.wire.clone(), connection, route.brokers[position].name.clone()))
     }

@@ -232,7 +232,7 @@ impl Producer {
         sequence: usize,
         failed_count: usize,
     ) -> Result<Target, RpcError> {
-        let writable = Vec::from_iter(route.queues.iter().filter(|queue| queue.is_writable()));
+        let writable: Vec<_> = route.queues.iter().filter(|queue| queue.is_writable()).collect();
         // If no queue is writable, send anyway, so that the server reports the reason.
         let queue = match writable.len() {
             0 => &route.queues[sequence % route.queues.len()],

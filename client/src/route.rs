@@ -76,9 +76,10 @@ fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
     let broker = queue.broker.as_ref()?;
     let address = broker.endpoints.as_ref()?.addresses.first()?;
     // The protocol also allows IPv6 addresses without brackets.
-    let host = match address.host.contains(':') && !address.host.starts_with('[') {
-        true => format!("[{}]", address.host),
-        false => address.host.clone(),
+    let host = if address.host.contains(':') && !address.host.starts_with('[') {
+        format!("[{}]", address.host)
+    } else {
+        address.host.clone()
     };
     (broker.id == 0)
         .then(|| Broker { name: broker.name.clone(), address: format!("{host}:{}", address.port) })

@@ -113,7 +113,7 @@ mod tests {
         let connection = |host, port| Some(SocketAddr::from(([10, 0, 0, host], port)));
         for bytes in [SMALL_BYTES_MAX, 1 << 20] {
             let unread = std::iter::from_fn(|| budget.try_reserve(connection(1, 1), bytes));
-            let unread = Vec::from_iter(unread);
+            let unread = unread.collect::<Vec<_>>();
             assert!(unread.len() > 30, "{}", unread.len());
             assert!(budget.try_reserve(connection(2, 1), bytes).is_some());
         }

@@ -497,9 +497,10 @@ impl RouteTable {
         }
         owner.last_conflict = Some((describe_leader(route), now));
         let leader = owner.leader.clone();
-        Err(match is_same {
-            true => RegisterError::DuplicateGroup { leader },
-            false => RegisterError::NameTaken { group: route.group.clone(), leader },
+        Err(if is_same {
+            RegisterError::DuplicateGroup { leader }
+        } else {
+            RegisterError::NameTaken { group: route.group.clone(), leader }
         })
     }
 
@@ -582,7 +583,7 @@ impl RouteTable {
         let is_known_cluster = |name| self.live(now).any(|entry| entry.route.cluster == name);
         if names::is_routable_before_creation(topic) && cluster.is_none_or(is_known_cluster) {
             let queue_count = route::auto_created_topic(topic).queue_count;
-            let groups = Vec::from_iter(self.live(now).map(|entry| (&entry.route, queue_count)));
+            let groups: Vec<_> = self.live(now).map(|entry| (&entry.route, queue_count)).collect();
             return if groups.is_empty() { Err(NoRoute::NoGroup) } else { Ok(groups) };
         }
         self.collect(topic, now, |group, topic| vec![(group, topic.queue_count)])
@@ -642,7 +643,7 @@ impl RouteTable {
             is_draining: entry.route.is_draining,
             cluster_id: entry.route.cluster_id,
         });
-        let mut groups = Vec::from_iter(groups);
+        let mut groups = groups.collect::<Vec<_>>();
         if groups.is_empty() {
             let unreachable = self.leaderless(&request.ordered_topic, now);
             let unreachable = unreachable.filter(|(_, owner)| owner.cluster == request.cluster);

@@ -247,7 +247,7 @@ fn an_ordered_topic_is_not_created_elsewhere_while_its_group_has_no_leader() {
         let request =
             ListClusterRequest { cluster, ordered_topic, ..ListClusterRequest::default() };
         let groups = table.cluster(&request, later).into_iter();
-        Vec::from_iter(groups.map(|group| (group.name, group.leader_peer_address)))
+        groups.map(|group| (group.name, group.leader_peer_address)).collect::<Vec<_>>()
     };
     assert_eq!(owners(&table, "DefaultCluster"), [("a".to_owned(), String::new())]);
     assert!(owners(&table, "other").is_empty());
@@ -285,7 +285,7 @@ fn cluster_listing_returns_groups_with_newer_metadata() {
     let names = |cluster: &str, unlike| {
         let cluster = cluster.to_owned();
         let request = ListClusterRequest { cluster, unlike, ..ListClusterRequest::default() };
-        Vec::from_iter(table.cluster(&request, now).into_iter().map(|group| group.name))
+        table.cluster(&request, now).into_iter().map(|group| group.name).collect::<Vec<_>>()
     };
     let own = DefinitionsVersion { hash: 1, newest_ms: 5 };
     assert_eq!(names("DefaultCluster", Some(own)), ["c"]);

@@ -191,9 +191,10 @@ pub fn validate_consumer_group(name: &str) -> Result<(), NameError> {
 /// with a reserved topic prefix.
 pub fn validate_new_consumer_group(name: &str) -> Result<(), NameError> {
     validate_consumer_group(name)?;
-    match RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
-        true => Err(NameError::System { kind: "consumer group", name: name.to_owned() }),
-        false => Ok(()),
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
+        Err(NameError::System { kind: "consumer group", name: name.to_owned() })
+    } else {
+        Ok(())
     }
 }
 
@@ -220,9 +221,10 @@ pub fn in_namespace(namespace: &str, name: &str) -> String {
     let prefix = prefixes.into_iter().find(|prefix| name.starts_with(prefix)).unwrap_or("");
     let rest = &name[prefix.len()..];
     let qualifier = format!("{namespace}{NAMESPACE_SEPARATOR}");
-    match rest.starts_with(&qualifier) {
-        true => name.to_owned(),
-        false => format!("{prefix}{qualifier}{rest}"),
+    if rest.starts_with(&qualifier) {
+        name.to_owned()
+    } else {
+        format!("{prefix}{qualifier}{rest}")
     }
 }
 
@@ -296,9 +298,10 @@ pub fn topic_not_found_message(name: &str) -> String {
 /// contain `|`.
 pub fn shell_quote(word: &str) -> Cow<'_, str> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"%-_./:@".contains(&byte);
-    match !word.is_empty() && word.bytes().all(is_plain) {
-        true => word.into(),
-        false => format!("'{}'", word.replace('\'', r"'\''")).into(),
+    if !word.is_empty() && word.bytes().all(is_plain) {
+        word.into()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''")).into()
     }
 }
 

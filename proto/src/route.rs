@@ -191,9 +191,10 @@ pub fn message_queues(
         Some(first) if first.node_id == route.leader_id => queue_count,
         _ => 1,
     };
-    let count = match is_interleaved {
-        true => queue_count * node_count,
-        false => (first_node_queues + node_count).saturating_sub(1),
+    let count = if is_interleaved {
+        queue_count * node_count
+    } else {
+        (first_node_queues + node_count).saturating_sub(1)
     };
     (0..count).map(move |index| {
         let (node, id) = match is_interleaved {
@@ -446,7 +447,7 @@ mod tests {
             let queues = queues(route, &topic(), Shape::AnyAddress).into_iter();
             let counts =
                 queues.map(|queue| queue.broker.unwrap().endpoints.unwrap().addresses.len());
-            std::collections::BTreeSet::from_iter(counts)
+            counts.collect::<std::collections::BTreeSet<_>>()
         };
         let assigned =
             |route| assignments(route, &topic(), &Resource::default(), Shape::AnyAddress);

@@ -305,7 +305,7 @@ mod tests {
                 EntryPayload::Normal(body) => body.commands.len(),
                 EntryPayload::Blank | EntryPayload::Membership(_) => 0,
             });
-            Vec::from_iter(commands)
+            commands.collect::<Vec<_>>()
         };
         assert_eq!(bytes(store.try_get_log_entries(0..3).await.unwrap()), [0; 3]);
         assert_eq!(bytes(store.limited_get_log_entries(0, 3).await.unwrap()), [100; 3]);

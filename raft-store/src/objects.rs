@@ -54,9 +54,10 @@ impl ObjectStore {
     /// # Errors
     /// Fails if the URL is invalid, or if a URL is used without the `object-store` feature.
     pub fn open(location: &str) -> io::Result<Self> {
-        let backend = match location.contains("://") {
-            true => open_bucket(location)?,
-            false => Backend::Directory(location.into()),
+        let backend = if location.contains("://") {
+            open_bucket(location)?
+        } else {
+            Backend::Directory(location.into())
         };
         Ok(Self { location: location.to_owned(), backend, transferred_bytes: AtomicU64::new(0) })
     }

@@ -463,7 +463,10 @@ async fn an_inspection_finds_a_segment_of_another_node() {
     bytes[60..64].copy_from_slice(&checksum);
     std::fs::write(&path, bytes).unwrap();
     let corruptions = inspect::inspect(directory.path(), |_| ()).unwrap();
-    assert_eq!(Vec::from_iter(corruptions.into_iter().map(|corruption| corruption.path)), [path]);
+    assert_eq!(
+        corruptions.into_iter().map(|corruption| corruption.path).collect::<Vec<_>>(),
+        [path]
+    );
 }
 
 /// A node that lost acknowledged entries or its vote opens with a new identity and the remaining

@@ -295,7 +295,7 @@ impl Checks {
         // With asynchronous flushing, a power loss can drop an entry from all disks, and a later
         // term then replaces it.
         if !model.is_sync_flush
-            && model.committed.get(&index).is_some_and(|it| it.term < entry.term)
+            && model.committed.get(&index).is_some_and(|committed| committed.term < entry.term)
         {
             model.committed.split_off(&index);
         }

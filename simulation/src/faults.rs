@@ -145,7 +145,7 @@ async fn inject(operator: &Operator, fault: Fault) {
         }
         Fault::Partition => {
             mark_all_impaired(cluster);
-            let side = Vec::from_iter(cluster.ids().filter(|_| draw().one_in(2)));
+            let side: Vec<_> = cluster.ids().filter(|_| draw().one_in(2)).collect();
             each_link(cluster, |from, to| {
                 net::set_cut(from, to, side.contains(&from) != side.contains(&to));
             });

@@ -246,7 +246,7 @@ impl Operator {
         };
         let first = cluster.any_id();
         let others = cluster.ids().filter(|id| *id != first && draw().one_in(3));
-        let survivors = Vec::from_iter([first].into_iter().chain(others));
+        let survivors: Vec<_> = [first].into_iter().chain(others).collect();
         let recovery = cluster.while_stopped(async {
             for disk in survivors.iter().map(|id| cluster.disk(*id)) {
                 let last = log_file::last_index(&disk).unwrap_or(0);
@@ -276,7 +276,7 @@ impl Operator {
 
     /// Runs `raftmq cluster recover` in the directory of the first of `survivors`.
     async fn run_recover_command(&self, survivors: &[u64], commits: bool) -> io::Result<Report> {
-        let tools = Vec::from_iter(survivors.iter().map(|id| self.tool(*id)));
+        let tools: Vec<_> = survivors.iter().map(|id| self.tool(*id)).collect();
         let (tool, machine) = (tools[0].clone(), self.cluster.checks.watch_recovery());
         let tier_to = self.cluster.tier_to();
         let merge = async move {
@@ -486,7 +486,7 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
             first_index = expired.first_index;
             continue;
         }
-        let frames = Vec::from_iter(chunks.iter().map(|chunk| &chunk.frames[..])).concat();
+        let frames = chunks.iter().map(|chunk| &chunk.frames[..]).collect::<Vec<_>>().concat();
         let count = format::decode_frames(frames.clone().into())?.len() as u64;
         return Ok(Backup {
             source,

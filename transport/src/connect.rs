@@ -71,10 +71,7 @@ pub(crate) fn use_tls(config: Arc<ClientConfig>, plaintext_fallback: bool) {
 /// Returns a gRPC channel that connects on first use and resolves the host name again on every
 /// reconnect.
 pub fn channel(endpoint: &Endpoint) -> Channel {
-    match TLS.read().is_some() {
-        true => lazy_channel(endpoint, connect_tcp),
-        false => endpoint.connect_lazy(),
-    }
+    if TLS.read().is_some() { lazy_channel(endpoint, connect_tcp) } else { endpoint.connect_lazy() }
 }
 
 /// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects

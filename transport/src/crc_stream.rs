@@ -105,9 +105,10 @@ impl<T: AsyncRead + Unpin> AsyncRead for CrcStream<T> {
             let mut read = ReadBuf::new(&mut bytes);
             ready!(Pin::new(&mut self.inner).poll_read(context, &mut read))?;
             if read.filled().is_empty() {
-                return Poll::Ready(match self.read_buffer.is_empty() {
-                    true => Ok(()),
-                    false => Err(io::ErrorKind::UnexpectedEof.into()),
+                return Poll::Ready(if self.read_buffer.is_empty() {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::UnexpectedEof.into())
                 });
             }
             self.read_buffer.extend_from_slice(read.filled());

@@ -170,10 +170,7 @@ pub(crate) async fn handshake(
 async fn accept_crc_stream(mut tcp: TcpStream) -> Result<CrcStream<TcpStream>, HandshakeError> {
     let mut magic = [0; CRC_MAGIC.len()];
     tcp.read_exact(&mut magic).await.map_err(HandshakeError::Io)?;
-    match magic == *CRC_MAGIC {
-        true => Ok(CrcStream::new(tcp)),
-        false => Err(HandshakeError::UnknownProtocol),
-    }
+    if magic == *CRC_MAGIC { Ok(CrcStream::new(tcp)) } else { Err(HandshakeError::UnknownProtocol) }
 }
 
 /// Detects HTTP/2 or the remoting protocol, and returns it with the bytes that were consumed.

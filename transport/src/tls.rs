@@ -358,10 +358,8 @@ fn parse_certificates(
     file: &[u8],
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found = CertificateDer::pem_slice_iter(file).collect::<Result<Vec<_>, _>>();
-    let found = found.and_then(|found| match found.is_empty() {
-        true => Err(pem::Error::NoItemsFound),
-        false => Ok(found),
-    });
+    let found = found
+        .and_then(|found| if found.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(found) });
     found.map_err(read_error(what, path))
 }
 

@@ -128,9 +128,10 @@ pub(super) fn authenticate(
         let is_local = is_loopback(&node.config.http_listen)
             && header_str(headers, header::HOST).is_none_or(is_loopback)
             && !is_forwarded(headers);
-        return match is_local || request.reads_metadata_only() {
-            true => Ok(AuthContext { from, request, ..AuthContext::default() }),
-            false => Err(Status::permission_denied(STATISTICS_ONLY)),
+        return if is_local || request.reads_metadata_only() {
+            Ok(AuthContext { from, request, ..AuthContext::default() })
+        } else {
+            Err(Status::permission_denied(STATISTICS_ONLY))
         };
     }
     let session = cookie(node, headers).and_then(|id| console.sessions.lookup(node, id));

@@ -215,9 +215,10 @@ impl Route {
     ) -> Result<DynamicMessage, Status> {
         let input = self.method.input();
         let is_message = has_raw_body(&input);
-        let mut fields = match is_message || body.is_empty() {
-            true => Map::new(),
-            false => serde_json::from_slice(&body).map_err(|error| invalid_request(&error))?,
+        let mut fields = if is_message || body.is_empty() {
+            Map::new()
+        } else {
+            serde_json::from_slice(&body).map_err(|error| invalid_request(&error))?
         };
         for (name, text) in form_urlencoded::parse(query.as_bytes()) {
             set_field(&input, &mut fields, &name, text.into_owned());
@@ -280,9 +281,10 @@ fn set_field(
         (Kind::Message(inner), Some(rest)) => {
             let value = fields.entry(name).or_insert_with(|| Value::Object(Map::new()));
             let Value::Object(entries) = value else { return };
-            match field.is_map() {
-                true => drop(entries.insert(rest.to_owned(), Value::String(text))),
-                false => set_field(&inner, entries, rest, text),
+            if field.is_map() {
+                drop(entries.insert(rest.to_owned(), Value::String(text)))
+            } else {
+                set_field(&inner, entries, rest, text)
             }
         }
         (kind, _) => {

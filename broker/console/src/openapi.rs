@@ -39,13 +39,13 @@ fn build_document() -> Value {
     for (verb, path, name, permission) in ROUTES {
         let method = method(name);
         let (input, output) = (method.input(), method.output());
-        let in_path = Vec::from_iter(path.split(['{', '}']).skip(1).step_by(2));
+        let in_path: Vec<_> = path.split(['{', '}']).skip(1).step_by(2).collect();
         let is_in_body =
             |name: &str| *verb != "GET" && !has_raw_body(&input) && !in_path.contains(&name);
         let fields =
             input.fields().filter(|field| !is_in_body(field.name()) && field.name() != "body");
         let parameters = fields.flat_map(|field| parameters(&field, &in_path, &mut schemas));
-        let parameters = Vec::from_iter(parameters);
+        let parameters = parameters.collect::<Vec<_>>();
         let mut operation = json!({
             "operationId": method.name(),
             "description": comment(&method.parent_file(), method.path()),
@@ -128,7 +128,7 @@ fn reference(message: &MessageDescriptor, schemas: &mut Schemas) -> Value {
         schemas.insert(name.clone(), Value::Null);
         let fields =
             message.fields().map(|field| (field.name().to_owned(), schema(&field, schemas)));
-        let properties = Map::from_iter(fields);
+        let properties = fields.collect::<Map<_, _>>();
         let description = comment(&message.parent_file(), message.path());
         let object =
             json!({ "type": "object", "description": description, "properties": properties });
@@ -146,7 +146,7 @@ fn schema(field: &FieldDescriptor, schemas: &mut Schemas) -> Value {
         Kind::Message(message) => reference(&message, schemas),
         Kind::Enum(kind) => {
             let names = kind.values().map(|value| value.name().to_owned());
-            json!({ "type": "string", "enum": Vec::from_iter(names) })
+            json!({ "type": "string", "enum": names.collect::<Vec<_>>() })
         }
         Kind::Double | Kind::Float => json!({ "type": "number" }),
         Kind::Bool => json!({ "type": "boolean" }),
@@ -170,7 +170,7 @@ fn comment(file: &FileDescriptor, path: &[i32]) -> String {
     let mut locations = info.into_iter().flat_map(|info| &info.location);
     let found = locations.find(|location| location.path == path);
     let lines = found.map_or("", |location| location.leading_comments()).lines();
-    Vec::from_iter(lines.map(str::trim)).join(" ").trim().to_owned()
+    lines.map(str::trim).collect::<Vec<_>>().join(" ").trim().to_owned()
 }
 
 #[cfg(test)]

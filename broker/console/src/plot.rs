@@ -30,7 +30,7 @@ pub(super) fn draw(
     now_ms: u64,
 ) -> Result<String, Status> {
     let minute = |time_ms: u64| -(now_ms.saturating_sub(time_ms) as f64) / 60_000.0;
-    let mut points = Vec::from_iter(samples.map(|(time_ms, value)| (minute(time_ms), value)));
+    let mut points = samples.map(|(time_ms, value)| (minute(time_ms), value)).collect::<Vec<_>>();
     points.retain(|(minute, _)| *minute >= -MINUTES);
     let max_value = points.iter().map(|(_, value)| *value).fold(0.0, f64::max);
     let (size, symbol) =

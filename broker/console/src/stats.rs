@@ -108,18 +108,18 @@ impl Stats {
             self.history.lock().leader_since_ms = if has_leader { now_ms() } else { 0 };
             loop {
                 tokio::select! {
-                    changed = leadership.changed() => match changed {
-                        Ok(()) => break,
-                        // Raft has stopped, so the process is exiting.
-                        Err(_) => return,
-                    },
-                    _ = minutes.tick() => match node.raft.status().not_ready.is_empty() {
-                        true => self.record_sample(node).await,
-                        // Do not sample while catching up: replayed entries would count as current
-                        // traffic.
-                        false => minutes.reset_after(Duration::from_secs(1)),
-                    },
-                }
+                                    changed = leadership.changed() => match changed {
+                                        Ok(()) => break,
+                                        // Raft has stopped, so the process is exiting.
+                                        Err(_) => return,
+                                    },
+                                    _ = minutes.tick() => if node.raft.status().not_ready.is_empty() {self.record_sample(node).await
+                } else {
+                // Do not sample while catching up: replayed entries would count as current
+                // traffic.
+                minutes.reset_after(Duration::from_secs(1))
+                },
+                                }
             }
         }
     }
@@ -127,7 +127,7 @@ impl Stats {
     async fn record_sample(&self, node: &Node) {
         let Some(snapshot) = self.snapshot(node).await else { return };
         let lagging = snapshot.groups.iter().filter(|row| row.stats.lag_count > 0);
-        let mut lagging = Vec::from_iter(lagging);
+        let mut lagging = lagging.collect::<Vec<_>>();
         lagging.sort_by_key(|row| Reverse(row.stats.lag_count));
         let lag =
             |row: &&Row<wire::GroupFigures>| (row.id, (row.stats.lag_count, row.stats.lag_ms));
@@ -195,8 +195,8 @@ impl Stats {
     /// Returns the message rates between consecutive samples, and between the last sample and
     /// `now`.
     pub(super) fn traffic(&self, now: Totals) -> Vec<wire::TrafficSample> {
-        let mut totals =
-            Vec::from_iter(self.history.lock().samples.iter().map(|sample| sample.totals));
+        let mut totals: Vec<_> =
+            self.history.lock().samples.iter().map(|sample| sample.totals).collect();
         totals.push(now);
         let sample = |(previous, now): (&Totals, &Totals)| {
             let elapsed = Duration::from_millis(now.time_ms.saturating_sub(previous.time_ms));
@@ -271,7 +271,7 @@ fn group_rows(
         row.stats.inflight_count += lag.inflight;
         row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.1, now_ms));
     }
-    let mut groups = Vec::from_iter(groups.into_values());
+    let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
     (groups, passed)
 }
@@ -288,7 +288,7 @@ fn topic_rows(
         *consumers.entry(*topic_id).or_default() += 1;
     }
     let rows = baseline.into_iter().flat_map(|baseline| &baseline.topics);
-    let totals = HashMap::<u32, u64>::from_iter(rows.map(|row| (row.id, row.total)));
+    let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<u32, u64>>();
     let mut dead_letters = 0;
     let mut topics = node.state.filter_map_topics(|topic| {
         let (record, queues) = (&topic.record, &topic.queues);
@@ -404,7 +404,7 @@ mod tests {
         }
         let lags = |group_id| {
             let samples = stats.lags(group_id).into_iter();
-            Vec::from_iter(samples.map(|sample| (sample.time_ms, sample.lag_count)))
+            samples.map(|sample| (sample.time_ms, sample.lag_count)).collect::<Vec<_>>()
         };
         assert_eq!(lags(0), [(1, 7), (2, 7)]);
         assert_eq!(lags(u32::MAX), [(1, 0)]);
@@ -418,8 +418,9 @@ mod tests {
             let sample = Sample { totals, dead_letters: 0, lags: HashMap::new() };
             stats.history.lock().samples.push_back(sample);
         }
-        let rates =
-            |now| Vec::from_iter(stats.traffic(now).iter().map(|sample| sample.sent_per_second));
+        let rates = |now| {
+            stats.traffic(now).iter().map(|sample| sample.sent_per_second).collect::<Vec<_>>()
+        };
         assert_eq!(rates(at(61, 1170)), [2.0], "one second is too short for a rate");
         assert_eq!(rates(at(70, 1170)), [2.0, 5.0]);
     }

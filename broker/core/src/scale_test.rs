@@ -79,7 +79,10 @@ async fn state_lock_is_never_held_for_long() {
         .await;
     let progress = described.unwrap().into_inner().progress;
     let counts = progress.iter().map(|topic| (topic.lite_topic_count, topic.inflight_count));
-    assert_eq!(Vec::from_iter(counts), [(0, u64::from(ITEM_COUNT)), (u64::from(ITEM_COUNT), 0)]);
+    assert_eq!(
+        counts.collect::<Vec<_>>(),
+        [(0, u64::from(ITEM_COUNT)), (u64::from(ITEM_COUNT), 0)]
+    );
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.cancel();
     redelivery_task.await.unwrap();

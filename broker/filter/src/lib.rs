@@ -139,8 +139,8 @@ impl Filter {
         if text.is_empty() || text == "*" {
             return Ok(Self::All);
         }
-        let tags =
-            BTreeSet::from_iter(text.split("||").map(str::trim).filter(|tag| !tag.is_empty()));
+        let tags: BTreeSet<_> =
+            text.split("||").map(str::trim).filter(|tag| !tag.is_empty()).collect();
         if tags.is_empty() {
             let text = format!("filter expression {text:?} contains no tag");
             return Err(FilterError(text));

@@ -129,10 +129,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                 if !is_streaming {
                     call.complete();
                 }
-                match is_streaming || is_counted {
-                    true => track_response(response, call),
-                    false => response,
-                }
+                if is_streaming || is_counted { track_response(response, call) } else { response }
             })
         })
     }

@@ -58,9 +58,10 @@ pub(super) fn from_client(
         deliver_after_ms: 0,
         check_after_ms: u64::try_from(check_after.as_millis()).unwrap_or(u64::MAX),
         born_ms: sent.born_timestamp.map(to_ms_floor),
-        born_host: match sent.born_host.is_empty() {
-            true => client_address.to_owned(),
-            false => sent.born_host,
+        born_host: if sent.born_host.is_empty() {
+            client_address.to_owned()
+        } else {
+            sent.born_host
         },
         store_host: node_address.to_owned(),
         trace_context: sent.trace_context,

@@ -218,9 +218,10 @@ impl MessagingService {
         let entry = |(message, stored): (&Record, Stored)| v2::SendResultEntry {
             status: Some(codes::ok()),
             message_id: message.message_id.clone(),
-            transaction_id: match is_half(message) {
-                true => message.message_id.clone(),
-                false => String::new(),
+            transaction_id: if is_half(message) {
+                message.message_id.clone()
+            } else {
+                String::new()
             },
             // A message that is not in a queue yet gets offset -1.
             offset: stored.offset as i64,
@@ -724,7 +725,7 @@ mod tests {
             let name = format!("t-{number}");
             Command::CreateTopic(wire::CreateTopic { name, ..Default::default() })
         };
-        let commands = Vec::from_iter(numbers.map(command));
+        let commands = numbers.map(command).collect::<Vec<_>>();
         let created = commands.iter().map(|command| node.proposer.propose(command));
         assert!(futures::future::join_all(created).await.iter().all(Result::is_ok));
     }

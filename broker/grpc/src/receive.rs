@@ -45,9 +45,10 @@ pub(super) async fn parse_receive(
     caller: &RequestContext,
 ) -> Result<Receive, RequestError> {
     let topic = request.message_queue.as_ref().and_then(|queue| queue.topic.as_ref());
-    let invisible = match request.auto_renew {
-        true => RENEWED_INVISIBLE,
-        false => invisible_duration(request.invisible_duration, INVISIBLE_MIN)?,
+    let invisible = if request.auto_renew {
+        RENEWED_INVISIBLE
+    } else {
+        invisible_duration(request.invisible_duration, INVISIBLE_MIN)?
     };
     Ok(Receive {
         topic: qualified_name(caller, topic),
@@ -109,12 +110,11 @@ pub(super) fn invisible_duration(
     min: Duration,
 ) -> Result<Duration, RequestError> {
     let invisible = duration(invisible.unwrap_or_default()).unwrap_or(Duration::MAX);
-    match (min..=INVISIBLE_MAX).contains(&invisible) {
-        true => Ok(invisible),
-        false => {
-            let (min_s, max_s) = (min.as_secs(), INVISIBLE_MAX.as_secs());
-            Err(RequestError::InvisibleDuration { min_s, max_s })
-        }
+    if (min..=INVISIBLE_MAX).contains(&invisible) {
+        Ok(invisible)
+    } else {
+        let (min_s, max_s) = (min.as_secs(), INVISIBLE_MAX.as_secs());
+        Err(RequestError::InvisibleDuration { min_s, max_s })
     }
 }
 

@@ -300,9 +300,10 @@ pub(super) async fn send_back(
         position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
     let send_back = SendBack {
         // For a message from the retry topic, clients send the original topic name instead.
-        topic: match position.is_retry {
-            true => names::retry_topic(&group),
-            false => request.field("originTopic").to_owned(),
+        topic: if position.is_retry {
+            names::retry_topic(&group)
+        } else {
+            request.field("originTopic").to_owned()
         },
         group,
         queue_id: position.queue_id,

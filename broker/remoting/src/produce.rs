@@ -110,10 +110,8 @@ impl<'a> SendHeader<'a> {
 /// Estimates the memory in bytes that the decoded messages of a send need in addition to the
 /// request itself.
 pub(super) fn overhead_bytes(request: &Frame) -> usize {
-    let count = match SendHeader::new(request).is_batch() {
-        true => record::count_batch(&request.body),
-        false => 1,
-    };
+    let count =
+        if SendHeader::new(request).is_batch() { record::count_batch(&request.body) } else { 1 };
     // A batch is decoded all at once, but converted and stored in chunks.
     count.min(MESSAGES_MAX) * MESSAGE_OVERHEAD_BYTES + count * size_of::<BatchMessage>()
 }
@@ -125,10 +123,7 @@ pub(super) async fn send(
     request: &Frame,
 ) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
-    let sent = match header.is_batch() {
-        true => decode_batch(request)?,
-        false => vec![header.message()],
-    };
+    let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
     // The response holds one ID per message, so a large batch needs response budget.
     if sent.len() > SMALL_BATCH_MAX && !caller.response_permit.has_capacity() {
         return Err(response_budget_exceeded().into());
@@ -214,7 +209,7 @@ pub(super) async fn send_merged(
         queues.push(queue(session, &header).ok()?);
     }
     let topic = SendHeader::new(requests.first()?).field("topic", "b").to_owned();
-    let queue_ids = Vec::from_iter(queues.iter().map(|queue| queue.queue_id()));
+    let queue_ids: Vec<_> = queues.iter().map(|queue| queue.queue_id()).collect();
     let send = SendMessages { topic, messages, queue_id: queue_ids.first().copied(), queue_ids };
     validate(session, caller, &send).await.ok()?;
     match session.service.call(caller, &send).await {
@@ -323,9 +318,10 @@ fn destination_topic(session: &Session, header: &SendHeader<'_>) -> String {
         header.field("maxReconsumeTimes", "l").parse().unwrap_or_else(|_| group_retries_max());
     let retries = header.int_field("reconsumeTimes", "j");
     // Orderly consumers, which lock their queues, do not count the last failed attempt.
-    match retries > retries_max || retries == retries_max && has_locks(session, group) {
-        true => names::dead_letter_topic(group),
-        false => topic.to_owned(),
+    if retries > retries_max || retries == retries_max && has_locks(session, group) {
+        names::dead_letter_topic(group)
+    } else {
+        topic.to_owned()
     }
 }
 

@@ -749,7 +749,7 @@ mod tests {
                 levels[level as usize - 1].push(kind);
             }
         }
-        assert_eq!(levels, [Vec::from_iter(1..=39)]);
+        assert_eq!(levels, [(1..=39).collect::<Vec<_>>()]);
     }
 
     #[test]

@@ -321,16 +321,18 @@ impl ConsumerState {
 
     /// Returns the cursor of a queue, or `None` if the group has not started to consume it.
     pub fn cursor(&self, queue_id: u32) -> Option<&QueueCursor> {
-        match is_lite(queue_id) {
-            true => self.lite.cursors.get(&queue_id),
-            false => self.queues.get(&queue_id),
+        if is_lite(queue_id) {
+            self.lite.cursors.get(&queue_id)
+        } else {
+            self.queues.get(&queue_id)
         }
     }
 
     pub(crate) fn cursor_mut(&mut self, queue_id: u32) -> Option<&mut QueueCursor> {
-        match is_lite(queue_id) {
-            true => self.lite.cursors.get_mut(&queue_id),
-            false => self.queues.get_mut(&queue_id),
+        if is_lite(queue_id) {
+            self.lite.cursors.get_mut(&queue_id)
+        } else {
+            self.queues.get_mut(&queue_id)
         }
     }
 
@@ -395,9 +397,10 @@ impl ConsumerState {
 
     fn schedule(&mut self, queue_id: u32, offset: u64, inflight: &Inflight) {
         let position = (inflight.visible_at_ms, queue_id, offset);
-        let positions = match inflight.is_owned() {
-            true => &mut self.owned,
-            false => self.unowned.entry(inflight.counted_attempts()).or_default(),
+        let positions = if inflight.is_owned() {
+            &mut self.owned
+        } else {
+            self.unowned.entry(inflight.counted_attempts()).or_default()
         };
         positions.insert(position);
     }
@@ -421,7 +424,7 @@ impl ConsumerState {
     ) -> impl Iterator<Item = (u64, u32, u64)> {
         let parts = self.unowned.range(attempts);
         let parts = parts.map(|(_, positions)| positions.range(range.clone()).copied().peekable());
-        let mut parts = Vec::from_iter(parts);
+        let mut parts = parts.collect::<Vec<_>>();
         std::iter::from_fn(move || {
             let firsts = parts.iter_mut().filter_map(|part| Some((*part.peek()?, part)));
             firsts.min_by_key(|(first, _)| *first)?.1.next()
@@ -952,13 +955,13 @@ mod tests {
         consumer_state.insert(0, 2, delivery(0, 7));
         consumer_state.insert(0, 3, delivery(0, 7));
         consumer_state.insert(0, 4, delivery(0, 8));
-        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 4)]);
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 4)]);
         let (_, next) = consumer_state.remove(0, 1).unwrap();
         assert_eq!(next, Some(2));
-        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2), (0, 4)]);
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2), (0, 4)]);
         // Once offset 2 is in flight, neither it nor its successor is ready.
         consumer_state.insert(0, 2, delivery(1, 7));
-        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 4)]);
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 4)]);
         assert_eq!(consumer_state.deadline_indexes().flatten().count(), 1);
     }
 
@@ -966,11 +969,11 @@ mod tests {
     fn inserting_an_earlier_message_blocks_the_ready_one() {
         let mut consumer_state = ConsumerState::default();
         consumer_state.insert(0, 2, delivery(0, 7));
-        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2)]);
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2)]);
         consumer_state.insert(0, 1, delivery(1, 7));
         assert_eq!(consumer_state.ready.iter().next(), None);
         consumer_state.remove(0, 1);
-        assert_eq!(Vec::from_iter(consumer_state.ready.iter()), [(0, 2)]);
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2)]);
     }
 
     #[test]
@@ -997,9 +1000,9 @@ mod tests {
             );
         }
         let due = consumer_state.unowned(..5, (2, 0, 0)..(9, 0, 0)).map(|(.., offset)| offset);
-        assert_eq!(Vec::from_iter(due), [2, 4]);
+        assert_eq!(due.collect::<Vec<_>>(), [2, 4]);
         let due = consumer_state.unowned(..5, (0, 0, 0)..(4, 0, 0)).map(|(.., offset)| offset);
-        assert_eq!(Vec::from_iter(due), [1, 2]);
+        assert_eq!(due.collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]
@@ -1017,7 +1020,7 @@ mod tests {
         all.reset(ids, 0, 0);
         all.reset(ids, 2, 0);
         deliver(&mut all, 0, 2);
-        let owned = |all: &ConsumerStates| Vec::from_iter(all.get(&ids).unwrap().owned_by("c"));
+        let owned = |all: &ConsumerStates| all.get(&ids).unwrap().owned_by("c").collect::<Vec<_>>();
         assert_eq!(owned(&all), [(0, 2), (1, 3)]);
         all.sweep(9);
         assert!(!all.has_garbage());
@@ -1038,16 +1041,16 @@ mod tests {
         all.delete_topic(1);
         all.delete_group(1);
         assert!(all.get(&(1, 2)).is_none() && all.get_mut(&(2, 1)).is_none());
-        assert_eq!(Vec::from_iter(all.ids_for_topic(1).chain(all.ids_for_topic(2))), [(2, 2)]);
-        assert_eq!(Vec::from_iter(all.ids_for_group(1).chain(all.ids_for_group(2))), [(2, 2)]);
-        assert_eq!(Vec::from_iter(all.ids_due_in(0..u64::MAX)), [(2, 2)]);
+        assert_eq!(all.ids_for_topic(1).chain(all.ids_for_topic(2)).collect::<Vec<_>>(), [(2, 2)]);
+        assert_eq!(all.ids_for_group(1).chain(all.ids_for_group(2)).collect::<Vec<_>>(), [(2, 2)]);
+        assert_eq!(all.ids_due_in(0..u64::MAX).collect::<Vec<_>>(), [(2, 2)]);
         assert_eq!(all.releasable_count("c"), 1);
         assert_eq!(std::iter::from_fn(|| all.take_deleted()).count(), 3);
         all.sweep(2);
         assert!(all.has_garbage());
         all.sweep(2);
         assert!(!all.has_garbage());
-        assert_eq!(Vec::from_iter(all.ids_for_client("c")), [(2, 2)]);
+        assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [(2, 2)]);
         assert_eq!((all.by_topic.len(), all.by_group.len(), all.by_deadline.len()), (1, 1, 1));
     }
 
@@ -1077,7 +1080,7 @@ mod tests {
         let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(3, 0) };
         all.insert_delivery(ids, 0, 1, owned.into());
         assert_eq!((due_count(&all, 4), due_count(&all, 5)), (0, 1));
-        assert_eq!(Vec::from_iter(all.ids_for_client("c")), [ids]);
+        assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [ids]);
         all.remove_delivery(ids, 0, 1);
         assert_eq!((due_count(&all, u64::MAX - 1), all.ids_for_client("c").count()), (0, 0));
     }
@@ -1091,7 +1094,7 @@ mod tests {
         let visible_at_ms = RENEWAL_LEAD_MS + 500;
         let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(1, 0) };
         all.insert_delivery(ids, 0, 2, owned.into());
-        assert_eq!(Vec::from_iter(all.ids_due_in(400..501)), [ids]);
+        assert_eq!(all.ids_due_in(400..501).collect::<Vec<_>>(), [ids]);
         all.remove(ids);
         assert_eq!(all.ids_due_in(0..u64::MAX).count(), 0);
     }

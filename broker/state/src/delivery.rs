@@ -221,9 +221,10 @@ impl Delivery {
     /// Returns whether `command` moves this message to the dead-letter topic.
     pub fn should_dead_letter(&self, command: &wire::DeadLetter, time_ms: u64) -> bool {
         let nonce = command.receipt.unwrap_or_default().nonce;
-        match command.exhausted {
-            true => self.inflight().is_some_and(|inflight| inflight.nonce == nonce),
-            false => self.is_receipt_valid(nonce, time_ms),
+        if command.exhausted {
+            self.inflight().is_some_and(|inflight| inflight.nonce == nonce)
+        } else {
+            self.is_receipt_valid(nonce, time_ms)
         }
     }
 
@@ -239,9 +240,10 @@ impl Delivery {
         let previous_nonce = command.receipt.unwrap_or_default().nonce;
         // A client that missed the response retries with the receipt that the change replaced.
         let is_retry = inflight.previous_nonce != 0 && inflight.previous_nonce == previous_nonce;
-        let is_valid = match is_retry {
-            true => inflight.visible_at_ms > time_ms,
-            false => self.is_receipt_valid(previous_nonce, time_ms),
+        let is_valid = if is_retry {
+            inflight.visible_at_ms > time_ms
+        } else {
+            self.is_receipt_valid(previous_nonce, time_ms)
         };
         is_valid.then_some(Inflight {
             // An explicit invisible time turns off automatic renewal.

@@ -222,17 +222,19 @@ impl Topic {
 
     /// Returns the regular queue or lite topic queue with this ID.
     pub fn queue(&self, queue_id: u32) -> Option<&Queue> {
-        match is_lite(queue_id) {
-            true => self.lite.get(queue_id).map(|lite| &lite.queue),
-            false => self.queues.get(queue_id as usize),
+        if is_lite(queue_id) {
+            self.lite.get(queue_id).map(|lite| &lite.queue)
+        } else {
+            self.queues.get(queue_id as usize)
         }
     }
 
     /// Returns a mutable reference to the regular queue or lite topic queue with this ID.
     pub(crate) fn queue_mut(&mut self, queue_id: u32) -> Option<&mut Queue> {
-        match is_lite(queue_id) {
-            true => self.lite.queue_mut(queue_id),
-            false => self.queues.get_mut(queue_id as usize),
+        if is_lite(queue_id) {
+            self.lite.queue_mut(queue_id)
+        } else {
+            self.queues.get_mut(queue_id as usize)
         }
     }
 
@@ -476,7 +478,7 @@ impl State {
         // A topic may have millions of lite topics. Unlist a bounded number now; later trims drop
         // the rest as they encounter them.
         let queues = topic.queues_from(0).take(topic.queues.len() + RELEASE_BATCH_MAX);
-        for queue_id in Vec::from_iter(queues.map(|(queue_id, _)| queue_id)) {
+        for queue_id in queues.map(|(queue_id, _)| queue_id).collect::<Vec<_>>() {
             self.set_queue_head(topic_id, queue_id, None);
         }
         self.compacted.remove(&topic_id);
@@ -617,7 +619,7 @@ impl State {
         });
         state.mark_orphaned_states();
         let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
-        for topic_id in Vec::from_iter(deleted.map(|topic| topic.record.id)) {
+        for topic_id in deleted.map(|topic| topic.record.id).collect::<Vec<_>>() {
             state.hide_topic(topic_id);
         }
         store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {

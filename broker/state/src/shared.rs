@@ -116,7 +116,7 @@ impl SharedState {
     pub fn consumer_state_ids(&self) -> Vec<(u32, u32)> {
         let topic_ids = self.filter_map_topics(|topic| Some(topic.record.id));
         self.flat_map_in_steps(&topic_ids, |state, topic_id| {
-            Vec::from_iter(state.consumer_states.ids_for_topic(*topic_id))
+            state.consumer_states.ids_for_topic(*topic_id).collect::<Vec<_>>()
         })
     }
 }

@@ -181,7 +181,7 @@ async fn assert_recovers_from_peers(corrupt: fn(&Path)) {
     assert_serves_all_messages(&cluster, victim, "reader").await;
     // The recovered node has the same segment boundaries as the leader.
     let files = segments(cluster.data_dir(victim));
-    let sizes = Vec::from_iter(files.iter().filter_map(|path| Some(path.metadata().ok()?.len())));
+    let sizes: Vec<_> = files.iter().filter_map(|path| Some(path.metadata().ok()?.len())).collect();
     assert!(sizes.iter().all(|bytes| *bytes < 128 << 10), "{sizes:?}");
 }
 

@@ -200,7 +200,7 @@ async fn queues_can_be_added_while_a_topic_is_consumed() {
     let max_offsets = async |mut admin: AdminClient<Channel>| {
         let request = wire::DescribeTopicRequest { name: "t".into(), ..Default::default() };
         let queues = admin.describe_topic(request).await.unwrap().into_inner().queues;
-        Vec::from_iter(queues.into_iter().map(|queue| queue.max_offset))
+        queues.into_iter().map(|queue| queue.max_offset).collect::<Vec<_>>()
     };
     let mut expected = max_offsets(admin.clone()).await;
     expected[0] += 8;

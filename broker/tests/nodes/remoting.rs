@@ -342,7 +342,10 @@ async fn pipelined_sends_each_keep_their_queue_and_response() {
     let mut reader =
         Client(TcpStream::connect(cluster.address(cluster.leader().await)).await.unwrap());
     let bodies = reader.bodies("t").await;
-    assert_eq!(Vec::from_iter(bodies.iter().map(|body| body.parse::<i32>().unwrap())), first_queue);
+    assert_eq!(
+        bodies.iter().map(|body| body.parse::<i32>().unwrap()).collect::<Vec<_>>(),
+        first_queue
+    );
 
     // A client that needs no response closes its connection right after sending.
     client.0.write_all(&sends(40..41)).await.unwrap();
@@ -437,7 +440,7 @@ async fn delayed_and_half_messages_are_found_by_id() {
         let sent = client.send("t", &[("UNIQ_KEY", id), property], id).await;
         assert_eq!(sent.code, codes::SUCCESS, "{sent:?}");
         let found = client.find("t", id).await;
-        assert_eq!(Vec::from_iter(found.iter().map(|record| &*record.body)), [id.as_bytes()]);
+        assert_eq!(found.iter().map(|record| &*record.body).collect::<Vec<_>>(), [id.as_bytes()]);
         assert!(found[0].queue_offset > 0, "tools would show the message as consumed");
     }
     assert!(client.bodies("t").await.is_empty());
@@ -570,7 +573,7 @@ async fn every_node_lists_the_same_members_for_overlapping_groups() {
     let joining = [("a", vec!["g", "h"]), ("b", vec!["g"]), ("c", vec!["h"])];
     for (node, (id, groups)) in joining.into_iter().enumerate() {
         let mut client = Client(TcpStream::connect(cluster.address(node)).await.unwrap());
-        let consumers = Vec::from_iter(groups.iter().map(|name| json!({ "groupName": name })));
+        let consumers: Vec<_> = groups.iter().map(|name| json!({ "groupName": name })).collect();
         let heartbeat = json!({ "clientID": id, "consumerDataSet": consumers }).to_string();
         assert_eq!(client.invoke(codes::HEART_BEAT, &[], heartbeat).await.code, codes::SUCCESS);
         clients.push(client);

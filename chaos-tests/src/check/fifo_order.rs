@@ -277,10 +277,8 @@ fn check_wait_times(
     let overload_grace_ns = expect.latency_recovery_max_ms.unwrap_or(0).saturating_mul(1_000_000);
     let grace_ns = RECOVERY_GRACE_NS.saturating_add(overload_grace_ns);
     for (name, sequence) in sequences {
-        let mut unblocked_ns = match sequence.is_lite {
-            true => subscribed.get(name).copied().unwrap_or(u64::MAX),
-            false => 0,
-        };
+        let mut unblocked_ns =
+            if sequence.is_lite { subscribed.get(name).copied().unwrap_or(u64::MAX) } else { 0 };
         for value in &sequence.messages {
             let key = (name.0, *value);
             let position = positions.get(&key);

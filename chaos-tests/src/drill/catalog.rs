@@ -109,14 +109,14 @@ mod tests {
 
     #[test]
     fn every_plan_and_load_combination_has_a_unique_name() {
-        let mut names = BTreeSet::from_iter(PLANS.iter().map(|plan| plan.name));
+        let mut names: BTreeSet<_> = PLANS.iter().map(|plan| plan.name).collect();
         assert_eq!(names.len(), PLANS.len());
         for (plan, load) in PLANS.iter().flat_map(|plan| loads().map(move |load| (plan, load))) {
             let drill = plan.with_load(load);
             assert!(names.insert(drill.name), "duplicate drill name {}", drill.name);
             assert_eq!(find(drill.name).map(|found| found.description), Some(plan.description));
-            let topics =
-                Vec::from_iter(drill.all_workloads().iter().flat_map(|workload| workload.topics()));
+            let topics: Vec<_> =
+                drill.all_workloads().iter().flat_map(|workload| workload.topics()).collect();
             let load_topics = (load.workloads)().into_iter().flat_map(|workload| workload.topics());
             assert!(load_topics.into_iter().all(|topic| topics.contains(&topic)), "{}", drill.name);
         }
@@ -125,9 +125,12 @@ mod tests {
     #[test]
     fn a_plan_keeps_the_load_that_its_fault_needs() {
         let names = |name| {
-            Vec::from_iter(
-                find(name).unwrap().all_workloads().iter().map(|workload| workload.name()),
-            )
+            find(name)
+                .unwrap()
+                .all_workloads()
+                .iter()
+                .map(|workload| workload.name())
+                .collect::<Vec<_>>()
         };
         assert_eq!(names("java-overload"), ["queue", "flood", "java"]);
         assert_eq!(names("fifo-kill-all"), ["fifo"]);
@@ -139,7 +142,7 @@ mod tests {
         for name in [SMOKE, LONG_CI_DRILLS, FEATURE_PLANS, CLIENT_PLANS, NOT_IN_CI].concat() {
             assert!(find(name).is_some(), "{name}");
         }
-        let ci = Vec::from_iter(suite("ci").unwrap().iter().map(|drill| drill.name));
+        let ci: Vec<_> = suite("ci").unwrap().iter().map(|drill| drill.name).collect();
         assert!(ci.contains(&"java-kill-leader") && !ci.contains(&"leader-kills"));
     }
 

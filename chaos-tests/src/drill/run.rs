@@ -127,9 +127,10 @@ impl Runner<'_> {
         let all_ready = wait_for_tasks(&context.starting, CLIENT_START_TIMEOUT).await;
         tokio::time::sleep(WARM_UP).await;
 
-        let injected = match all_ready {
-            true => self.inject_faults(testbed).await,
-            false => Err(anyhow::anyhow!("timed out waiting for a client to start")),
+        let injected = if all_ready {
+            self.inject_faults(testbed).await
+        } else {
+            Err(anyhow::anyhow!("timed out waiting for a client to start"))
         };
         let healed = match injected {
             Ok(()) => self.heal(testbed).await,

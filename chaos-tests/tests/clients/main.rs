@@ -266,9 +266,10 @@ impl Fixture {
         body: impl AsyncFnOnce(&TestContext<'_>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         self.runtime.block_on(async {
-            let _guard = match MEASURED.contains(&scenario) {
-                true => Some(self.measurement_lock.lock().await),
-                false => None,
+            let _guard = if MEASURED.contains(&scenario) {
+                Some(self.measurement_lock.lock().await)
+            } else {
+                None
             };
             let cluster = self.cluster.get_or_try_init(|| self.start()).await?;
             let driver = self.drivers[&client].get_or_try_init(async || {

@@ -146,7 +146,7 @@ pub async fn delayed_messages_come_when_they_are_due(ctx: &TestContext<'_>) -> a
         driver.send(&producer, &topic, &["a minute ago"], past).await?;
         due_ms.insert("a minute ago", at_ms);
     }
-    let expected = Vec::from_iter(due_ms.keys().copied());
+    let expected: Vec<_> = due_ms.keys().copied().collect();
     let events = driver.wait_for_events(&consumer, expected.len()).await?;
     ensure!(sorted_bodies(&events) == expected, "{events:?}");
     for event in &events {

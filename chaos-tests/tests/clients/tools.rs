@@ -179,10 +179,11 @@ async fn mqadmin_moves_offsets(
     let sent = ctx.mqadmin(&send).await?;
     ensure!(sent.contains("SEND_OK"), "{sent}");
     let status = ctx.mqadmin(&["topicStatus", "-t", topic]).await?;
-    let end = status.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
-        ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
-        _ => None,
-    });
+    let end =
+        status.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+            ["broker-a.1", "1", _, end, ..] => end.parse::<u64>().ok(),
+            _ => None,
+        });
     let last = (end.context("the queue is not listed")? - 1).to_string();
     let found = ctx.mqadmin(&[&["queryMsgByOffset", "-o", &last], &queue[..]].concat()).await?;
     ensure!(found.contains("last-key"), "{found}");

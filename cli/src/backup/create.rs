@@ -117,9 +117,10 @@ async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failur
             }
         }
     }
-    let error = match has_responded {
-        true => AdminError::Unavailable(causes),
-        false => AdminError::Unreachable(causes),
+    let error = if has_responded {
+        AdminError::Unavailable(causes)
+    } else {
+        AdminError::Unreachable(causes)
     };
     Err(error.into())
 }
@@ -169,9 +170,10 @@ impl Transfer<'_> {
             parts.clear();
             first_index = restart_index;
         }
-        match parts.is_empty() {
-            true => Err(interrupted(Status::unavailable("the node has no log entries"))),
-            false => Ok(parts),
+        if parts.is_empty() {
+            Err(interrupted(Status::unavailable("the node has no log entries")))
+        } else {
+            Ok(parts)
         }
     }
 

@@ -161,9 +161,10 @@ impl Manifest {
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         let expected = &manifest.manifest_md5;
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
-        match md5(unsealed.as_bytes()) == *expected {
-            true => Ok(manifest),
-            false => Err(corrupt("checksum mismatch in the manifest".to_owned())),
+        if md5(unsealed.as_bytes()) == *expected {
+            Ok(manifest)
+        } else {
+            Err(corrupt("checksum mismatch in the manifest".to_owned()))
         }
     }
 }
@@ -290,7 +291,7 @@ mod tests {
         assert!(list_for_restore(&store, None).await.is_err());
         let start_times = async |name: &str| {
             let backups = list_for_restore(&store, Some(name)).await.unwrap();
-            Vec::from_iter(backups.iter().map(|backup| backup.begun_ms))
+            backups.iter().map(|backup| backup.begun_ms).collect::<Vec<_>>()
         };
         assert_eq!(start_times(&backups[2].name()).await, [1000, 3000]);
         assert_eq!(start_times(&backups[1].name()).await, [2000]);

@@ -109,14 +109,15 @@ impl From<&Range<u64>> for EntriesView {
 /// Formats `ranges` as a list, for example `7, 12-19`.
 pub fn entries_text(ranges: &[EntriesView]) -> String {
     let shown = ranges.iter().take(RANGES_SHOWN_MAX).map(|range| {
-        match range.first_index == range.last_index {
-            true => range.first_index.to_string(),
-            false => format!("{}-{}", range.first_index, range.last_index),
+        if range.first_index == range.last_index {
+            range.first_index.to_string()
+        } else {
+            format!("{}-{}", range.first_index, range.last_index)
         }
     });
     let more = (ranges.len() > RANGES_SHOWN_MAX)
         .then(|| format!("and {} more ranges", ranges.len() - RANGES_SHOWN_MAX));
-    Vec::from_iter(shown.chain(more)).join(", ")
+    shown.chain(more).collect::<Vec<_>>().join(", ")
 }
 
 /// Lost messages of one queue.

@@ -57,9 +57,10 @@ impl BackupStore {
     /// directory.
     pub fn check_directory(&self) -> Result<(), Failure> {
         let url = self.0.location();
-        match self.is_bucket() || Path::new(url).exists() {
-            true => Ok(()),
-            false => Err(Failure::new(Exit::NotFound, format!("directory {url} does not exist"))),
+        if self.is_bucket() || Path::new(url).exists() {
+            Ok(())
+        } else {
+            Err(Failure::new(Exit::NotFound, format!("directory {url} does not exist")))
         }
     }
 
@@ -131,7 +132,7 @@ impl BackupStore {
     pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for batch in segments.chunks(CHECK_CONCURRENCY) {
-            let names = Vec::from_iter(batch.iter().map(object_name));
+            let names: Vec<_> = batch.iter().map(object_name).collect();
             let checks =
                 names.iter().zip(batch).map(|(name, object)| self.exists(name, object.bytes));
             for (name, found) in names.iter().zip(join_all(checks).await) {

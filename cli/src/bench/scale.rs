@@ -383,11 +383,12 @@ impl Scale {
         let done = self.background_ops.load(Ordering::Relaxed) - done;
         let meanwhile_per_s = done as f64 / begin.elapsed().as_secs_f64();
         let steady = send::load(&load(500.0), endpoint, None, None).await?;
-        let p99_us = match steady.latencies.is_empty() {
+        let p99_us = if steady.latencies.is_empty() {
             // No send was measured, because all workers were blocked on warm-up sends until the
             // end.
-            true => (WARMUP_SECONDS + self.args.seconds) * 1e6,
-            false => steady.latencies.value_at_quantile(0.99) as f64,
+            (WARMUP_SECONDS + self.args.seconds) * 1e6
+        } else {
+            steady.latencies.value_at_quantile(0.99) as f64
         };
         Ok(SendStats {
             messages_per_s: fast.messages as f64 / fast.elapsed.as_secs_f64().max(1e-6),
@@ -653,7 +654,7 @@ impl Scale {
         let batch = ((1 << 19) / body_bytes as usize).clamp(1, MESSAGES_MAX / 4);
         run_concurrently(count.div_ceil(batch), async |number| {
             let rest = count - number * batch;
-            let messages = Vec::from_iter((0..batch.min(rest)).map(|_| message()));
+            let messages: Vec<_> = (0..batch.min(rest)).map(|_| message()).collect();
             producer.send_batch(&messages).await.map(drop).map_err(Failure::from)
         })
         .await

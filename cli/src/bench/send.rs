@@ -96,9 +96,10 @@ pub async fn run(
     let due =
         due_in.map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread_seconds });
     let (is_remoting, message_groups, args) = (args.classic, args.message_groups, args.load);
-    let measured = match is_remoting {
-        true => remoting_load(&args, endpoint).await?,
-        false => load(&args, endpoint, due, message_groups).await?,
+    let measured = if is_remoting {
+        remoting_load(&args, endpoint).await?
+    } else {
+        load(&args, endpoint, due, message_groups).await?
     };
     let report = Report {
         bench: "send",
@@ -179,7 +180,7 @@ async fn remoting_load(args: &LoadArgs, endpoint: &EndpointArgs) -> Result<LoadS
                     .with_body(body.clone()),
                 _ => remoting::send(codes::SEND_BATCH_MESSAGE, "bench", &topic, queue)
                     .with("m", true)
-                    .with_body(encode_batch(&Vec::from_iter((0..count).map(|_| message())))),
+                    .with_body(encode_batch(&(0..count).map(|_| message()).collect::<Vec<_>>())),
             };
             let request = request.with("f", 0).with("g", now_ms()).with("h", 0);
             let sent = clients[slot.worker % clients.len()].call_broker(&queue.broker, request);

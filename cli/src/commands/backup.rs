@@ -141,7 +141,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
         }
         BackupCommand::List { location } => {
             let backups = manifest::all(&BackupStore::open(&location.place)?).await?;
-            let backups = Vec::from_iter(backups.into_iter().map(BackupView::from));
+            let backups: Vec<_> = backups.into_iter().map(BackupView::from).collect();
             output.print(&backups, |backups| text(backups))
         }
         BackupCommand::Verify { location, selection, scratch, tier_to } => {

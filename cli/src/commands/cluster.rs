@@ -611,10 +611,7 @@ impl MemberView {
 
 /// Prepends `text` to a node's list of problems.
 fn prepend_problem(problems: &mut String, text: String) {
-    *problems = match problems.is_empty() {
-        true => text,
-        false => format!("{text}; {problems}"),
-    };
+    *problems = if problems.is_empty() { text } else { format!("{text}; {problems}") };
 }
 
 /// Flags members whose state hashes differ at the same applied index. Divergence is the most
@@ -677,9 +674,10 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
         ]);
     }
     let draining = if broker_group.is_draining { ", draining" } else { "" };
-    let missing = match broker_group.missing.is_empty() {
-        true => String::new(),
-        false => format!("lacks {}\n", broker_group.missing.join(", ")),
+    let missing = if broker_group.missing.is_empty() {
+        String::new()
+    } else {
+        format!("lacks {}\n", broker_group.missing.join(", "))
     };
     format!(
         "cluster {}, broker group {}: {leader}, {} voters, {}{draining}\n{missing}{table}",
@@ -696,9 +694,10 @@ fn feature_level_text(broker_group: &BrokerGroupView) -> String {
     let next = levels.filter(|level| *level > broker_group.feature_level).min().unwrap_or(0);
     let behind = broker_group.members.iter().filter(|member| member.feature_level < next);
     let behind: Vec<_> = behind.map(|member| member.node_id.to_string()).collect();
-    let wait = match behind.is_empty() {
-        true => String::new(),
-        false => format!(" ({next} as soon as node {} supports it)", behind.join(", ")),
+    let wait = if behind.is_empty() {
+        String::new()
+    } else {
+        format!(" ({next} as soon as node {} supports it)", behind.join(", "))
     };
     format!("feature level {}{wait}", broker_group.feature_level)
 }
@@ -706,6 +705,7 @@ fn feature_level_text(broker_group: &BrokerGroupView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::status::by_broker_group;
     use crate::status::no_leader_text;
     use crate::status::status;
     use raftmq_proto::raftmq::NodeStatusResponse;

@@ -83,12 +83,13 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
                 if !unreachable.is_empty() {
                     let text = format!("node {node_id} is unreachable: {unreachable}");
                     let failure = Failure::new(Exit::Unavailable, text);
-                    return Err(match nodes.is_empty() {
-                        true => failure,
-                        false => failure.hint(
+                    return Err(if nodes.is_empty() {
+                        failure
+                    } else {
+                        failure.hint(
                             "the reachable nodes have the new value; run the command again when \
                              all nodes are reachable",
-                        ),
+                        )
                     });
                 }
                 let (key, value) = (key.clone(), value.clone());
@@ -121,13 +122,12 @@ async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, 
 async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     let node_id = member.node_id;
     let unreachable_text = |reason: String| format!("node {node_id} is unreachable: {reason}");
-    let response = match member.unreachable.is_empty() {
-        true => {
-            let request = ListSettingsRequest { node_id };
-            let response = admin.call(request, AdminClient::list_settings).await;
-            response.map_err(|error| unreachable_text(error.to_string()))
-        }
-        false => Err(unreachable_text(member.unreachable.clone())),
+    let response = if member.unreachable.is_empty() {
+        let request = ListSettingsRequest { node_id };
+        let response = admin.call(request, AdminClient::list_settings).await;
+        response.map_err(|error| unreachable_text(error.to_string()))
+    } else {
+        Err(unreachable_text(member.unreachable.clone()))
     };
     let (settings, problem) = match response {
         Ok(ListSettingsResponse { settings, restart_problem }) => {

@@ -71,10 +71,7 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
         unchecked: observations.unchecked,
     };
     args.output.print(&report, text)?;
-    match report.findings.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::failed("problems were found")),
-    }
+    if report.findings.is_empty() { Ok(()) } else { Err(Failure::failed("problems were found")) }
 }
 
 fn text(report: &Report) -> String {

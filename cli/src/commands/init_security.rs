@@ -64,7 +64,7 @@ pub fn run(args: InitSecurityArgs) -> Result<(), Failure> {
     let authority = load_or_create_ca(&directory)?;
     let mut written = GeneratedFiles { directory, servers: Vec::new() };
     for server in servers {
-        let names = Vec::from_iter(server.split(',').map(|name| name.trim().to_owned()));
+        let names: Vec<_> = server.split(',').map(|name| name.trim().to_owned()).collect();
         let name = names[0].clone();
         if name.is_empty() || name.contains('/') {
             return Err(Failure::usage(format!(
@@ -94,12 +94,11 @@ fn load_or_create_ca(directory: &Path) -> Result<Authority, Failure> {
         let text = format!("failed to use the CA key {}: {reason}", key.display());
         Failure::failed(text).hint("restore the key, or choose another --directory for a new CA")
     };
-    let authority = match is_written(&key) || is_written(&certificate) {
-        true => {
-            let pem = fs::read_to_string(&key).map_err(|error| unusable(&error))?;
-            Authority::from_key(&pem).map_err(|error| unusable(&error))?
-        }
-        false => Authority::new()?,
+    let authority = if is_written(&key) || is_written(&certificate) {
+        let pem = fs::read_to_string(&key).map_err(|error| unusable(&error))?;
+        Authority::from_key(&pem).map_err(|error| unusable(&error))?
+    } else {
+        Authority::new()?
     };
     if !is_written(&certificate) {
         write_pair(directory, CA, &authority.root_certificate()?)?;

@@ -182,9 +182,10 @@ fn text(page: &PageView) -> String {
             ]);
         }
     }
-    let more = match page.next_name.is_empty() {
-        true => String::new(),
-        false => format!("\ncontinue with --from {}", names::shell_quote(&page.next_name)),
+    let more = if page.next_name.is_empty() {
+        String::new()
+    } else {
+        format!("\ncontinue with --from {}", names::shell_quote(&page.next_name))
     };
     format!(
         "{table}\n{} of {} lite topics of topic {}{more}",

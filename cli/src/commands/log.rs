@@ -117,9 +117,10 @@ pub fn run(args: LogArgs) -> Result<(), Failure> {
                 }
                 printed = entry_text(format, is_empty, &entry.into()).and_then(|entry| {
                     text.push_str(&entry);
-                    match text.len() < OUTPUT_BUFFER_BYTES {
-                        true => Ok(()),
-                        false => output::print(&std::mem::take(&mut text)),
+                    if text.len() < OUTPUT_BUFFER_BYTES {
+                        Ok(())
+                    } else {
+                        output::print(&std::mem::take(&mut text))
                     }
                 });
                 is_empty = false;

@@ -59,11 +59,10 @@ impl From<StartError> for Failure {
             StartError::Bind { source, .. } if source.kind() == std::io::ErrorKind::AddrInUse
         );
         let failure = Failure::failed(error);
-        match in_use {
-            true => {
-                failure.hint("is another raftmq process running? Stop it, or choose other ports")
-            }
-            false => failure,
+        if in_use {
+            failure.hint("is another raftmq process running? Stop it, or choose other ports")
+        } else {
+            failure
         }
     }
 }

@@ -436,10 +436,7 @@ fn list_text(topics: &[TopicView]) -> String {
 }
 
 fn groups_text(description: &DescriptionView) -> String {
-    match description.groups.is_empty() {
-        true => "none".to_owned(),
-        false => description.groups.join(", "),
-    }
+    if description.groups.is_empty() { "none".to_owned() } else { description.groups.join(", ") }
 }
 
 fn describe_text(description: &DescriptionView) -> String {

@@ -155,14 +155,13 @@ fn created_text(user: &UserView) -> String {
     let key = user.secret_key.as_ref().map_or_else(String::new, |key| {
         format!("\n  access key  {}\n  secret key  {key}   (not shown again)", user.name)
     });
-    let next = match user.is_super {
-        true => "this super user has all permissions".to_owned(),
-        false => {
-            format!(
-                "grant permissions with: raftmq policy create {} --help",
-                names::shell_quote(&user.name)
-            )
-        }
+    let next = if user.is_super {
+        "this super user has all permissions".to_owned()
+    } else {
+        format!(
+            "grant permissions with: raftmq policy create {} --help",
+            names::shell_quote(&user.name)
+        )
     };
     format!("user {} is created{key}\n{next}", user.name)
 }

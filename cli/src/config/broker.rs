@@ -114,11 +114,12 @@ fn first_user(text: &SecretString) -> Result<Credentials, Failure> {
     let user: Credentials =
         text.read()?.parse().map_err(|reason: &str| invalid(reason.to_owned()))?;
     names::validate_user(&user.access_key).map_err(|error| invalid(error.to_string()))?;
-    match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
-        true => Ok(user),
-        false => Err(invalid(format!(
+    if (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&user.secret_key.len()) {
+        Ok(user)
+    } else {
+        Err(invalid(format!(
             "the secret key must be {SECRET_KEY_BYTES_MIN} to {SECRET_KEY_BYTES_MAX} bytes long"
-        ))),
+        )))
     }
 }
 
@@ -170,12 +171,11 @@ fn single_member(
     peer_listen: &str,
 ) -> Result<Member, Failure> {
     let peer_host = host("peer_listen", peer_listen)?;
-    let peer_address = match is_wildcard(peer_host) {
-        false => peer_listen.to_owned(),
-        true => {
-            let host = host("client_advertise", client_advertise)?;
-            peer_listen.replacen(peer_host, host, 1)
-        }
+    let peer_address = if is_wildcard(peer_host) {
+        let host = host("client_advertise", client_advertise)?;
+        peer_listen.replacen(peer_host, host, 1)
+    } else {
+        peer_listen.to_owned()
     };
     Ok(Member { node_id, peer_address })
 }

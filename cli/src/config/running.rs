@@ -118,9 +118,10 @@ impl RuntimeSettings {
     /// Returns the current state of a setting, given its state at startup.
     fn current(&self, initial: &Setting) -> Setting {
         let rate = self.transfer_rate.load(Relaxed).to_string();
-        match initial.key == TRANSFER_RATE && initial.value != rate {
-            true => Setting { value: rate, source: Source::RunTime.into(), ..initial.clone() },
-            false => initial.clone(),
+        if initial.key == TRANSFER_RATE && initial.value != rate {
+            Setting { value: rate, source: Source::RunTime.into(), ..initial.clone() }
+        } else {
+            initial.clone()
         }
     }
 

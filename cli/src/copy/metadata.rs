@@ -155,7 +155,7 @@ pub async fn message_group_queue_counts(
 ) -> Result<Vec<u32>, RemotingError> {
     // The key is the topic id, which differs between broker groups.
     let mut counts = HashMap::<Option<String>, u32>::new();
-    for broker in BTreeSet::from_iter(queues.iter().map(|queue| queue.broker.as_str())) {
+    for broker in queues.iter().map(|queue| queue.broker.as_str()).collect::<BTreeSet<_>>() {
         let settings = settings_at(cluster, topic, broker).await?.unwrap_or_default();
         let attribute = |name: &str| settings.attributes.get(name).cloned();
         if matches!(attribute("message.type").as_deref(), Some("FIFO" | "MIXED")) {
@@ -165,7 +165,7 @@ pub async fn message_group_queue_counts(
             *count = first.unwrap_or(*count + settings.read_queue_nums);
         }
     }
-    let mut counts = Vec::from_iter(counts.into_values());
+    let mut counts: Vec<_> = counts.into_values().collect();
     counts.sort_unstable();
     Ok(counts)
 }

@@ -80,9 +80,10 @@ impl Migration {
     pub async fn discover(&mut self) -> Result<(), RemotingError> {
         self.topics.retain(|topic| topic.queues.is_ok() || Instant::now() < topic.retry_at);
         let (from, to) = (&self.from, &self.to);
-        let mut names = match self.selected_topics.is_empty() {
-            true => metadata::topics(from).await?,
-            false => self.selected_topics.clone(),
+        let mut names = if self.selected_topics.is_empty() {
+            metadata::topics(from).await?
+        } else {
+            self.selected_topics.clone()
         };
         names.retain(|name| self.topics.iter().all(|topic| topic.name != *name));
         let (dead_letters, names) =
@@ -124,9 +125,10 @@ impl Migration {
         // Read the backlog before copying offsets, so that at the end both refer to the same
         // messages.
         let left = queues.iter().map(|queue| queue.remaining()).sum();
-        let groups = match metadata::is_dead_letter_topic(topic) {
-            true => Ok(0),
-            false => groups::copy(from, to, topic, queues).await,
+        let groups = if metadata::is_dead_letter_topic(topic) {
+            Ok(0)
+        } else {
+            groups::copy(from, to, topic, queues).await
         };
         let trouble = queues.iter().find_map(|queue| queue.last_error());
         let trouble = trouble.or(check_added_queues(from, topic, queues.len()).await);

@@ -165,9 +165,9 @@ impl MirroredTopic {
             return;
         }
         let [first, second] = [0, 1].map(|side| {
-            let copied = BTreeSet::from_iter(self.pairs.iter().map(|pair| &pair.queues[side]));
+            let copied: BTreeSet<_> = self.pairs.iter().map(|pair| &pair.queues[side]).collect();
             let queues = queues[side].get(name).into_iter().flatten();
-            Vec::from_iter(queues.filter(|queue| !copied.contains(queue)).cloned())
+            queues.filter(|queue| !copied.contains(queue)).cloned().collect::<Vec<_>>()
         });
         let is_same = ids(&first) == ids(&second);
         self.error = (!is_same).then(|| {
@@ -195,7 +195,7 @@ impl MirroredTopic {
     }
 
     fn lag(&self, side: usize) -> Lag {
-        let lags = Vec::from_iter(self.pairs.iter().map(|pair| pair.lag(side)));
+        let lags: Vec<_> = self.pairs.iter().map(|pair| pair.lag(side)).collect();
         Lag {
             copied: lags.iter().map(|lag| lag.copied).sum(),
             // The lag of a topic that is not copied is unknown.

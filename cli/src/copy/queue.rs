@@ -249,12 +249,11 @@ impl QueueCopier {
                 offsets.extend(self.send_batch(&std::mem::take(&mut batch), record).await?);
                 bytes = 0;
             }
-            match is_unbatched {
-                true => offsets.push(self.send_one(copy, record).await?),
-                false => {
-                    bytes += size;
-                    batch.push(copy);
-                }
+            if is_unbatched {
+                offsets.push(self.send_one(copy, record).await?)
+            } else {
+                bytes += size;
+                batch.push(copy);
             }
         }
         if let Some(last) = records.last() {

@@ -180,10 +180,10 @@ impl Collector {
         let admin = admin.for_listed_group(&part_name);
         // A leaderless broker group could not respond, so it may have the topic.
         let may_have_topic = status::leader(&worst).is_none() && !before.is_in_one_broker_group();
-        let broker_group = match may_have_topic || part_name.is_empty() || worst.group == part_name
-        {
-            true => worst,
-            false => worst_broker_group(&admin).await?,
+        let broker_group = if may_have_topic || part_name.is_empty() || worst.group == part_name {
+            worst
+        } else {
+            worst_broker_group(&admin).await?
         };
         let routes = join_all(self.endpoints.iter().cloned().map(async |endpoint| {
             let route = probe::route(&endpoint, &name).await;
@@ -299,7 +299,7 @@ fn addresses_without_status<'a>(
     advertised: &'a [AdvertisedAddress],
 ) -> BTreeSet<&'a str> {
     let endpoints = topology.endpoints.iter().filter(|endpoint| endpoint.response.is_ok());
-    let mut addresses = BTreeSet::from_iter(endpoints.map(|endpoint| endpoint.address.as_str()));
+    let mut addresses: BTreeSet<_> = endpoints.map(|endpoint| endpoint.address.as_str()).collect();
     let brokers = advertised.iter().filter(|target| target.error.is_none() && !target.is_remoting);
     addresses.extend(brokers.map(|broker| broker.address.as_str()));
     for broker_group in &topology.broker_groups {
@@ -353,9 +353,10 @@ fn advertised(topology: &Topology) -> BTreeSet<ProbeTarget> {
 
 /// Checks whether a server responds at an advertised address.
 async fn probe_address((broker, address, is_remoting): ProbeTarget) -> AdvertisedAddress {
-    let response = match is_remoting {
-        true => Box::pin(probe_remoting(&address)).await,
-        false => probe::round_trip(&address).await.map(drop).map_err(cause),
+    let response = if is_remoting {
+        Box::pin(probe_remoting(&address)).await
+    } else {
+        probe::round_trip(&address).await.map(drop).map_err(cause)
     };
     AdvertisedAddress { broker, address, is_remoting, error: response.err() }
 }

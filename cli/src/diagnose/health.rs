@@ -415,7 +415,7 @@ fn check_shared_name_servers(topology: &Topology) -> Vec<Finding> {
         clusters.retain(|_, clusters| clusters.len() > 1);
         // Report only the first topic, because there may be many.
         if let Some((topic, clusters)) = clusters.first_key_value() {
-            let clusters = Vec::from_iter(clusters.iter().copied()).join(" and ");
+            let clusters = clusters.iter().copied().collect::<Vec<_>>().join(" and ");
             findings.push(Finding::new(
                 format!(
                     "name server {address} serves the clusters {clusters}, and each has a topic \
@@ -448,9 +448,10 @@ fn check_addresses(observations: &Observations) -> Vec<Finding> {
         if let Some(cause) = error
             && !down.contains(&**broker)
         {
-            let (clients, key) = match is_remoting {
-                true => ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port"),
-                false => ("clients", "client_advertise"),
+            let (clients, key) = if is_remoting {
+                ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port")
+            } else {
+                ("clients", "client_advertise")
             };
             let fix = format!(
                 "start that node; if it is running, set its {key} to an address that clients can \

@@ -237,18 +237,16 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             && Rates::new(observations, is_affected).consumed == 0.0
     });
     if let Some(QueueProgress { topic, queue_id, .. }) = stuck {
-        return match uses_offsets {
-            true => Finding::new(
+        return if uses_offsets {
+            Finding::new(
                 format!(
                     "consumers are running, but none makes progress in queue {queue_id} of \
                      {topic}: they do not subscribe to the topic, or one is stuck on a message"
                 ),
                 peek(|_| true),
-            ),
-            false => Finding::new(
-                format!("consumers are running, but none receives from {topic}"),
-                describe,
-            ),
+            )
+        } else {
+            Finding::new(format!("consumers are running, but none receives from {topic}"), describe)
         };
     }
     if rates.consumed == 0.0 {

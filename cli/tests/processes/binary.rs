@@ -667,7 +667,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
         Server::start(&mut command(&arguments))
     };
     let numbers = |range: std::ops::RangeInclusive<u32>| {
-        Vec::from_iter(range.map(|number| number.to_string()))
+        range.map(|number| number.to_string()).collect::<Vec<_>>()
     };
     let bodies = |printed: &str| {
         let messages = serde_json::Deserializer::from_str(printed).into_iter::<Value>();
@@ -675,7 +675,7 @@ fn consumers_fail_over_to_the_other_cluster_after_a_mirror_crash() {
             Value::Array(messages) => messages,
             message => vec![message],
         });
-        Vec::from_iter(messages.map(|message| message["body"].as_str().unwrap().to_owned()))
+        messages.map(|message| message["body"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let wait_until = |condition: &dyn Fn() -> bool| {
         cluster::eventually("the data is mirrored", || condition().then_some(()))

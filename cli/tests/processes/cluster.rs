@@ -333,7 +333,7 @@ pub fn command(args: &[&str]) -> Command {
 
 /// Runs a client command, asserts that it succeeds, and returns its JSON lines.
 pub fn client(line: &str, endpoint: &str) -> Vec<Value> {
-    let mut args = Vec::from_iter(line.split_whitespace());
+    let mut args: Vec<_> = line.split_whitespace().collect();
     args.extend(["--output", "json", "--endpoint", endpoint]);
     let output = command(&args).output().unwrap();
     assert!(output.status.success(), "{line}: {}", output.err());

@@ -25,7 +25,7 @@ const SMALL_LOG: [&str; 3] =
 /// retention to shrink the log.
 pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let read =
-        |cluster: &Cluster| Vec::from_iter(topics.iter().map(|topic| messages(cluster, topic)));
+        |cluster: &Cluster| topics.iter().map(|topic| messages(cluster, topic)).collect::<Vec<_>>();
     let expected = read(cluster);
     cluster.nodes.retain(|node| node.is_up());
     cluster.options.retain(|option| !SMALL_LOG.contains(&option.as_str()));

@@ -214,7 +214,7 @@ fn audit_log_records_changes_and_rejections_but_no_secrets() {
     let process = cluster.nodes[0].pid();
     let limits = std::fs::read_to_string(format!("/proc/{process}/limits")).unwrap();
     let core = limits.lines().find_map(|line| line.strip_prefix("Max core file size")).unwrap();
-    let core = Vec::from_iter(core.split_whitespace());
+    let core: Vec<_> = core.split_whitespace().collect();
     assert!(core[0] == "1" || core[1] == "0", "{core:?}");
 }
 

@@ -95,8 +95,8 @@ impl KvBatch {
         let slice = |range: &Range<usize>| &self.bytes[range.clone()];
         let mut batch = WriteBatch::default();
         for run in self.changes.split_inclusive(|(change, ..)| *change == Change::DeleteRange) {
-            let mut run =
-                Vec::from_iter(run.iter().map(|entry| (entry.0, slice(&entry.1), slice(&entry.2))));
+            let mut run: Vec<_> =
+                run.iter().map(|entry| (entry.0, slice(&entry.1), slice(&entry.2))).collect();
             run.sort_by_key(|(change, key, _)| (*change == Change::DeleteRange, *key));
             for (change, key, value) in run {
                 match change {
@@ -298,9 +298,10 @@ fn options(open_files_max: i32) -> Options {
 }
 
 fn io_error(error: rocksdb::Error) -> io::Error {
-    match error.as_ref().contains(NO_SPACE) {
-        true => io::Error::new(io::ErrorKind::StorageFull, error),
-        false => io::Error::other(error),
+    if error.as_ref().contains(NO_SPACE) {
+        io::Error::new(io::ErrorKind::StorageFull, error)
+    } else {
+        io::Error::other(error)
     }
 }
 

@@ -96,9 +96,10 @@ impl KvStore {
     pub fn open(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         // Without `CURRENT`, a new database is created regardless of any other files.
-        let (live, map) = match fs::exists(directory.join(CURRENT))? {
-            true => read(directory)?,
-            false => (Vec::new(), Map::new()),
+        let (live, map) = if fs::exists(directory.join(CURRENT))? {
+            read(directory)?
+        } else {
+            (Vec::new(), Map::new())
         };
         let names = names(directory)?;
         let next_number = names.iter().filter_map(|name| file_number(name)).max().unwrap_or(0) + 1;

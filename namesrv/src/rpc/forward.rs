@@ -225,9 +225,10 @@ fn with_budget<Res: Message + 'static>(
 ) -> ResponseStream<Res> {
     Box::pin(items.map(move |item| {
         let item = item?;
-        match reserve_next(&permit, &item) {
-            true => Ok(item),
-            false => Err(tonic::Status::resource_exhausted(BUDGET_EXHAUSTED)),
+        if reserve_next(&permit, &item) {
+            Ok(item)
+        } else {
+            Err(tonic::Status::resource_exhausted(BUDGET_EXHAUSTED))
         }
     }))
 }
@@ -300,7 +301,7 @@ mod tests {
                 Arc::new(budget.stream_permit(Some(SocketAddr::from(([10, 0, 0, host], 1)))));
             with_budget(tokio_stream::iter([Ok(item)]), permit)
         };
-        let mut unread = Vec::from_iter((0..100).map(|_| pull(1)));
+        let mut unread: Vec<_> = (0..100).map(|_| pull(1)).collect();
         let mut admitted = 0;
         for stream in &mut unread {
             admitted += usize::from(stream.next().await.unwrap().is_ok());
@@ -315,8 +316,8 @@ mod tests {
     fn one_address_cannot_take_all_permits() {
         let limiter = FairLimiter::new(100);
         let acquire = |host: u8| limiter.try_acquire(Some(IpAddr::from([10, 0, 0, host])));
-        let greedy = Vec::from_iter(std::iter::from_fn(|| acquire(1)));
-        let others = Vec::from_iter((2..50).filter_map(acquire));
+        let greedy = std::iter::from_fn(|| acquire(1)).collect::<Vec<_>>();
+        let others: Vec<_> = (2..50).filter_map(acquire).collect();
         assert_eq!((greedy.len(), others.len()), (80, 20));
         drop(greedy);
         assert!(acquire(1).is_some());

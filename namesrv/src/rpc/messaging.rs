@@ -409,10 +409,7 @@ impl Messaging {
             Ok(()) => self.find(&topic, None, |table, topic, now| table.leaders(topic, now)),
             Err(_) => {
                 let brokers: Vec<_> = self.all_members().into_iter().flatten().take(1).collect();
-                match brokers.is_empty() {
-                    true => Err(no_route(&NoRoute::NoGroup, "")),
-                    false => Ok(brokers),
-                }
+                if brokers.is_empty() { Err(no_route(&NoRoute::NoGroup, "")) } else { Ok(brokers) }
             }
         }
     }

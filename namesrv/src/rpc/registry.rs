@@ -102,8 +102,9 @@ impl NameServer for Registry {
         &self,
         request: Request<ListRoutesRequest>,
     ) -> Result<Response<ListRoutesResponse>, Status> {
-        let copy =
-            |groups: Vec<RouteSnapshot>| Vec::from_iter(groups.into_iter().map(ListedRoute::from));
+        let copy = |groups: Vec<RouteSnapshot>| {
+            groups.into_iter().map(ListedRoute::from).collect::<Vec<_>>()
+        };
         let routes = self.table.list(copy).await?;
         let silent_groups = self.table.read(RouteTable::unreachable_groups);
         self.table.responses.respond(&request, ListRoutesResponse { routes, silent_groups })

@@ -146,9 +146,10 @@ fn take(bytes: &mut Bytes, length: usize) -> Option<Bytes> {
 }
 
 fn get_host(bytes: &mut Bytes, is_v6: bool) -> Option<SocketAddr> {
-    let ip = match is_v6 {
-        true => IpAddr::from(bytes.try_get_u128().ok()?.to_be_bytes()),
-        false => IpAddr::from(bytes.try_get_u32().ok()?.to_be_bytes()),
+    let ip = if is_v6 {
+        IpAddr::from(bytes.try_get_u128().ok()?.to_be_bytes())
+    } else {
+        IpAddr::from(bytes.try_get_u32().ok()?.to_be_bytes())
     };
     Some(SocketAddr::new(ip, bytes.try_get_i32().ok()? as u16))
 }

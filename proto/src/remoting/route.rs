@@ -69,7 +69,7 @@ pub fn address_at(member: &RouteMember, broker_index: u32) -> String {
 /// is false, integer keys are unquoted, as older clients expect.
 pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> Vec<u8> {
     let brokers = groups.iter().flat_map(|(route, _)| brokers(route, standard_json));
-    let brokers = Vec::from_iter(brokers.map(|(_, text)| text)).join(",");
+    let brokers = brokers.map(|(_, text)| text).collect::<Vec<_>>().join(",");
     let has_writable_group = groups.iter().any(|(route, _)| !route.is_draining);
     let queues = groups.iter().flat_map(|(route, queue_count)| {
         let permission =
@@ -87,7 +87,7 @@ pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> V
             })
         })
     });
-    let queues = serde_json::Value::from_iter(queues);
+    let queues = queues.collect::<serde_json::Value>();
     format!(r#"{{"brokerDatas":[{brokers}],"filterServerTable":{{}},"queueDatas":{queues}}}"#)
         .into()
 }
@@ -106,7 +106,7 @@ pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
             );
         }
     }
-    let (brokers, clusters) = (Vec::from_iter(brokers).join(","), json!(clusters));
+    let (brokers, clusters) = (brokers.collect::<Vec<_>>().join(","), json!(clusters));
     format!(r#"{{"brokerAddrTable":{{{brokers}}},"clusterAddrTable":{clusters}}}"#).into()
 }
 
@@ -189,7 +189,7 @@ mod tests {
             let parsed: serde_json::Value =
                 serde_json::from_slice(&topic_route_data(groups, true)).unwrap();
             let queues = parsed["queueDatas"].as_array().unwrap().iter();
-            Vec::from_iter(queues.filter_map(|queue| queue["perm"].as_u64()))
+            queues.filter_map(|queue| queue["perm"].as_u64()).collect::<Vec<_>>()
         };
         assert_eq!(permissions(&[(&drained, 3)]), [6, 6, 6]);
         assert_eq!(permissions(&[(&drained, 3), (&other, 3)]), [4, 4, 4, 6, 6, 6]);

@@ -26,7 +26,7 @@ impl StagedSegment {
 
     pub(crate) fn append(&self, frames: &[(Frame, Bytes)]) -> io::Result<()> {
         let frames = frames.iter().map(|(frame, raw)| (frame.index, raw.clone()));
-        self.0.append(&Vec::from_iter(frames))
+        self.0.append(&frames.collect::<Vec<_>>())
     }
 
     /// Appends placeholders up to `end` (exclusive). One at `segment_end - 1` seals the segment.

@@ -135,9 +135,10 @@ impl AddressBook {
             return;
         }
         for (node_id, is_unreachable) in self.reachability_changes(unreachable) {
-            match is_unreachable {
-                true => tracing::warn!(node_id, "peer is unreachable"),
-                false => tracing::info!(node_id, "peer is reachable again"),
+            if is_unreachable {
+                tracing::warn!(node_id, "peer is unreachable")
+            } else {
+                tracing::info!(node_id, "peer is reachable again")
             }
         }
     }

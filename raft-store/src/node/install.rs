@@ -80,10 +80,7 @@ pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
         }
         let incoming = member.incoming.clone();
         // An installation may have started and failed since the first check.
-        let remove = move || match incoming.is_obsolete(applied) {
-            true => incoming.remove(),
-            false => Ok(()),
-        };
+        let remove = move || if incoming.is_obsolete(applied) { incoming.remove() } else { Ok(()) };
         let removed = raftmq_env::task::spawn_blocking(remove).await;
         if let Err(error) = removed.map_err(io::Error::other).and_then(|result| result) {
             tracing::warn!(%error, "failed to delete an obsolete snapshot");
@@ -160,10 +157,11 @@ async fn run(
 ) -> io::Result<wire::Vote> {
     let last = offer.last_log_id.map_or(0, |id| id.index);
     let applied = member.shared.applied().index();
-    let files = match applied >= last {
+    let files = if applied >= last {
         // The leader missed an earlier installation, so Raft only needs to acknowledge it.
-        true => member.incoming.describe(offer)?,
-        false => fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?,
+        member.incoming.describe(offer)?
+    } else {
+        fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?
     };
     let response = member.raft.install_full_snapshot(vote, files.into_snapshot()?).await;
     let response = response.map_err(io::Error::other)?;

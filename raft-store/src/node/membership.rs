@@ -549,12 +549,11 @@ impl Member {
             return;
         }
         let has_others = voters.any(|node_id| node_id != self.config.node_id);
-        let text = match has_others && self.config.members.len() == 1 {
-            true => {
-                "`members` names only this node, which would create a second group after losing \
+        let text = if has_others && self.config.members.len() == 1 {
+            "`members` names only this node, which would create a second group after losing \
                  its disk; add the other nodes to `members` and restart this node"
-            }
-            false => "",
+        } else {
+            ""
         };
         self.set_problem("members", text.to_owned());
         if has_others != identity.has_peers {

@@ -100,7 +100,7 @@ impl RaftHandle {
         for slot in (0..locations.len()).filter(|slot| records[*slot].is_err()) {
             failed.entry(locations[slot].index).or_default().push(slot);
         }
-        let indexes = Vec::from_iter(failed.keys().copied());
+        let indexes: Vec<_> = failed.keys().copied().collect();
         for batch in indexes.chunks(CONCURRENT_FETCHES_MAX) {
             let mut reads = Vec::new();
             for &index in batch {
@@ -129,9 +129,10 @@ impl RaftHandle {
     ) -> Result<Frames, ReadError> {
         let (segments, index) = (&self.member.segments, entries.start);
         let (timeout, timeout_message) =
-            match self.member.config.tier_to.is_some() && index < segments.log.log_start_index() {
-                true => (OBJECT_TIMEOUT, segments.objects.timeout_message()),
-                false => (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers")),
+            if self.member.config.tier_to.is_some() && index < segments.log.log_start_index() {
+                (OBJECT_TIMEOUT, segments.objects.timeout_message())
+            } else {
+                (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))
             };
         let obtained = segments.fetch(entries, bytes_max, Sources::All);
         match tokio::time::timeout_at(started + timeout, obtained).await {
@@ -180,7 +181,7 @@ impl RaftHandle {
     /// Reads `locations` locally. One file read covers many small entries; the needed ones are
     /// cached.
     fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
-        let mut indexes = Vec::from_iter(locations.iter().map(|location| location.index));
+        let mut indexes: Vec<_> = locations.iter().map(|location| location.index).collect();
         indexes.sort_unstable();
         indexes.dedup();
         // Prefer memory: the file may still hold stale entries at the newest indexes.

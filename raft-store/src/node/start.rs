@@ -453,9 +453,10 @@ impl StateRecovery<'_> {
             return Ok(true);
         }
         if let Some(gap) = log.first_gap(next..raft_first) {
-            let discovered = match may_replay {
-                true => self.objects.discover(log.identity().group_id, gap).await.unwrap_or(gap),
-                false => gap,
+            let discovered = if may_replay {
+                self.objects.discover(log.identity().group_id, gap).await.unwrap_or(gap)
+            } else {
+                gap
             };
             if log.first_gap(discovered..raft_first).is_some() {
                 return Ok(false);
@@ -539,7 +540,7 @@ mod tests {
         std::os::unix::fs::symlink("/nowhere/at/all", directory.join("repair")).unwrap();
         remove_stray_files(directory);
         let left = fs::read_dir(directory).unwrap().map(|item| item.unwrap().file_name());
-        let mut left = Vec::from_iter(left);
+        let mut left = left.collect::<Vec<_>>();
         left.sort();
         assert_eq!(left, ["log", "snapshots"]);
 

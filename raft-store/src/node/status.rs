@@ -137,7 +137,7 @@ impl Member {
                 let found =
                     self.failed_installation().into_iter().chain(self.segments.failure_summary());
                 let reported = self.problems.lock();
-                Vec::from_iter(reported.values().cloned().chain(found)).join("; ")
+                reported.values().cloned().chain(found).collect::<Vec<_>>().join("; ")
             }
         };
         wire::NodeStatusResponse {
@@ -197,9 +197,10 @@ impl Member {
             certificate_ends_ms,
             // Without tiered storage, a node that has all its segments has deleted only expired
             // ones.
-            deleted_before: match self.config.tier_to.is_none() && self.segments.is_complete() {
-                true => self.log.log_start_index(),
-                false => 0,
+            deleted_before: if self.config.tier_to.is_none() && self.segments.is_complete() {
+                self.log.log_start_index()
+            } else {
+                0
             },
             is_fetching: self.is_installing() || self.segments.is_fetching(),
             same_state_as: self.matching_peers.lock().clone(),

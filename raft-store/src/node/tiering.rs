@@ -18,9 +18,10 @@ impl RaftHandle {
     /// Returns the most recent object store failure, or an error message if remote segments exist
     /// but `tier_to` is not set.
     pub fn tier_failure(&self) -> Option<String> {
-        match self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
-            true => Some(NOT_CONFIGURED.to_owned()),
-            false => self.member.segments.objects.failure(|_| true),
+        if self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
+            Some(NOT_CONFIGURED.to_owned())
+        } else {
+            self.member.segments.objects.failure(|_| true)
         }
     }
 

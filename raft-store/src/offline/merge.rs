@@ -241,7 +241,7 @@ mod tests {
                 frame[8] ^= u8::from(*term == 0);
                 frame
             });
-            store.write(&number.to_string(), &Vec::from_iter(frames).concat()).await.unwrap();
+            store.write(&number.to_string(), &frames.collect::<Vec<_>>().concat()).await.unwrap();
             let parts = [Part::Object(0, store.clone(), number.to_string())].into();
             sources.push(Source { is_committed: false, ..Source::committed(parts) });
         }

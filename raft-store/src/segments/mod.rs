@@ -223,7 +223,8 @@ impl Segments {
     ) -> Result<Frames, FetchError> {
         let use_peers = sources == Sources::All && self.log.can_rejoin();
         let peers = if use_peers { self.peers.all() } else { Vec::new() };
-        let mut unreachable_peers = BTreeSet::from_iter(peers.iter().map(|(node_id, _)| *node_id));
+        let mut unreachable_peers: BTreeSet<_> =
+            peers.iter().map(|(node_id, _)| *node_id).collect();
         let (peer_count, index) = (unreachable_peers.len(), range.start);
         let following = if use_peers { self.following_entry(index).await } else { None };
         let request = wire::ReadLogRequest {
@@ -316,9 +317,10 @@ impl Segments {
                 return Ok(empty_chunk(until));
             }
         }
-        Ok(match frames.is_empty() {
-            true => empty_chunk(request.next_index),
-            false => self.throttled_chunk(&frames).await,
+        Ok(if frames.is_empty() {
+            empty_chunk(request.next_index)
+        } else {
+            self.throttled_chunk(&frames).await
         })
     }
 
@@ -333,7 +335,7 @@ impl Segments {
 
 /// Concatenates the encoded frames.
 pub(crate) fn concat(frames: &[(Frame, Bytes)]) -> Vec<u8> {
-    Vec::from_iter(frames.iter().map(|(_, raw)| &raw[..])).concat()
+    frames.iter().map(|(_, raw)| &raw[..]).collect::<Vec<_>>().concat()
 }
 
 fn empty_chunk(first_index: u64) -> wire::LogChunk {
@@ -348,9 +350,10 @@ pub(crate) fn expired_chunk(first_index: u64) -> wire::LogChunk {
 /// Decodes the frames of `chunk` and verifies that they are consecutive from `index`.
 fn decode_chunk(chunk: &wire::LogChunk, index: u64) -> io::Result<Frames> {
     let frames = format::decode_frames(chunk.frames.clone()).map_err(io::Error::other)?;
-    match frames.iter().zip(index..).all(|((frame, _), expected)| frame.index == expected) {
-        true => Ok(frames),
-        false => Err(io::Error::other(format!("entries are not consecutive from index {index}"))),
+    if frames.iter().zip(index..).all(|((frame, _), expected)| frame.index == expected) {
+        Ok(frames)
+    } else {
+        Err(io::Error::other(format!("entries are not consecutive from index {index}")))
     }
 }
 

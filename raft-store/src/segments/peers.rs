@@ -77,8 +77,8 @@ impl Peers {
         let recorded = self.shared.as_ref().and_then(|shared| shared.store.membership().ok());
         let recorded = recorded.unwrap_or_default();
         let membership = recorded.membership();
-        let mut peers =
-            Vec::from_iter(membership.nodes().map(|(id, node)| (*id, node.peer_address.clone())));
+        let mut peers: Vec<_> =
+            membership.nodes().map(|(id, node)| (*id, node.peer_address.clone())).collect();
         let is_member =
             |id: &NodeId| membership.nodes().next().is_none() || membership.get_node(id).is_some();
         peers.extend(self.configured.iter().filter(|(id, _)| is_member(id)).cloned());

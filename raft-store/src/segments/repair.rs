@@ -187,7 +187,7 @@ impl Segments {
             });
             wanted.push((open.first_index..applied.next_index(), open.bytes));
             let gap = |(entries, bytes)| Some((log.first_missing(entries)?, bytes));
-            Vec::from_iter(wanted.into_iter().filter_map(gap))
+            wanted.into_iter().filter_map(gap).collect::<Vec<_>>()
         });
         let gaps: Vec<(u64, u64)> = gaps.await.unwrap_or_default();
         self.peers.progress.begin(gaps.iter().map(|(_, bytes)| bytes).sum());

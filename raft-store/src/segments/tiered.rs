@@ -264,9 +264,10 @@ impl TieredStorage {
     ) -> io::Result<()> {
         let name = object_name(&object);
         let check = move |objects: Arc<ObjectStore>| async move {
-            match objects.read(&name).await? == content {
-                true => Ok(()),
-                false => Err(io::Error::other(format!("{name} differs from the uploaded data"))),
+            if objects.read(&name).await? == content {
+                Ok(())
+            } else {
+                Err(io::Error::other(format!("{name} differs from the uploaded data")))
             }
         };
         self.request(Operation::Check, check).await?;
@@ -286,12 +287,13 @@ impl TieredStorage {
     pub(crate) async fn check_exists(&self, object: StoredObject) -> io::Result<()> {
         let (name, bytes) = (object_name(&object), object.bytes);
         let find = move |objects: Arc<ObjectStore>| async move {
-            match objects.exists_with_size(&name, bytes).await? {
-                true => Ok(()),
-                false => Err(io::Error::other(format!(
+            if objects.exists_with_size(&name, bytes).await? {
+                Ok(())
+            } else {
+                Err(io::Error::other(format!(
                     "this node does not see {name} with {bytes} bytes; mount the object store or \
                      restore the object (docs/tiered-storage.md)"
-                ))),
+                )))
             }
         };
         let found = tokio::time::timeout(FIND_TIMEOUT, self.request(Operation::Find, find)).await;
@@ -445,7 +447,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&directory.path().join("objects"), 12 * OBJECT_BYTES as u64);
         let shared = Arc::new(SharedState::open(&directory.path().join("state")).unwrap());
-        let objects = Vec::from_iter((0..OBJECTS).map(|number| object(number * 2)));
+        let objects: Vec<_> = (0..OBJECTS).map(|number| object(number * 2)).collect();
         for object in &objects {
             store.write(*object, content(object.first_index).into()).await.unwrap();
         }

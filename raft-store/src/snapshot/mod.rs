@@ -184,9 +184,10 @@ impl SnapshotFiles {
 /// Returns the complete snapshots in `directory`, oldest first, without modifying it.
 pub(crate) fn list_snapshots(directory: &Path) -> Vec<SnapshotFiles> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
-    let mut all = Vec::from_iter(
-        paths.filter(|path| !is_building(path)).filter_map(|path| SnapshotFiles::load(&path)),
-    );
+    let mut all: Vec<_> = paths
+        .filter(|path| !is_building(path))
+        .filter_map(|path| SnapshotFiles::load(&path))
+        .collect();
     all.sort_by_key(|files| last_index(&files.manifest));
     all
 }

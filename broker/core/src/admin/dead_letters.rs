@@ -89,10 +89,7 @@ pub async fn redrive(
 ) -> Result<wire::DeadLettersResponse, Status> {
     let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
     let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
-    let lite = match request.dry_run {
-        true => None,
-        false => Some(lite_queues(node, &page.matches).await?),
-    };
+    let lite = if request.dry_run { None } else { Some(lite_queues(node, &page.matches).await?) };
     let to_redriven = |found: &MatchedDeadLetter| {
         let (to_topic_id, to_queue_id) = redrive_target(node, found, lite.as_ref())?;
         let (queue_id, offset) = (DEAD_LETTER_QUEUE, found.offset);
@@ -246,10 +243,8 @@ async fn scan_page(
                 entries.len() <= count
             },
         );
-        let next_offset = match entries.len() > count {
-            true => entries.pop().map(|(offset, _)| offset),
-            false => None,
-        };
+        let next_offset =
+            if entries.len() > count { entries.pop().map(|(offset, _)| offset) } else { None };
         let mut found = Vec::new();
         for (offset, entry) in &entries {
             found.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
@@ -300,12 +295,13 @@ impl Page {
         let changes = 2 + node.state.read().consumer_states.for_topic(topic_id).count();
         let mut done_count: u64 = 0;
         for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {
-            done_count += match request.dry_run {
-                true => batch.len() as u64,
-                false => match propose(node, &command(batch.to_vec())).await? {
+            done_count += if request.dry_run {
+                batch.len() as u64
+            } else {
+                match propose(node, &command(batch.to_vec())).await? {
                     CommandReply::Processed { count } => count,
                     other => panic!("unexpected reply to a redrive or purge: {other:?}"),
-                },
+                }
             };
         }
         Ok(wire::DeadLettersResponse {
@@ -338,7 +334,8 @@ mod tests {
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
         let page = Page { matches: Vec::new(), scanned_count: 600, next_offset: None };
-        let all = Vec::from_iter((0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }));
+        let all: Vec<_> =
+            (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();
         let request = wire::DeadLettersRequest::default();
         let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
         let response = page.execute(&node, 1, &all, &request, command).await.unwrap();

@@ -60,7 +60,7 @@ pub async fn drain(
     if !is_cancelled || !topics.is_empty() {
         let others = node.metadata_sync_targets().await;
         let others = others.map_err(Status::failed_precondition)?.into_iter();
-        let others = Vec::from_iter(others.filter(|other| !other.is_draining));
+        let others: Vec<_> = others.filter(|other| !other.is_draining).collect();
         // Read the flag only now, because the name server request may have been slow.
         let is_draining = node.state.read().is_draining;
         if request.has_begun && !is_draining {
@@ -72,9 +72,10 @@ pub async fn drain(
                         or cancel the drain of another group with `--cancel`";
             // A drain in progress had a target, so the error is transient: name servers that have
             // just restarted will list the target soon.
-            return Err(match is_draining {
-                true => Status::unavailable(text),
-                false => Status::failed_precondition(text),
+            return Err(if is_draining {
+                Status::unavailable(text)
+            } else {
+                Status::failed_precondition(text)
             });
         }
         move_topics(node, &topics, &others, !is_cancelled).await?;
@@ -123,7 +124,7 @@ fn movable_topics(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>>
         };
         (count <= MOVE_BACKLOG_MAX).then_some((count, topic))
     });
-    let mut topics = Vec::from_iter(with_count);
+    let mut topics = with_count.collect::<Vec<_>>();
     topics.sort_by_key(|(count, _)| *count);
     topics.into_iter().take(MOVE_BATCH_MAX).map(|(_, topic)| topic).collect()
 }
@@ -135,7 +136,7 @@ async fn move_topics(
     draining: bool,
 ) -> Result<(), Status> {
     let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id);
-    let moving = Vec::from_iter(topics.iter().map(begin));
+    let moving: Vec<_> = topics.iter().map(begin).collect();
     // This command is also a barrier: sends that started before the pause are ordered before it.
     propose(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
     // Select the topics again, because an earlier send may have added a delayed message.
@@ -259,7 +260,7 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
         let count = unread + lag.ready + lag.inflight;
         Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
     });
-    let mut backlogs = Vec::from_iter(lags);
+    let mut backlogs = lags.collect::<Vec<_>>();
     let (mut dead_letter_count, mut compacted_topics) = (0, Vec::new());
     let without_consumers = node.state.filter_map_topics(|topic| {
         let count = topic.queues.iter().map(|queue| queue.count_from(queue.min)).sum::<u64>();
@@ -414,14 +415,14 @@ mod tests {
     async fn topics_without_consumers_do_not_block_other_moves() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
-        let names = Vec::from_iter((0..=MOVE_BATCH_MAX).map(|number| number.to_string()));
+        let names: Vec<_> = (0..=MOVE_BATCH_MAX).map(|number| number.to_string()).collect();
         let create =
             names.iter().map(async |name| propose(&node, &fifo_topic(name)).await.unwrap());
         join_all(create).await;
         let fill =
             (1..=MOVE_BATCH_MAX as u32).map(async |id| propose(&node, &send(id)).await.unwrap());
         join_all(fill).await;
-        let ids = Vec::from_iter(movable_topics(&node, false).iter().map(|topic| topic.id));
+        let ids: Vec<_> = movable_topics(&node, false).iter().map(|topic| topic.id).collect();
         assert_eq!((ids[0], ids.len()), (MOVE_BATCH_MAX as u32 + 1, MOVE_BATCH_MAX));
         raft.shutdown().await;
     }

@@ -47,10 +47,11 @@ pub async fn find(
         let state = node.state.read();
         let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
-        let queues = match needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
+        let queues = if needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
             // A query by ID or key searches all lite topics.
-            true => Vec::new(),
-            false => lite::select_queues(topic, &request.lite_topic, request.queue_id)?,
+            Vec::new()
+        } else {
+            lite::select_queues(topic, &request.lite_topic, request.queue_id)?
         };
         (topic.record.clone(), queues)
     };
@@ -221,9 +222,10 @@ impl<'a> Search<'a> {
                     }
                 }
             }
-            match found.len() >= self.count {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
+            if found.len() >= self.count {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         });
         match failure {
@@ -351,7 +353,8 @@ impl<'a> Search<'a> {
         message_group_hash: u64,
     ) -> Vec<wire::GroupState> {
         let (state, store) = (&self.node.state, self.node.raft.store());
-        let consumed = Vec::from_iter(state.read().consumer_states.ids_for_topic(self.topic_id()));
+        let consumed =
+            state.read().consumer_states.ids_for_topic(self.topic_id()).collect::<Vec<_>>();
         state.flat_map_in_steps(&consumed, |state, ids| {
             let group = state.groups.get(&ids.0)?.name.clone();
             let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;

@@ -114,13 +114,14 @@ fn check_backoff(backoff: Option<&wire::Backoff>) -> Result<(), Status> {
     if delays_ms.is_empty() {
         // Test for validity rather than invalidity, so that NaN is rejected.
         let grows = *multiplier >= 1.0 && multiplier.is_finite();
-        return match (1..=*max_ms).contains(initial_ms) && grows {
-            true => Ok(()),
-            false => reject(format!(
+        return if (1..=*max_ms).contains(initial_ms) && grows {
+            Ok(())
+        } else {
+            reject(format!(
                 "invalid exponential backoff (initial {initial_ms} ms, maximum {max_ms} ms, \
                  multiplier {multiplier}): expected 1 ms <= initial <= maximum and a finite \
                  multiplier >= 1"
-            )),
+            ))
         };
     }
     if delays_ms.len() > DELAYS_MAX {
@@ -164,7 +165,11 @@ pub async fn describe(
     let (group_id, group, consumed) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
-        (group.id, to_wire(group), Vec::from_iter(state.consumer_states.ids_for_group(group.id)))
+        (
+            group.id,
+            to_wire(group),
+            state.consumer_states.ids_for_group(group.id).collect::<Vec<_>>(),
+        )
     };
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
@@ -229,9 +234,10 @@ fn topic_progress(node: &Node, ids: (u32, u32)) -> Vec<(u32, wire::QueueProgress
             from = queue_id.saturating_add(1);
             let Some(queue) = topic.queue(queue_id) else { return };
             let progress = queue_progress(&topic.record.name, queue_id, *queue, cursor);
-            match state::is_lite(queue_id) {
-                true => add_lite(&mut lite, &progress),
-                false => queues.push((ids.1, progress)),
+            if state::is_lite(queue_id) {
+                add_lite(&mut lite, &progress)
+            } else {
+                queues.push((ids.1, progress))
             }
         });
         if is_done {

@@ -53,7 +53,7 @@ pub async fn accept(
     let ranges = unavailable
         .into_iter()
         .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
-    let ranges = Vec::from_iter(ranges.filter(|range| request.ranges.contains(range)));
+    let ranges: Vec<_> = ranges.filter(|range| request.ranges.contains(range)).collect();
     if !ranges.is_empty() {
         tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });

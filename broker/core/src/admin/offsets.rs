@@ -133,13 +133,14 @@ fn resolve_target(
 }
 
 fn validate_offset(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
-    match (queue.min..=queue.max).contains(&offset) {
-        true => Ok(offset),
-        false => Err(Status::out_of_range(format!(
+    if (queue.min..=queue.max).contains(&offset) {
+        Ok(offset)
+    } else {
+        Err(Status::out_of_range(format!(
             "offset {offset} is out of range: queue {queue_id} has offsets {} to {}; select one \
              queue with --queue, or specify a time",
             queue.min, queue.max
-        ))),
+        )))
     }
 }
 

@@ -74,9 +74,10 @@ async fn check_name_available(node: &Node, topic: &str) -> Result<(), Status> {
     let request =
         wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
     if let Some(other) = node.other_broker_groups(request).await.unwrap_or_default().first() {
-        let leader = match other.leader_peer_address.is_empty() {
-            true => ", which has no leader; start its nodes",
-            false => "",
+        let leader = if other.leader_peer_address.is_empty() {
+            ", which has no leader; start its nodes"
+        } else {
+            ""
         };
         let broker_group = &other.name;
         let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
@@ -202,9 +203,10 @@ fn check_retention(
 
 /// Rejects lite topic limits on a topic that is not of type LITE.
 fn check_lite(message_types: &[i32], has_lite_limits: bool) -> Result<(), Status> {
-    match has_lite_limits && !message_types.contains(&MessageType::Lite.into()) {
-        true => Err(Status::invalid_argument("only a topic of type LITE has lite topics")),
-        false => Ok(()),
+    if has_lite_limits && !message_types.contains(&MessageType::Lite.into()) {
+        Err(Status::invalid_argument("only a topic of type LITE has lite topics"))
+    } else {
+        Ok(())
     }
 }
 
@@ -339,9 +341,10 @@ async fn refine_not_found<T>(
 
 /// Rejects a topic that has moved to another broker group. Only that group can modify it.
 fn check_not_moved(node: &Node, name: &str) -> Result<(), Status> {
-    match node.state.read().topic(name).is_some_and(|topic| !topic.is_local()) {
-        true => Err(topic_not_found(name)),
-        false => Ok(()),
+    if node.state.read().topic(name).is_some_and(|topic| !topic.is_local()) {
+        Err(topic_not_found(name))
+    } else {
+        Ok(())
     }
 }
 

@@ -148,11 +148,12 @@ fn to_wire(user: &wire::UserRecord) -> wire::User {
 
 fn check_secret(secret: Option<&wire::Secret>) -> Result<(), Status> {
     let bytes = secret.map_or(0, |secret| secret.key.len());
-    match (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&bytes) {
-        true => Ok(()),
-        false => Err(Status::invalid_argument(format!(
+    if (SECRET_KEY_BYTES_MIN..=SECRET_KEY_BYTES_MAX).contains(&bytes) {
+        Ok(())
+    } else {
+        Err(Status::invalid_argument(format!(
             "the secret key has {bytes} bytes; it must have {SECRET_KEY_BYTES_MIN} to \
              {SECRET_KEY_BYTES_MAX}"
-        ))),
+        )))
     }
 }

@@ -55,7 +55,7 @@ impl ClientRegistry {
 
     /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
-        let mut groups = Vec::from_iter(self.index.lock().rebalancing_by_group.0.keys().cloned());
+        let mut groups: Vec<_> = self.index.lock().rebalancing_by_group.0.keys().cloned().collect();
         // Lock once per group to limit contention. All members of a group have the same
         // subscriptions, so checking one is enough.
         groups.retain(|group| {
@@ -259,7 +259,7 @@ mod tests {
         }
         let listed = clients.consumers("g").into_iter();
         assert_eq!(
-            Vec::from_iter(listed.map(|(_, consumer)| consumer.groups["g"].filters.len())),
+            listed.map(|(_, consumer)| consumer.groups["g"].filters.len()).collect::<Vec<_>>(),
             [1, 0]
         );
         assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());

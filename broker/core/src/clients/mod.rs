@@ -271,10 +271,13 @@ impl ClientRegistry {
     /// Returns [`RequestError::ForeignClient`] if the ID belongs to a live client of another user.
     pub fn touch(&self, id: &str, user: Option<&str>) -> Result<(), RequestError> {
         match self.index.lock().by_id.get_mut(id) {
-            Some(client) if client.is_foreign(user) => match client.is_alive() {
-                true => Err(RequestError::ForeignClient(id.to_owned())),
-                false => Ok(()),
-            },
+            Some(client) if client.is_foreign(user) => {
+                if client.is_alive() {
+                    Err(RequestError::ForeignClient(id.to_owned()))
+                } else {
+                    Ok(())
+                }
+            }
             Some(client) => {
                 client.last_seen = Instant::now();
                 Ok(())
@@ -584,8 +587,9 @@ mod tests {
         clients.register("p", test_profile(ClientKind::Producer, &[]), None).unwrap();
         clients.record_published_topics("p", ["t".to_owned()]);
         clients.register("c", test_profile(ClientKind::PushConsumer, &["g"]), None).unwrap();
-        let ids =
-            |group| Vec::from_iter(clients.clients_in_group(group).into_iter().map(|(id, _)| id));
+        let ids = |group| {
+            clients.clients_in_group(group).into_iter().map(|(id, _)| id).collect::<Vec<_>>()
+        };
         assert_eq!(ids("g"), ["c"]);
         let changed = clients
             .register("c", test_profile(ClientKind::PushConsumer, &["h", "i"]), None)
@@ -594,7 +598,7 @@ mod tests {
         assert_eq!((ids("g").len(), ids("h").len(), ids("i").len()), (0, 1, 1));
         let connections = clients.connection_counts();
         let counts = connections.iter().map(|((group, ..), count)| (group.as_str(), *count));
-        assert_eq!(Vec::from_iter(counts), [("", 1), ("h", 1), ("i", 1)]);
+        assert_eq!(counts.collect::<Vec<_>>(), [("", 1), ("h", 1), ("i", 1)]);
 
         let notification = Notification::LiteTopicTaken("l".to_owned());
         let producer = Recipient::ProducerOf("t".to_owned());

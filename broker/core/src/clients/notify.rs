@@ -179,7 +179,7 @@ mod tests {
         let producers = Recipient::ProducerOf("t".to_owned());
         let tried = |first| {
             let streams = clients.streams(&producers, first, |_| true).into_iter();
-            Vec::from_iter(streams.map(|(id, ..)| id))
+            streams.map(|(id, ..)| id).collect::<Vec<_>>()
         };
         assert_eq!(tried(0).len(), CANDIDATES_MAX);
         assert_eq!((tried(0)[0].as_str(), tried(79)[..2].join(" ")), ("p10", "p49 p10".to_owned()));

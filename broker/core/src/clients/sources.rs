@@ -106,7 +106,7 @@ mod tests {
             let address = address.to_owned();
             let profile = Profile { address, ..test_profile(ClientKind::Classic, groups) };
             clients.heartbeat("id", profile, via_node).unwrap();
-            Vec::from_iter(clients.profile("id").unwrap().groups.into_keys())
+            clients.profile("id").unwrap().groups.into_keys().collect::<Vec<_>>()
         };
         assert_eq!(heartbeat("host:1", None, &["a"]), ["a"]);
         assert_eq!(heartbeat("host:2", None, &["b"]), ["a", "b"]);

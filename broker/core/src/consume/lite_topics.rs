@@ -224,11 +224,12 @@ fn diff_subscriptions(
     let is_subscribed = |state: &State, queue_id: u32| {
         subscriptions(state, ids, client_id).is_some_and(|queue_ids| queue_ids.contains(&queue_id))
     };
-    let mut to_remove = BTreeSet::from_iter(match request.complete {
-        true => copy_subscriptions(node, ids, client_id),
-        false => node.state.flat_map_in_steps(&request.removed, |state, name| {
+    let mut to_remove = BTreeSet::from_iter(if request.complete {
+        copy_subscriptions(node, ids, client_id)
+    } else {
+        node.state.flat_map_in_steps(&request.removed, |state, name| {
             id_of(state, name).filter(|queue_id| is_subscribed(state, *queue_id))
-        }),
+        })
     });
     let mut new = BTreeSet::new();
     let added = node.state.flat_map_in_steps(&request.added, |state, name| {
@@ -248,7 +249,7 @@ fn diff_subscriptions(
         (!is_taken && !is_subscribed(state, queue_id)).then(|| name.clone())
     });
     let new_count = new.len();
-    let added = BTreeSet::from_iter(added.into_iter().chain(new));
+    let added: BTreeSet<_> = added.into_iter().chain(new).collect();
     let count = (before + added.len()).saturating_sub(to_remove.len());
     if count > before.max(quota as usize) {
         return Err(ApplyError::TooManyLiteSubscriptions { count, quota }.into());
@@ -435,7 +436,10 @@ mod tests {
         let created = queue_ids(&node, 1, &named(0..600)).await;
         assert!(created.is_ok_and(|ids| ids.len() == 600));
         tokio::time::sleep(Duration::from_millis(10)).await;
-        assert_eq!(Vec::from_iter(find_idle(&node).iter().map(|(_, ids)| ids.len())), [500, 100]);
+        assert_eq!(
+            find_idle(&node).iter().map(|(_, ids)| ids.len()).collect::<Vec<_>>(),
+            [500, 100]
+        );
         raft.shutdown().await;
     }
 

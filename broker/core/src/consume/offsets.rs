@@ -154,10 +154,12 @@ impl GetOffset {
         let has_offset =
             |queue_id| consumer.is_some_and(|consumer| consumer.cursor(queue_id).is_some());
         let new = (0..).zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
-        let queues = Vec::from_iter(new.map(|(queue_id, queue)| wire::QueueOffset {
-            queue_id,
-            offset: if from_first { queue.min } else { queue.max },
-        }));
+        let queues: Vec<_> = new
+            .map(|(queue_id, queue)| wire::QueueOffset {
+                queue_id,
+                offset: if from_first { queue.min } else { queue.max },
+            })
+            .collect();
         let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
         is_new.then_some(wire::SetOffsets { group_id, topic_id, queues })
     }
@@ -249,9 +251,10 @@ fn commit_command(
         cursor.is_some_and(|cursor| offset < cursor.next_offset)
     };
     let queues = vec![wire::QueueOffset { queue_id, offset }];
-    Some(match rewinds {
-        true => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
-        false => advance_command((group_id, topic_id), queues),
+    Some(if rewinds {
+        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues })
+    } else {
+        advance_command((group_id, topic_id), queues)
     })
 }
 

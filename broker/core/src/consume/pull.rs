@@ -201,9 +201,10 @@ impl BrokerRequest for Pull {
             }
             let rate_max =
                 node.state.read().groups.get(&group_id).map_or(0, |group| group.receive_rate_max);
-            let allowed = match caller.response_permit.has_capacity() {
-                true => node.rate_limiter.try_acquire_receive(group_id, rate_max, self.count),
-                false => Err(THROTTLE_PAUSE_MIN),
+            let allowed = if caller.response_permit.has_capacity() {
+                node.rate_limiter.try_acquire_receive(group_id, rate_max, self.count)
+            } else {
+                Err(THROTTLE_PAUSE_MIN)
             };
             let count = *allowed.as_ref().unwrap_or(&0);
             let get_dispatcher =
@@ -323,7 +324,7 @@ impl Pull {
             return None;
         };
         let pulled = pulled.ok()?;
-        let sizes = Vec::from_iter(pulled.sizes());
+        let sizes = pulled.sizes().collect::<Vec<_>>();
         caller.response_permit.resize(sizes.iter().sum::<u64>() as usize);
         // Drop the filter to keep the report small, so that the response memory stays accounted for
         // while the report is forwarded.
@@ -406,7 +407,7 @@ impl Pull {
                 batch.next_offset = queue.max;
             }
             batch.reserve_memory(&response_permit, from);
-            let locations = Vec::from_iter(batch.entries.iter().map(|(_, entry)| entry.record()));
+            let locations: Vec<_> = batch.entries.iter().map(|(_, entry)| entry.record()).collect();
             (batch, locations)
         };
         node.look_up_all(look_up).await
@@ -626,7 +627,7 @@ mod tests {
             let ids = (node.group_id(group).unwrap(), 1);
             let state = node.state.read();
             let queues = state.consumer_states.get(&ids).unwrap().queues.values();
-            assert_eq!(Vec::from_iter(queues.map(|cursor| cursor.next_offset)), [begins_at; 2]);
+            assert_eq!(queues.map(|cursor| cursor.next_offset).collect::<Vec<_>>(), [begins_at; 2]);
         }
         raft.shutdown().await;
     }

@@ -93,7 +93,7 @@ impl Dispatcher {
         loop {
             let confirmed = self.confirmed.lock();
             let next = confirmed.range(from..).take(CLEANUP_BATCH_SIZE);
-            let batch = Vec::from_iter(next.map(|(position, nonce)| (*position, *nonce)));
+            let batch = next.map(|(position, nonce)| (*position, *nonce)).collect::<Vec<_>>();
             drop(confirmed);
             let completed = state.flat_map_in_steps(&batch, |state, (position, nonce)| {
                 let consumer = state.consumer_states.get(&ids);

@@ -202,7 +202,7 @@ impl LiteSelector {
         let idle = {
             let members = self.0.lock();
             let idle = members.by_client.iter().filter(|(_, member)| !is_receiving(member));
-            Vec::from_iter(idle.map(|(client_id, _)| client_id.clone()))
+            idle.map(|(client_id, _)| client_id.clone()).collect::<Vec<_>>()
         };
         // Search without the member lock, which receive requests need.
         let inactive = state.flat_map_in_steps(&idle, |state, client_id| {
@@ -375,11 +375,12 @@ impl Deliverable {
         };
         let redeliveries =
             cursor.inflight.iter().take_while(|(_, delivery)| is_deliverable(delivery));
-        let redeliveries =
-            Vec::from_iter(redeliveries.take(request.count).map(|(offset, _)| *offset));
-        let new = match cursor.inflight.is_empty() {
-            true => cursor.next_offset.max(queue.min)..queue.max,
-            false => 0..0,
+        let redeliveries: Vec<_> =
+            redeliveries.take(request.count).map(|(offset, _)| *offset).collect();
+        let new = if cursor.inflight.is_empty() {
+            cursor.next_offset.max(queue.min)..queue.max
+        } else {
+            0..0
         };
         (!redeliveries.is_empty() || !new.is_empty()).then_some(Self {
             queue_id,
@@ -400,9 +401,9 @@ fn select_deliverable(
     let Deliverable { queue_id, redeliveries, new } = deliverable;
     let candidates = state.candidates(redeliveries.iter().map(|offset| (queue_id, *offset)));
     // Look up every entry before returning, so that all misses are read in one batch.
-    let entries = Vec::from_iter(
-        candidates.map(|candidate| request.index_cache.entry(&mut selection.misses, &candidate)),
-    );
+    let entries: Vec<_> = candidates
+        .map(|candidate| request.index_cache.entry(&mut selection.misses, &candidate))
+        .collect();
     if entries.iter().any(Option::is_none) {
         return false;
     }

@@ -101,17 +101,16 @@ impl Dispatchers {
 
     /// Returns the dispatchers that were used in `term`, each with its (group id, topic id).
     pub(crate) fn active(&self, term: u64) -> Vec<((u32, u32), Arc<Dispatcher>)> {
-        let topic_ids = Vec::from_iter(self.registry.lock().by_topic.keys().copied());
+        let topic_ids: Vec<_> = self.registry.lock().by_topic.keys().copied().collect();
         // Lock once per topic, because sends, receives and the state machine all contend for this
         // lock.
         let for_topic = |topic_id: u32| {
             let registry = self.registry.lock();
             let dispatchers = registry.by_topic.get(&topic_id).filter(|_| registry.term == term);
             let dispatchers = dispatchers.into_iter().flatten();
-            Vec::from_iter(
-                dispatchers
-                    .map(|(group_id, dispatcher)| ((*group_id, topic_id), dispatcher.clone())),
-            )
+            dispatchers
+                .map(|(group_id, dispatcher)| ((*group_id, topic_id), dispatcher.clone()))
+                .collect::<Vec<_>>()
         };
         topic_ids.into_iter().flat_map(for_topic).collect()
     }
@@ -236,7 +235,7 @@ impl Dispatchers {
                 let subscribed = state.read().consumer_states.get(&ids).map(|consumer| {
                     let has_subscribers =
                         |(_, queue_id): &&(u32, u32)| consumer.lite.subscriber_count(*queue_id) > 0;
-                    Vec::from_iter(same_topic.iter().filter(has_subscribers))
+                    same_topic.iter().filter(has_subscribers).collect::<Vec<_>>()
                 });
                 for (_, queue_id) in subscribed.unwrap_or_default() {
                     dispatcher.lite.notify_ready(state, ids, *queue_id);
@@ -292,9 +291,9 @@ mod tests {
         let (busy, other) =
             (dispatchers.get_or_create(1, (1, 1)), dispatchers.get_or_create(1, (2, 1)));
         let permits = dispatchers.acquire_filter_permits(&busy, None, false).await;
-        let mut waiting = Vec::from_iter(
-            (0..3).map(|_| Box::pin(dispatchers.acquire_filter_permits(&busy, None, false))),
-        );
+        let mut waiting: Vec<_> = (0..3)
+            .map(|_| Box::pin(dispatchers.acquire_filter_permits(&busy, None, false)))
+            .collect();
         assert!(waiting.iter_mut().all(|acquire| acquire.as_mut().now_or_never().is_none()));
         let mut neighbour = Box::pin(dispatchers.acquire_filter_permits(&other, None, false));
         assert!(neighbour.as_mut().now_or_never().is_none());

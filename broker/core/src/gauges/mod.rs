@@ -137,9 +137,10 @@ fn write_lite_topics(node: &Node, page: &mut MetricsPage) {
 fn write_connections(node: &Node, page: &mut MetricsPage) {
     let (mut producers, mut consumers) = (Vec::new(), Vec::new());
     for ((group, language, protocol), count) in node.clients.connection_counts() {
-        match group.is_empty() {
-            true => producers.push(((language, protocol), count as u64)),
-            false => consumers.push(((group, language, protocol), count as u64)),
+        if group.is_empty() {
+            producers.push(((language, protocol), count as u64))
+        } else {
+            consumers.push(((group, language, protocol), count as u64))
         }
     }
     for ((language, protocol), count) in producers {

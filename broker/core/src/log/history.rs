@@ -269,9 +269,10 @@ impl History {
         // Without a delivery, this is a duplicate acknowledgement, which succeeds with no effect.
         let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = match delivery.is_receipt_valid(receipt.nonce, time_ms) {
-            true => Kind::Acked,
-            false => Kind::TooLate,
+        let kind = if delivery.is_receipt_valid(receipt.nonce, time_ms) {
+            Kind::Acked
+        } else {
+            Kind::TooLate
         };
         if kind == Kind::Acked {
             state.delivery = None;

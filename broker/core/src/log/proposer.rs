@@ -553,7 +553,7 @@ mod tests {
         let entry = next_entry(&mut batcher).await;
         let numbers_of = |client: Option<u64>| {
             let matching = entry.iter().filter(move |(other, _)| *other == client);
-            Vec::from_iter(matching.map(|(_, number)| *number))
+            matching.map(|(_, number)| *number).collect::<Vec<_>>()
         };
         // Each client's commands stay in submission order.
         assert_eq!((numbers_of(None), numbers_of(Some(2))), (vec![1, 2], vec![1, 2]));

@@ -68,7 +68,7 @@ impl Record {
             let record = record(item);
             (record.decoded_bytes() > 0).then(|| std::mem::take(&mut record.message)).is_some()
         };
-        let cleared = Vec::from_iter(items.iter_mut().map(clear));
+        let cleared: Vec<_> = items.iter_mut().map(clear).collect();
         items.into_iter().zip(cleared).map(move |(mut item, is_cleared)| {
             let record = record(&mut item);
             if is_cleared {

@@ -125,7 +125,7 @@ impl Counters {
             for ((key, series), labels) in metric.iter().zip(labels) {
                 if let Some(labels) = labels {
                     let labels = labels.iter().map(|(label, value)| (*label, value.as_str()));
-                    series.write(name, &Vec::from_iter(labels), page);
+                    series.write(name, &labels.collect::<Vec<_>>(), page);
                 } else if let Some(metric) = self.0.write().get_mut(name) {
                     metric.remove(key);
                 }

@@ -77,6 +77,6 @@ mod tests {
             r#"b{cluster="c",name="a\"\\"} 1"#,
             r#"b_more{cluster="c",name="x",other="y"} 3"#,
         ];
-        assert_eq!(Vec::from_iter(text.lines()), lines);
+        assert_eq!(text.lines().collect::<Vec<_>>(), lines);
     }
 }

@@ -259,7 +259,7 @@ impl Node {
     /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
     pub fn consumed_topics(&self, group: &str) -> Result<Vec<(u32, u32)>, RequestError> {
         let group_id = self.group_id(group)?;
-        Ok(Vec::from_iter(self.state.read().consumer_states.ids_for_group(group_id)))
+        Ok(self.state.read().consumer_states.ids_for_group(group_id).collect::<Vec<_>>())
     }
 
     /// Returns the consumer groups of a topic. Broadcasting consumers store no offsets on the
@@ -374,7 +374,7 @@ impl Node {
             peers.retain(|peer| {
                 peer.node_id != self.config.node_id && (with_unreachable || !peer.unreachable)
             });
-            Vec::from_iter(peers.into_iter().map(|member| member.node_id))
+            peers.into_iter().map(|member| member.node_id).collect::<Vec<_>>()
         };
         let received = async {
             // A new leader may not know yet which nodes are reachable, so first wait briefly for
@@ -432,7 +432,7 @@ mod tests {
         let group = wire::CreateGroup { name: "g".into(), max_attempts: 1, ..Default::default() };
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let topics = node.route().await.unwrap().topics.into_iter();
-        let names = Vec::from_iter(topics.map(|topic| topic.name));
+        let names: Vec<_> = topics.map(|topic| topic.name).collect();
         assert_eq!(names, ["%RETRY%g"]);
         // Placeholder retry topics must not crowd out real topics.
         let group =

@@ -125,7 +125,7 @@ mod tests {
         let member =
             |node_id| MemberInfo { node_id, unreachable: node_id == 1, ..Default::default() };
         let peers = peers_by_reachability(3, [1, 2, 3, 4].map(member).into());
-        assert_eq!(Vec::from_iter(peers.iter().map(|peer| peer.node_id)), [2, 4, 1]);
+        assert_eq!(peers.iter().map(|peer| peer.node_id).collect::<Vec<_>>(), [2, 4, 1]);
     }
 
     #[tokio::test(flavor = "multi_thread")]

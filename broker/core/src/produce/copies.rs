@@ -46,7 +46,7 @@ pub(super) async fn disambiguate_ids<'a>(
     messages: &mut [NewMessage],
 ) -> IdClaim<'a> {
     let mut guard = IdClaim { node, ids: Vec::new() };
-    let hashes = Vec::from_iter(records.iter().map(|record| command::content_hash(record)));
+    let hashes: Vec<_> = records.iter().map(|record| command::content_hash(record)).collect();
     // Claim the ids before reading the state store: an id that is no longer claimed has already
     // been stored.
     let mut claim = |(record, hash): (&Record, &u64)| {
@@ -56,15 +56,15 @@ pub(super) async fn disambiguate_ids<'a>(
             *hash
         })
     };
-    let claims = Vec::from_iter(records.iter().zip(&hashes).map(&mut claim));
+    let claims: Vec<_> = records.iter().zip(&hashes).map(&mut claim).collect();
     let unique_id = |index: usize| format!("{}-{:x}", records[index].message_id, hashes[index]);
-    let ids = Vec::from_iter(
-        (0..records.len()).map(|index| [records[index].message_id.clone(), unique_id(index)]),
-    );
+    let ids: Vec<_> = (0..records.len())
+        .map(|index| [records[index].message_id.clone(), unique_id(index)])
+        .collect();
     let now_ms = node.state.read().time_ms;
     let find = move |store: &StateStore| {
         let find = |id: String| key_index::find_duplicate(store, topic_id, id.as_bytes(), now_ms);
-        Vec::from_iter(ids.into_iter().map(|ids| ids.map(find)))
+        ids.into_iter().map(|ids| ids.map(find)).collect::<Vec<_>>()
     };
     for (index, [with_id, with_unique_id]) in
         node.raft.query_state(find).await.into_iter().enumerate()
@@ -127,7 +127,7 @@ mod tests {
             let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
             let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
             assert_eq!(
-                Vec::from_iter(stored.iter().map(|message| message.offset)),
+                stored.iter().map(|message| message.offset).collect::<Vec<_>>(),
                 [0, 1, 2],
                 "{ids:?}"
             );

@@ -143,12 +143,13 @@ impl BrokerRequest for SendMessages {
         let topic = check_topic(node, self)?;
         let topic_id = topic.id;
         let mut messages = choose_queues(node, self, &topic).await?;
-        let id_claim = match self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
-            true => Some(
+        let id_claim = if self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
+            Some(
                 Box::pin(copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages))
                     .await,
-            ),
-            false => None,
+            )
+        } else {
+            None
         };
         let mut sent = store(node, topic_id, messages).await?;
         drop(id_claim);

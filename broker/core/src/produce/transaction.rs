@@ -53,16 +53,18 @@ impl BrokerRequest for EndTransaction {
     }
 
     fn validate(&self, _: &Node) -> Result<(), RequestError> {
-        match self.transaction_id.trim().is_empty() {
-            true => Err(RequestError::NoTransactionId),
-            false => Ok(()),
+        if self.transaction_id.trim().is_empty() {
+            Err(RequestError::NoTransactionId)
+        } else {
+            Ok(())
         }
     }
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
-        let resolution = match self.commit {
-            true => TransactionResolution::Commit,
-            false => TransactionResolution::Rollback,
+        let resolution = if self.commit {
+            TransactionResolution::Commit
+        } else {
+            TransactionResolution::Rollback
         };
         let topic_id = node.topic_id(&self.topic)?;
         let command = Command::EndTransaction(wire::EndTransaction {
@@ -91,9 +93,10 @@ impl EndTransaction {
     ) -> Result<(), RequestError> {
         let was_committed = ended.how() == Outcome::Committed;
         if was_committed == self.commit {
-            let name = match was_committed {
-                true => "rocketmq_commit_messages_total",
-                false => "rocketmq_rollback_messages_total",
+            let name = if was_committed {
+                "rocketmq_commit_messages_total"
+            } else {
+                "rocketmq_rollback_messages_total"
             };
             node.counters.add(SeriesKey::topic(topic_id), &[(name, 1)]);
             return Ok(());
@@ -142,9 +145,7 @@ async fn send_check(node: &Node, check: TransactionCheck) {
     };
     let notification =
         Notification::CheckTransaction { transaction_id, message: Box::new(message) };
-    let outcome = match node.notify(&recipient, &notification).await {
-        true => "asked",
-        false => "no_producer",
-    };
+    let outcome =
+        if node.notify(&recipient, &notification).await { "asked" } else { "no_producer" };
     metrics::counter!("raftmq_transaction_checks_total", "outcome" => outcome).increment(1);
 }

@@ -170,10 +170,7 @@ fn decompress(
             bytes
         }
     };
-    match bytes <= bytes_max {
-        true => Ok(bytes),
-        false => Err(too_large()),
-    }
+    if bytes <= bytes_max { Ok(bytes) } else { Err(too_large()) }
 }
 
 /// A reader that always fails. It is chained after an LZ4 body to detect truncation, which the
@@ -240,7 +237,7 @@ mod tests {
     #[tokio::test]
     async fn only_decompressible_bodies_are_accepted() {
         let check = async |messages: &[Message]| {
-            let messages = Vec::from_iter(messages.iter().cloned().map(Record::new));
+            let messages: Vec<_> = messages.iter().cloned().map(Record::new).collect();
             super::check(&messages, Instant::now() + Duration::from_secs(10)).await
         };
         let (small, large) = (zlib(100), zlib(1 << 20));

@@ -144,7 +144,7 @@ impl Node {
         ];
         for (resource, actions) in needed.into_iter().flatten() {
             if !actions.is_empty() && !is_authorized(&user, actions, resource, access.from) {
-                let names = Vec::from_iter(actions.iter().map(|action| action.name()));
+                let names: Vec<_> = actions.iter().map(|action| action.name()).collect();
                 return Err(RequestError::NotAllowed {
                     user: name.to_owned(),
                     actions: names.join(" or "),

@@ -100,11 +100,12 @@ impl Service {
 
 /// Checks that a missing topic may be created automatically.
 fn check_new_topic(node: &Node, name: &str) -> Result<(), RequestError> {
-    match is_system_topic(node, name)
+    if is_system_topic(node, name)
         || node.config.auto_create_topics && names::validate_new_topic(name).is_ok()
     {
-        true => Ok(()),
-        false => Err(RequestError::TopicNotFound(name.to_owned())),
+        Ok(())
+    } else {
+        Err(RequestError::TopicNotFound(name.to_owned()))
     }
 }
 
@@ -121,9 +122,10 @@ fn is_system_topic(node: &Node, name: &str) -> bool {
 fn check_new_group(node: &Node, name: &str) -> Result<(), RequestError> {
     names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
     // In RocketMQ, the group that the admin tools use to read messages always exists.
-    match node.config.auto_create_groups || name == names::TOOLS_GROUP {
-        true => Ok(()),
-        false => Err(RequestError::GroupNotFound(name.to_owned())),
+    if node.config.auto_create_groups || name == names::TOOLS_GROUP {
+        Ok(())
+    } else {
+        Err(RequestError::GroupNotFound(name.to_owned()))
     }
 }
 

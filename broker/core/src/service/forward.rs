@@ -643,7 +643,7 @@ mod tests {
         let timeout = Duration::from_secs(20);
         let outcome = tokio::time::timeout(timeout, forward_for(&short_deadline)).await;
         assert!(outcome.is_ok(), "the request outlived its deadline");
-        let mut pending = Vec::from_iter((0..100).map(|_| forward_for(&stalled)));
+        let mut pending: Vec<_> = (0..100).map(|_| forward_for(&stalled)).collect();
         for _ in 0..30 {
             let next = tokio::time::timeout(timeout, futures::future::select_all(pending)).await;
             let (outcome, _, others) = next.expect("excess requests should be rejected");

@@ -147,9 +147,10 @@ impl Service {
     }
 
     fn acquire_permit(&self, is_long_poll: bool) -> Result<OwnedSemaphorePermit, RequestError> {
-        let (permits, limit) = match is_long_poll {
-            true => (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX }),
-            false => (&self.request_permits, Limit::Requests { max: REQUESTS_MAX }),
+        let (permits, limit) = if is_long_poll {
+            (&self.long_poll_permits, Limit::Polls { max: LONG_POLLS_MAX })
+        } else {
+            (&self.request_permits, Limit::Requests { max: REQUESTS_MAX })
         };
         permits.clone().try_acquire_owned().map_err(|_| RequestError::over_limit(limit))
     }
@@ -431,7 +432,7 @@ mod tests {
         let (context, service) = (RequestContext::for_test(&node), Service::new(node.clone()));
         let other_requests = node.memory.request_permit(None);
         other_requests.add(64 << 20);
-        let tags = Vec::from_iter((0..2500).map(|tag| tag.to_string()));
+        let tags: Vec<_> = (0..2500).map(|tag| tag.to_string()).collect();
         let filter = Filter::parse(wire::FilterType::Tag, &tags.join("||")).unwrap();
         let pull = Pull { filter, ..Pull::for_test(0, Duration::ZERO) };
         let (topic, message_id) = ("t".to_owned(), "id".to_owned());

@@ -412,9 +412,10 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     if exists && version.id == local.id && version.changed_ms <= local.changed_ms {
         // A previous leader may have created the topic and failed before it initialized the
         // offsets.
-        return match kind == Kind::Topic && is_unused(node, &name) {
-            true => init_consumer_offsets(node, definition).await,
-            false => Ok(()),
+        return if kind == Kind::Topic && is_unused(node, &name) {
+            init_consumer_offsets(node, definition).await
+        } else {
+            Ok(())
         };
     }
     let Some(put) = upsert_command(node, definition, exists) else { return Ok(()) };
@@ -424,10 +425,7 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     while let CommandReply::Topic(topic) = node.proposer.propose(&put).await?
         && topic.queue_count < queue_count
     {}
-    match exists {
-        true => Ok(()),
-        false => init_consumer_offsets(node, definition).await,
-    }
+    if exists { Ok(()) } else { init_consumer_offsets(node, definition).await }
 }
 
 /// Mirrors another broker group's restore of a topic, if the topic exists locally as a deleted
@@ -495,16 +493,17 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
     }
     if let Some(group) = consumer_group {
         let group = group.clone();
-        return Some(match exists {
-            true => Command::UpdateGroup(wire::UpdateGroup {
+        return Some(if exists {
+            Command::UpdateGroup(wire::UpdateGroup {
                 name: group.name,
                 receive_rate_max: Some(group.receive_rate_max),
                 max_attempts: Some(group.max_attempts),
                 // An empty backoff selects the default.
                 backoff: Some(group.backoff.unwrap_or_default()),
                 lite_subscriptions_max: Some(group.lite_subscriptions_max),
-            }),
-            false => Command::CreateGroup(wire::CreateGroup {
+            })
+        } else {
+            Command::CreateGroup(wire::CreateGroup {
                 name: group.name,
                 max_attempts: group.max_attempts,
                 fifo: group.fifo,
@@ -513,12 +512,12 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
                 receive_rate_max: group.receive_rate_max,
                 lite_subscriptions_max: group.lite_subscriptions_max,
                 lite_exclusive: group.lite_exclusive,
-            }),
+            })
         });
     }
     let topic = topic.as_ref()?;
-    Some(match exists {
-        true => Command::UpdateTopic(wire::UpdateTopic {
+    Some(if exists {
+        Command::UpdateTopic(wire::UpdateTopic {
             name: topic.name.clone(),
             send_rate_max: Some(topic.send_rate_max),
             // A count below the current one is ignored.
@@ -526,8 +525,9 @@ fn upsert_command(node: &Node, definition: &wire::MetadataEntry, exists: bool) -
             retention_ms: Some(topic.retention_ms),
             lite_topics_max: Some(topic.lite_topics_max),
             lite_expiration_ms: Some(topic.lite_expiration_ms),
-        }),
-        false => create_topic(topic),
+        })
+    } else {
+        create_topic(topic)
     })
 }
 
@@ -593,13 +593,13 @@ async fn init_consumer_offsets(
             // A topic that moves back still has old messages, which were already consumed.
             offset: if topic.moved_to == 0 { 0 } else { queue.max },
         });
-        let queues = Vec::from_iter(cursors);
+        let queues = cursors.collect::<Vec<_>>();
         let consumers = definition.consumers.iter().filter_map(|name| state.group(name));
         let ids = consumers.map(|group| group.id);
         let new = ids.filter(|id| state.consumer_states.get(&(*id, topic_id)).is_none());
         let set_offsets =
             |group_id| wire::SetOffsets { group_id, topic_id, queues: queues.clone() };
-        Vec::from_iter(new.map(set_offsets).map(Command::SetOffsets))
+        new.map(set_offsets).map(Command::SetOffsets).collect::<Vec<_>>()
     };
     for command in &commands {
         node.proposer.propose(command).await?;

@@ -129,7 +129,7 @@ async fn renew(
     let releases = abandoned
         .chunks(RENEW_BATCH_MAX)
         .map(|batch| wire::Renew { abandoned: batch.into(), ..empty.clone() });
-    let commands = Vec::from_iter(renewals.chain(releases).map(Command::Renew));
+    let commands: Vec<_> = renewals.chain(releases).map(Command::Renew).collect();
     let outcomes = join_all(commands.iter().map(|command| node.proposer.propose(command))).await;
     outcomes.iter().all(Result::is_ok)
 }
@@ -260,7 +260,8 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let mut due = DueActions::default();
     let (is_full_scan, with_renewals) = (now_ms >= next.full_scan_ms, now_ms >= next.renewals_ms);
     let from_ms = if is_full_scan { 0 } else { now_ms.saturating_sub(RECENT_WINDOW_MS) };
-    let mut ids = Vec::from_iter(node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1));
+    let mut ids =
+        node.state.read().consumer_states.ids_due_in(from_ms..now_ms + 1).collect::<Vec<_>>();
     let mut seen = HashSet::new();
     ids.retain(|ids| seen.insert(*ids));
     let started = Instant::now();

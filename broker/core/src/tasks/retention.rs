@@ -116,9 +116,10 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     let now_ms = now_ms();
     let has_time_limit = !node.config.retention.is_zero();
-    let expired_ms = match has_time_limit {
-        true => now_ms.saturating_sub(node.config.retention.as_millis() as u64),
-        false => 0,
+    let expired_ms = if has_time_limit {
+        now_ms.saturating_sub(node.config.retention.as_millis() as u64)
+    } else {
+        0
     };
     let cached = *pending;
     let Some((cutoffs, recounted)) = node
@@ -152,11 +153,10 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
         trim_queues(node, before_log_index, pinned_since_ms).await;
         // Without a time limit, records about messages, such as their IDs, expire with the
         // messages.
-        let stored_before_ms = match has_time_limit {
-            true => expired_ms,
-            false => {
-                node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
-            }
+        let stored_before_ms = if has_time_limit {
+            expired_ms
+        } else {
+            node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
         };
         let trim = |step| {
             trim(
@@ -272,7 +272,7 @@ fn next_cut(node: &Node, before: u64) -> u64 {
 /// Scans as many queues as one trim does, which also warms the cache for that trim.
 fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     let store = node.raft.store();
-    let expired = Vec::from_iter(node.state.read().expired_queues(time_ms));
+    let expired = node.state.read().expired_queues(time_ms).collect::<Vec<_>>();
     let mut pin_hint = state::PinHint::default();
     let is_expired = |ids: &(u32, u32)| {
         state::has_expired_messages(&node.state, store, *ids, time_ms, &mut pin_hint)
@@ -428,7 +428,7 @@ fn first_timer_index(store: &StateStore, before: u64) -> u64 {
 
 /// Returns the total size of the messages in compacted topics.
 fn compacted_bytes(node: &Node) -> u64 {
-    let topic_ids = Vec::from_iter(node.state.read().compacted.iter().copied());
+    let topic_ids: Vec<_> = node.state.read().compacted.iter().copied().collect();
     let bytes = node.state.flat_map_in_steps(&topic_ids, |state, topic_id| {
         let queues = state.topics.get(topic_id).map_or(&[][..], |topic| &topic.queues);
         Some(queues.iter().filter_map(|queue| Some(queue.compacted?.bytes)).sum::<u64>())
@@ -464,8 +464,12 @@ fn first_enqueued(
 ) -> u64 {
     let (store, mut last) = (node.raft.store(), (0, 0, 0));
     loop {
-        let queues =
-            Vec::from_iter(node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX));
+        let queues = node
+            .state
+            .read()
+            .queues_older_than(before, last)
+            .take(QUEUE_SCAN_MAX)
+            .collect::<Vec<_>>();
         let Some(&end) = queues.last() else { return before };
         last = end;
         for (_, topic_id, queue_id) in queues {
@@ -522,7 +526,7 @@ pub(super) async fn relocate(
             let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
             Some(RelocatedRecord { timer, record, record_offset: 0 })
         });
-        let records = Vec::from_iter(records);
+        let records = records.collect::<Vec<_>>();
         if records.is_empty() {
             return bytes > 0 && !has_budget;
         }
@@ -594,7 +598,7 @@ fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
 /// Releases the state lock between steps; if an earlier message is delivered concurrently, the
 /// applier detects that and skips the trim.
 fn first_pinned(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
-    let groups = Vec::from_iter(node.state.read().consumer_states.ids_for_topic(topic_id));
+    let groups = node.state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
     groups.into_iter().filter_map(|ids| first_pinned_by_group(node, ids, queue_id, since_ms)).min()
 }
 

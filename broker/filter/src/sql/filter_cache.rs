@@ -55,7 +55,8 @@ mod tests {
     #[test]
     fn long_conditions_take_bounded_memory_and_still_match() {
         let text = |number: usize| format!("a = {number} OR b = '{}'", "x".repeat(16_000));
-        let all = Vec::from_iter((0..200).map(|number| Expression::parse(&text(number)).unwrap()));
+        let all: Vec<_> =
+            (0..200).map(|number| Expression::parse(&text(number)).unwrap()).collect();
         assert!(all.iter().all(|expression| expression.root.is_none()));
         assert!(TREE_CACHE.lock().1 <= TEXT_BYTES_MAX);
         assert!(!TREE_CACHE.lock().0.contains(all[0].source()));

@@ -65,9 +65,10 @@ impl Expression {
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
         let source = text.trim_matches(WHITESPACE);
         let parse = || parser::parse(text).map(Arc::new);
-        let root = match source.len() <= SHORT_BYTES_MAX {
-            true => parse().map(Some),
-            false => filter_cache::get_or_parse(source, parse).map(|_| None),
+        let root = if source.len() <= SHORT_BYTES_MAX {
+            parse().map(Some)
+        } else {
+            filter_cache::get_or_parse(source, parse).map(|_| None)
         };
         let root = root.map_err(|error| SyntaxError {
             column: text.get(..error.offset).map_or(0, |before| before.chars().count()) + 1,

@@ -41,9 +41,8 @@ pub(crate) async fn query_messages(
     // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
     // clients use a different ID format.
     let is_id = request.bool_field("_UNIQUE_KEY_QUERY");
-    let time = |name, default| match is_id {
-        true => default,
-        false => request.int_field(name).map_or(default, |ms| ms.max(0) as u64),
+    let time = |name, default| {
+        if is_id { default } else { request.int_field(name).map_or(default, |ms| ms.max(0) as u64) }
     };
     let times = time("beginTimestamp", 0)..=time("endTimestamp", u64::MAX);
     let count = request.int_field("maxNum").unwrap_or(MESSAGES_MAX).clamp(1, MESSAGES_MAX) as u32;
@@ -58,8 +57,8 @@ pub(crate) async fn query_messages(
         .messages;
     let found = found.iter().filter(|message| times.contains(&message.since_ms));
     // Skip messages that are not currently in a queue.
-    let mut positions =
-        Vec::from_iter(found.filter_map(|message| message.queue_id.zip(message.offset)));
+    let mut positions: Vec<_> =
+        found.filter_map(|message| message.queue_id.zip(message.offset)).collect();
     if is_id && positions.is_empty() && target.index == 0 {
         positions.extend(find_retry_or_dead_letter(&session.service.node, topic, &key).await);
     }
@@ -78,13 +77,14 @@ pub(crate) async fn query_messages(
             consume::encode_at(session, topic, position, &mut body).await;
         }
     }
-    match body.is_empty() {
-        true => Err(RemotingError::new(codes::QUERY_NOT_FOUND, text)),
-        false => Ok(request
+    if body.is_empty() {
+        Err(RemotingError::new(codes::QUERY_NOT_FOUND, text))
+    } else {
+        Ok(request
             .response(codes::SUCCESS)
             .with("indexLastUpdateTimestamp", clock::now_ms())
             .with("indexLastUpdatePhyoffset", 0)
-            .with_body(body)),
+            .with_body(body))
     }
 }
 
@@ -149,12 +149,11 @@ pub(crate) async fn earliest_store_time(
             queue.ok_or_else(|| bad_request(format!("topic {name} has no such queue")))?,
         )
     };
-    let stored_ms = match queue.min < queue.max {
-        true => {
-            let entry = node.index_entry(topic_id, queue_id, queue.min).await;
-            entry.map_or(0, |entry| entry.stored_ms)
-        }
-        false => clock::now_ms(),
+    let stored_ms = if queue.min < queue.max {
+        let entry = node.index_entry(topic_id, queue_id, queue.min).await;
+        entry.map_or(0, |entry| entry.stored_ms)
+    } else {
+        clock::now_ms()
     };
     Ok(request.response(codes::SUCCESS).with("timestamp", stored_ms))
 }

@@ -341,7 +341,7 @@ fn queue_progress(
 ) -> Vec<QueueProgress> {
     let consumed = match topic_filter {
         "" => node.consumed_topics(group).unwrap_or_default(),
-        topic => Vec::from_iter(node.group_id(group).ok().zip(node.topic_id(topic).ok())),
+        topic => node.group_id(group).ok().zip(node.topic_id(topic).ok()).collect::<Vec<_>>(),
     };
     node.state.flat_map_in_steps(&consumed, |state, ids| {
         let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.1));
@@ -423,8 +423,8 @@ pub(super) async fn reset(
     }
     let queues =
         admin_service(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
-    let mut offsets =
-        Vec::from_iter(queues.into_iter().map(|queue| (queue.queue_id, queue.to_offset)));
+    let mut offsets: Vec<_> =
+        queues.into_iter().map(|queue| (queue.queue_id, queue.to_offset)).collect();
     offsets.retain(|(queue_id, _)| {
         RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
     });
@@ -463,9 +463,10 @@ pub(crate) fn reset_notification(
         .with("group", group)
         .with("timestamp", clock::now_ms())
         .with("isForce", true);
-    let body = match session.is_cpp() {
-        true => offset_list(session, topic, offsets),
-        false => offset_table(session, topic, offsets),
+    let body = if session.is_cpp() {
+        offset_list(session, topic, offsets)
+    } else {
+        offset_table(session, topic, offsets)
     };
     request.one_way().with_body(body)
 }
@@ -585,10 +586,8 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
     member.filters.iter().map(|(topic, filter)| {
         // The tools use the tags to determine whether the group consumed a message or filtered it
         // out.
-        let tags = match filter.is_sql || filter.expression == "*" {
-            true => "",
-            false => filter.expression.as_str(),
-        };
+        let tags =
+            if filter.is_sql || filter.expression == "*" { "" } else { filter.expression.as_str() };
         let tags = tags.split("||").map(str::trim).filter(|tag| !tag.is_empty());
         let subscription = json!({
             "classFilterMode": false,
@@ -619,7 +618,7 @@ pub(super) async fn producers(
     if clients.is_empty() {
         return Err(bad_request(format!("producer group {group} has no connected producers")));
     }
-    let connections = Vec::from_iter(clients.iter().map(connection));
+    let connections: Vec<_> = clients.iter().map(connection).collect();
     Ok(json!({ "connectionSet": connections }).to_string())
 }
 

@@ -201,9 +201,10 @@ pub(super) async fn rates(
         Ok(PERIODS.map(|(_, period)| {
             let sums = queues.iter().map(|(queue_id, queue, end)| {
                 let count = count_recent(node, topic_id, *queue_id, *queue, *end, period);
-                match in_bytes {
-                    true => count as f64 * mean_bytes(node, topic_id, *queue_id, *end, count),
-                    false => count as f64,
+                if in_bytes {
+                    count as f64 * mean_bytes(node, topic_id, *queue_id, *end, count)
+                } else {
+                    count as f64
                 }
             });
             sums.sum::<f64>()

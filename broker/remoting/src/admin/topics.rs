@@ -268,7 +268,7 @@ pub(super) async fn stats(
             let recent = count_recent(node, topic_id, queue_id, range, range.max, MINUTE);
             (queue_id, range, store_time_before(node, topic_id, queue_id, range.max), recent)
         };
-        Ok(Vec::from_iter(queues.into_iter().map(queue_stats)))
+        Ok(queues.into_iter().map(queue_stats).collect::<Vec<_>>())
     });
     let read = read.await?;
     let recent: u64 = read.iter().map(|(.., recent)| recent).sum();

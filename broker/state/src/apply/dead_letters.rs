@@ -23,12 +23,13 @@ impl ApplyContext<'_> {
         let receipt = command.receipt.unwrap_or_default();
         let ids = (receipt.group_id, receipt.topic_id);
         let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?.clone();
-        let should_dead_letter = match command.exhausted {
+        let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
-            true => state
+            state
                 .delivery(&receipt)
-                .is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms)),
-            false => self.check_receipt(state, &receipt)?,
+                .is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms))
+        } else {
+            self.check_receipt(state, &receipt)?
         };
         if !should_dead_letter {
             return Ok(CommandReply::Done);
@@ -118,7 +119,7 @@ impl ApplyContext<'_> {
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);
         self.put_lite(state, topic_id, queue_id);
-        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             self.remove_delivery(state, ids, queue_id, offset);
             self.remove_blocked(state, ids, (queue_id, offset), entry.message_group_hash);
         }

@@ -108,7 +108,8 @@ impl State {
     /// Marks the consumer states of deleted topics and groups as garbage after loading, because the
     /// store may still contain them.
     pub(crate) fn mark_orphaned_states(&mut self) {
-        for (group_id, topic_id) in Vec::from_iter(self.consumer_states.iter().map(|(ids, _)| ids))
+        for (group_id, topic_id) in
+            self.consumer_states.iter().map(|(ids, _)| ids).collect::<Vec<_>>()
         {
             if !self.topics.contains_key(&topic_id) {
                 self.consumer_states.delete_topic(topic_id);

@@ -52,9 +52,10 @@ impl ApplyContext<'_> {
         let new = new_names(topic, &command.added);
         let existing: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
         let removed = command.removed.iter().filter_map(|name| topic.lite.id(name));
-        let mut removed: BTreeSet<u32> = match command.complete {
-            true => current.iter().copied().collect(),
-            false => removed.filter(|id| current.contains(id)).collect(),
+        let mut removed: BTreeSet<u32> = if command.complete {
+            current.iter().copied().collect()
+        } else {
+            removed.filter(|id| current.contains(id)).collect()
         };
         removed.retain(|id| !existing.contains(id));
         let unchanged: BTreeSet<u32> =
@@ -160,7 +161,7 @@ impl ApplyContext<'_> {
         let prefix = keys::key(table::INDEX, &[topic_id, queue_id]);
         let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
         self.delete_prefix(&prefix, offsets.map(key));
-        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let consumer_state = state.consumer_state(ids);
             let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };
             let delivery_offsets: Vec<u64> = cursor.inflight.keys().copied().collect();
@@ -253,10 +254,7 @@ impl State {
 
 fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, ApplyError> {
     let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
-    match topic.is_lite() {
-        true => Ok(topic),
-        false => Err(ApplyError::NotLite(topic.record.name.clone())),
-    }
+    if topic.is_lite() { Ok(topic) } else { Err(ApplyError::NotLite(topic.record.name.clone())) }
 }
 
 /// Returns the distinct names that do not belong to an existing lite topic.
@@ -268,9 +266,10 @@ impl Topic {
     /// Returns an error if adding `new` lite topics would exceed the topic's quota.
     pub fn check_lite_quota(&self, new: usize) -> Result<(), ApplyError> {
         let quota = crate::lite_topics_max(&self.record);
-        match new > 0 && self.lite.len() + new > quota as usize {
-            true => Err(ApplyError::TooManyLiteTopics { topic: self.record.name.clone(), quota }),
-            false => Ok(()),
+        if new > 0 && self.lite.len() + new > quota as usize {
+            Err(ApplyError::TooManyLiteTopics { topic: self.record.name.clone(), quota })
+        } else {
+            Ok(())
         }
     }
 }

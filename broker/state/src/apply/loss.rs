@@ -59,7 +59,7 @@ impl LostMessages {
                 count,
                 accepted_ms,
             };
-            let offsets = Vec::from_iter(offsets.iter().copied());
+            let offsets: Vec<_> = offsets.iter().copied().collect();
             let runs = offsets.chunk_by(|offset, next| offset + 1 == *next);
             records.extend(runs.map(|run| record(Some(run[0]), run.len() as u64)));
             records.extend((*pending > 0).then(|| record(None, *pending)));
@@ -86,7 +86,7 @@ impl ApplyContext<'_> {
             .iter()
             .map(|range| range.first_index..range.next_index.min(self.position.index));
         let (ranges, mut removed) =
-            (Vec::from_iter(ranges.filter(|range| !range.is_empty())), LostMessages::default());
+            (ranges.filter(|range| !range.is_empty()).collect::<Vec<_>>(), LostMessages::default());
         for entries in &ranges {
             self.remove_lost_timers(state, entries, limit, &mut removed);
             for (topic_id, queue_id, offset) in

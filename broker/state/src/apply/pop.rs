@@ -113,9 +113,12 @@ impl ApplyContext<'_> {
             let consumer_state = state.consumer_states.get(&ids);
             let delivery = consumer_state
                 .and_then(|consumer_state| consumer_state.delivery(part.queue_id, offset));
-            let record = delivery.and_then(|delivery| match is_reread {
-                true => context.retried_delivery(delivery),
-                false => context.next_delivery(delivery),
+            let record = delivery.and_then(|delivery| {
+                if is_reread {
+                    context.retried_delivery(delivery)
+                } else {
+                    context.next_delivery(delivery)
+                }
             });
             let Some(record) = record else { continue };
             // Its predecessor in the message group may have been delivered to another consumer

@@ -129,7 +129,7 @@ impl ApplyContext<'_> {
     fn plan_cuts(&self, state: &mut State, before: u64) -> BTreeMap<(u32, u32), u64> {
         let mut cuts = BTreeMap::new();
         for (index, topic_id, queue_id) in
-            Vec::from_iter(state.queues_older_than(before, (0, 0, 0)))
+            state.queues_older_than(before, (0, 0, 0)).collect::<Vec<_>>()
         {
             let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
             let Some(queue) = queue.copied() else {
@@ -159,7 +159,8 @@ impl ApplyContext<'_> {
         let queues = topic
             .queues_from(0)
             .filter(|(_, queue)| queue.min < queue.max && queue.compacted.is_none());
-        for (queue_id, queue) in Vec::from_iter(queues.map(|(queue_id, queue)| (queue_id, *queue)))
+        for (queue_id, queue) in
+            queues.map(|(queue_id, queue)| (queue_id, *queue)).collect::<Vec<_>>()
         {
             let before = state.trimmed_before;
             // The recorded head is a lower bound for the first message, so most queues need no
@@ -201,10 +202,11 @@ impl ApplyContext<'_> {
             is_empty = false;
             false
         });
-        match is_empty {
+        if is_empty {
             // Most trims find nothing. Avoid a range tombstone, which would slow later reads.
-            true => self.batch.delete_range_by_keys(&from, &to, &[]),
-            false => self.batch.delete_range(&from, &to),
+            self.batch.delete_range_by_keys(&from, &to, &[])
+        } else {
+            self.batch.delete_range(&from, &to)
         }
     }
 
@@ -220,7 +222,7 @@ impl ApplyContext<'_> {
 
     /// Deletes `keys`, which must be the only keys in `range`.
     fn delete_keys(&mut self, keys: impl Iterator<Item = Vec<u8>>, range: Range<Vec<u8>>) {
-        let few = Vec::from_iter(keys.take(POINT_DELETES_MAX + 1));
+        let few = keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>();
         if few.len() <= POINT_DELETES_MAX {
             few.iter().for_each(|key| self.batch.delete(key));
         } else {
@@ -231,7 +233,7 @@ impl ApplyContext<'_> {
     /// Deletes all keys with this prefix. `keys` must include every such key that may exist.
     pub(super) fn delete_prefix(&mut self, prefix: &[u8], keys: impl Iterator<Item = Vec<u8>>) {
         let (few, end) =
-            (Vec::from_iter(keys.take(POINT_DELETES_MAX + 1)), keys::prefix_end(prefix));
+            (keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>(), keys::prefix_end(prefix));
         if few.len() <= POINT_DELETES_MAX {
             self.batch.delete_range_by_keys(prefix, &end, &few);
         } else {
@@ -307,7 +309,7 @@ impl ApplyContext<'_> {
     /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
     /// deliveries.
     fn skip_trimmed(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
-        for ids in Vec::from_iter(state.consumer_states.ids_for_topic(topic_id)) {
+        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { continue };
             let trimmed: Vec<u64> =
                 cursor.inflight.range(..min).map(|(offset, _)| *offset).collect();
@@ -576,7 +578,7 @@ mod tests {
             wire::InflightRecord { attempt: 1, visible_at_ms: 100, ..Default::default() };
         state.put_delivery((1, id), 0, 0, inflight.into());
         let candidates = trim_candidates_by_age(&state, 100);
-        assert_eq!(Vec::from_iter(candidates.map(|candidate| candidate.queue_id)), [1]);
+        assert_eq!(candidates.map(|candidate| candidate.queue_id).collect::<Vec<_>>(), [1]);
         let mut hint = PinHint::default();
         assert!(TrimCandidate::by_age(&state, (id, 0), 100, &mut hint).is_none());
         assert_eq!(hint.0, 1, "the pinning group must be checked first for the next queue");
@@ -594,12 +596,12 @@ mod tests {
             let head = QueueHead { enqueued_index: 1, stored_ms: u64::from(id) };
             state.set_queue_head(id, 0, Some(head));
         }
-        assert_eq!(Vec::from_iter(state.expired_queues(13)), [(1, 0), (2, 0)]);
+        assert_eq!(state.expired_queues(13).collect::<Vec<_>>(), [(1, 0), (2, 0)]);
         state.set_retention(1, 0);
         state.set_retention(2, 50);
         state.set_retention(100, 1);
         assert_eq!(state.expired_queues(13).next(), None);
-        let expired = BTreeSet::from_iter(state.expired_queues(102));
+        let expired = state.expired_queues(102).collect::<BTreeSet<_>>();
         assert_eq!(expired.len(), 91);
         state.mark_overdue(102);
         assert!(

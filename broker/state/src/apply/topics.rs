@@ -104,7 +104,7 @@ impl ApplyContext<'_> {
         let splits = Splits::new(&topic.record);
         let added = splits.queue_count()..topic.record.queue_count;
         let parents = added.filter_map(|queue_id| splits.parent(queue_id));
-        let offsets = Vec::from_iter(parents.map(|parent| topic.queues[parent as usize].max));
+        let offsets: Vec<_> = parents.map(|parent| topic.queues[parent as usize].max).collect();
         Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
         let record = wire::TopicRecord::clone(&topic.record);
         self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
@@ -135,7 +135,7 @@ impl ApplyContext<'_> {
             .consumer_states
             .for_topic(topic_id)
             .filter(|(_, consumer_state)| !consumer_state.queues.is_empty());
-        let active_groups = Vec::from_iter(active_groups.map(|(ids, _)| ids));
+        let active_groups = active_groups.map(|(ids, _)| ids).collect::<Vec<_>>();
         let Some(topic) = state.topics.get_mut(&topic_id) else { return };
         let previous_count = topic.record.queue_count;
         let added_max = (CURSORS_ADDED_MAX / active_groups.len().max(1)).max(1) as u32;
@@ -186,7 +186,7 @@ impl ApplyContext<'_> {
         } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
             let retention_priority = |topic: &&Topic| {
                 let was_used =
-                    topic.lite.len() > 0 || topic.queues.iter().any(|queue| queue.max > 0);
+                    !topic.lite.is_empty() || topic.queues.iter().any(|queue| queue.max > 0);
                 (was_used, topic.record.deleted_ms)
             };
             let victim = state

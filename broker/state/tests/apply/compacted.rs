@@ -114,7 +114,7 @@ fn fifo_group_defers_at_most_one_message_per_key() {
         };
         assert!(setup::pop(&mut replica, 5, deferred).is_empty());
         let inflight = setup::cursor(&replica).inflight;
-        assert_eq!(Vec::from_iter(inflight.iter().map(|entry| entry.0)), [0, offset]);
+        assert_eq!(inflight.iter().map(|entry| entry.0).collect::<Vec<_>>(), [0, offset]);
     }
     assert!(setup::ready_offsets(&replica).is_empty());
     setup::apply_one(&mut replica, 6, commands::ack(&first[0]));

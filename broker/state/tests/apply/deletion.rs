@@ -47,7 +47,7 @@ fn deletion_is_immediate_and_key_cleanup_resumes_after_restart() {
                 replica.reload();
             }
             let remaining = replica.state.read().view(&replica.store).consumer_states();
-            assert_eq!(Vec::from_iter(remaining.iter().map(|(ids, _)| *ids)), [(2, 2)]);
+            assert_eq!(remaining.iter().map(|(ids, _)| *ids).collect::<Vec<_>>(), [(2, 2)]);
             let replies = replica.apply(1, &[subscribe(GROUPS, 1)]);
             assert_eq!(replies, [CommandReply::Rejected(ApplyError::TopicNotFound)]);
         }

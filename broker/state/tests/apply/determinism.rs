@@ -95,94 +95,92 @@ pub fn commands() -> impl Strategy<Value = Command> {
         },
     );
     prop_oneof![
-        8 => send,
-        6 => pop,
-        2 => (name(), any::<bool>()).prop_map(|(name, lite)| match lite {
-            true => simple::lite_parent(&name, 3),
-            false => simple::topic(&name, 2),
-        }),
-        3 => (1..4u32, names()).prop_map(|(topic_id, names)| {
-            Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })
-        }),
-        4 => (1..3u32, 1..4u32, 0..2u32, any::<bool>(), names(), names()).prop_map(
-            |(group_id, topic_id, client, complete, added, removed)| {
-                let client_id = if client == 0 { "c" } else { "d" }.to_owned();
-                let start = complete.then_some(wire::LiteStart {
-                    from: Some(wire::lite_start::From::LastCount(1)),
-                });
-                Command::SubscribeLite(wire::SubscribeLite {
-                    group_id, topic_id, client_id, complete, added, removed, start,
+            8 => send,
+            6 => pop,
+            2 => (name(), any::<bool>()).prop_map(|(name, lite)| if lite {simple::lite_parent(&name, 3)
+    } else {simple::topic(&name, 2)
+    }),
+            3 => (1..4u32, names()).prop_map(|(topic_id, names)| {
+                Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names })
+            }),
+            4 => (1..3u32, 1..4u32, 0..2u32, any::<bool>(), names(), names()).prop_map(
+                |(group_id, topic_id, client, complete, added, removed)| {
+                    let client_id = if client == 0 { "c" } else { "d" }.to_owned();
+                    let start = complete.then_some(wire::LiteStart {
+                        from: Some(wire::lite_start::From::LastCount(1)),
+                    });
+                    Command::SubscribeLite(wire::SubscribeLite {
+                        group_id, topic_id, client_id, complete, added, removed, start,
+                    })
+                },
+            ),
+            1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
+                Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
+            }),
+            1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
+            2 => (name(), any::<bool>()).prop_map(|(name, fifo)| if fifo {simple::fifo_group(&name, 2)
+    } else {simple::group(&name, 2)
+    }),
+            1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
+            4 => receipt().prop_map(|receipt| Command::Ack(wire::Ack { receipt: Some(receipt) })),
+            2 => (receipt(), 0..50u64).prop_map(|(receipt, time)| {
+                Command::ChangeInvisible(wire::ChangeInvisible {
+                    receipt: Some(receipt), visible_at_ms: 1_000_000 + time * 10, suspended: time % 2 == 0,
                 })
-            },
-        ),
-        1 => (1..4u32, prop::collection::vec(queue_id(), 1..3)).prop_map(|(topic_id, queue_ids)| {
-            Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids })
-        }),
-        1 => name().prop_map(|name| Command::DeleteTopic(wire::DeleteTopic { name })),
-        2 => (name(), any::<bool>()).prop_map(|(name, fifo)| match fifo {
-            true => simple::fifo_group(&name, 2),
-            false => simple::group(&name, 2),
-        }),
-        1 => name().prop_map(|name| Command::DeleteGroup(wire::DeleteGroup { name })),
-        4 => receipt().prop_map(|receipt| Command::Ack(wire::Ack { receipt: Some(receipt) })),
-        2 => (receipt(), 0..50u64).prop_map(|(receipt, time)| {
-            Command::ChangeInvisible(wire::ChangeInvisible {
-                receipt: Some(receipt), visible_at_ms: 1_000_000 + time * 10, suspended: time % 2 == 0,
-            })
-        }),
-        2 => (receipt(), any::<bool>()).prop_map(|(receipt, exhausted)| {
-            Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted })
-        }),
-        1 => receipt().prop_map(|receipt| Command::Renew(wire::Renew {
-            receipts: vec![receipt], visible_at_ms: 1_000_600, abandoned: vec![receipt], messages_out: 3,
-        })),
-        1 => Just(simple::release_client("c", 1_000_100)),
-        1 => (0..30u64).prop_map(|before_log_index| Command::Trim(wire::Trim {
-            before_log_index, ..Default::default()
-        })),
-        3 => (0..60u64).prop_map(|time| simple::fire_timers(1_000_000 + time * 10)),
-        2 => (0..30u32, any::<bool>()).prop_map(|(id, commit)| {
-            let resolution = if commit {
-                TransactionResolution::Commit
-            } else {
-                TransactionResolution::Rollback
-            };
-            simple::end_transaction(&format!("id-{id}"), resolution)
-        }),
-        1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::redrive(topic_id, &[offset])),
-        1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::discard(topic_id, &[offset])),
-        1 => (0..8u64).prop_map(simple::reset_offset),
-        1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
-        1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
-        // Versioned metadata changes, as received from other broker groups.
-        3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
-            let command = match kind {
-                0 => simple::topic(&name, 2),
-                1 => Command::DeleteTopic(wire::DeleteTopic { name }),
-                2 => simple::group(&name, 3),
-                3 => Command::DeleteGroup(wire::DeleteGroup { name }),
-                _ => simple::user(&name, 0),
-            };
-            // The choices are now, a time before all entries, and two times between entries.
-            let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
-            let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
-            let version = wire::MetadataVersion { created_ms, changed_ms, deleted_ms, ..Default::default() };
-            Command::Versioned(Box::new(command), version)
-        }),
-        1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
-            Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
-        }),
-        1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
-            Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
-        }),
-        1 => (0..20u64).prop_map(|expire_before| {
-            Command::UpdateManifest(wire::UpdateManifest { expire_before, ..Default::default() })
-        }),
-        1 => (0..60u64, 1..4u64, 0..3u32).prop_map(|(first_index, count, limit)| {
-            let ranges = vec![wire::IndexRange { first_index, next_index: first_index + count }];
-            Command::AcceptLoss(wire::AcceptLoss { ranges, limit })
-        }),
-    ]
+            }),
+            2 => (receipt(), any::<bool>()).prop_map(|(receipt, exhausted)| {
+                Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted })
+            }),
+            1 => receipt().prop_map(|receipt| Command::Renew(wire::Renew {
+                receipts: vec![receipt], visible_at_ms: 1_000_600, abandoned: vec![receipt], messages_out: 3,
+            })),
+            1 => Just(simple::release_client("c", 1_000_100)),
+            1 => (0..30u64).prop_map(|before_log_index| Command::Trim(wire::Trim {
+                before_log_index, ..Default::default()
+            })),
+            3 => (0..60u64).prop_map(|time| simple::fire_timers(1_000_000 + time * 10)),
+            2 => (0..30u32, any::<bool>()).prop_map(|(id, commit)| {
+                let resolution = if commit {
+                    TransactionResolution::Commit
+                } else {
+                    TransactionResolution::Rollback
+                };
+                simple::end_transaction(&format!("id-{id}"), resolution)
+            }),
+            1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::redrive(topic_id, &[offset])),
+            1 => (1..4u32, 0..8u64).prop_map(|(topic_id, offset)| simple::discard(topic_id, &[offset])),
+            1 => (0..8u64).prop_map(simple::reset_offset),
+            1 => (name(), 0..20u64).prop_map(|(name, replaces)| simple::user(&name, replaces)),
+            1 => name().prop_map(|name| Command::DeleteUser(wire::DeleteUser { name })),
+            // Versioned metadata changes, as received from other broker groups.
+            3 => (name(), 0..5, prop::array::uniform3(0..4usize)).prop_map(|(name, kind, picks)| {
+                let command = match kind {
+                    0 => simple::topic(&name, 2),
+                    1 => Command::DeleteTopic(wire::DeleteTopic { name }),
+                    2 => simple::group(&name, 3),
+                    3 => Command::DeleteGroup(wire::DeleteGroup { name }),
+                    _ => simple::user(&name, 0),
+                };
+                // The choices are now, a time before all entries, and two times between entries.
+                let times_ms: [u64; 4] = [0, 1, 1_000_100, 1_000_300];
+                let [created_ms, changed_ms, deleted_ms] = picks.map(|pick: usize| times_ms[pick]);
+                let version = wire::MetadataVersion { created_ms, changed_ms, deleted_ms, ..Default::default() };
+                Command::Versioned(Box::new(command), version)
+            }),
+            1 => (1..4u32, 0..2u64).prop_map(|(topic_id, to_broker_group_id)| {
+                Command::Drain(wire::Drain { draining: true, topic_id, to_broker_group_id })
+            }),
+            1 => (1..4u32, 1..6u32).prop_map(|(topic_id, queue_count)| {
+                Command::SplitQueues(wire::SplitQueues { topic_id, queue_count })
+            }),
+            1 => (0..20u64).prop_map(|expire_before| {
+                Command::UpdateManifest(wire::UpdateManifest { expire_before, ..Default::default() })
+            }),
+            1 => (0..60u64, 1..4u64, 0..3u32).prop_map(|(first_index, count, limit)| {
+                let ranges = vec![wire::IndexRange { first_index, next_index: first_index + count }];
+                Command::AcceptLoss(wire::AcceptLoss { ranges, limit })
+            }),
+        ]
 }
 
 /// Returns the in-memory state that a restart must reload from the state store.
@@ -207,7 +205,7 @@ fn replica_after_reset() -> Replica {
     let messages = (0..MANY).map(|number| message(0, number));
     let messages = messages.chain((0..12).map(|number| message(1, number)));
     let part = |queue_id, count| {
-        let part = simple::new_messages(0, count, &Vec::from_iter(0..count));
+        let part = simple::new_messages(0, count, &(0..count).collect::<Vec<_>>());
         wire::QueuePop { queue_id, ..part }
     };
     let pop = wire::Pop {

@@ -27,7 +27,7 @@ const KIND_OFFSET: usize = 16;
 const FAR_FUTURE_MS: u64 = 9_000_000;
 
 fn entry(time_ms: u64, commands: &[Command]) -> Bytes {
-    command::encode_entry(time_ms, &Vec::from_iter(commands.iter().map(command::encode)))
+    command::encode_entry(time_ms, &commands.iter().map(command::encode).collect::<Vec<_>>())
 }
 
 /// Returns the command kinds that this version can decode.

@@ -282,8 +282,8 @@ fn trim_unblocks_first_remaining_message_of_message_group() {
 #[test]
 fn large_blocked_backlog_is_trimmed_in_batches() {
     const MANY: u64 = 25_000;
-    let ids = Vec::from_iter((0..MANY).map(|number| format!("a{number}")));
-    let ids = Vec::from_iter(ids.iter().map(String::as_str));
+    let ids: Vec<_> = (0..MANY).map(|number| format!("a{number}")).collect();
+    let ids: Vec<_> = ids.iter().map(String::as_str).collect();
     let mut replica = fifo_replica(&ids);
     let before_log_index = replica.next_index();
     setup::pop(&mut replica, 10, select_new(&ids, 0, MANY, &[0]));

@@ -211,8 +211,8 @@ fn client_with_many_subscriptions_is_released_in_batches() {
         ..Default::default()
     });
     replica.apply(1, &[commands::lite_parent("t", MANY), group]);
-    let names = Vec::from_iter((0..MANY).map(|number| number.to_string()));
-    let names = Vec::from_iter(names.iter().map(String::as_str));
+    let names: Vec<_> = (0..MANY).map(|number| number.to_string()).collect();
+    let names: Vec<_> = names.iter().map(String::as_str).collect();
     setup::apply_one(&mut replica, 2, subscribe_add("c", &names));
     for count in [1000, 1000, 500, 0] {
         let reply = setup::apply_one(&mut replica, 3, commands::release_client("c", 3));
@@ -518,20 +518,18 @@ proptest! {
                         let expired: Vec<u64> =
                             lite.inflight.iter().take_while(|(_, (visible_at_ms, _))| *visible_at_ms <= now).map(|entry| *entry.0).collect();
                         let next = lite.next_offset.unwrap();
-                        let part = match lite.inflight.is_empty() {
-                            false => commands::redeliveries(&expired),
-                            true => commands::new_messages(
-                                next, lite.end, &lite.messages.range(next..).map(|entry| *entry.0).collect::<Vec<_>>()),
-                        };
+                        let part = if lite.inflight.is_empty() {commands::new_messages(
+                                next, lite.end, &lite.messages.range(next..).map(|entry| *entry.0).collect::<Vec<_>>())
+} else {commands::redeliveries(&expired)
+};
                         let queue_id = queue_id(&replica, name);
                         let taken_message_groups = vec![7; part.taken.len()];
                         let part = wire::QueuePop { queue_id, taken_message_groups, ..part };
                         let pop_command = Command::Pop(commands::pop(now + 50, vec![part]));
                         let popped = setup::expect_popped(setup::apply_one(&mut replica, now, pop_command));
-                        let expected: Vec<(u64, u32)> = match lite.inflight.is_empty() {
-                            false => expired.iter().map(|offset| (*offset, lite.inflight[offset].1 + 1)).collect(),
-                            true => lite.messages.range(next..).map(|entry| (*entry.0, 1)).collect(),
-                        };
+                        let expected: Vec<(u64, u32)> = if lite.inflight.is_empty() {lite.messages.range(next..).map(|entry| (*entry.0, 1)).collect()
+} else {expired.iter().map(|offset| (*offset, lite.inflight[offset].1 + 1)).collect()
+};
                         let actual: Vec<_> = popped.iter().map(|message| (message.offset, message.attempt)).collect();
                         prop_assert_eq!(&actual, &expected);
                         lite.next_offset = Some(if lite.inflight.is_empty() { lite.end } else { next });

@@ -191,7 +191,7 @@ fn restart_after_reset_does_not_change_replies_or_state() {
     let mut replicas = [false, true].map(|restarts| {
         let mut replica = setup::replica_with_group(commands::group("g", 2));
         setup::apply_one(&mut replica, 2, commands::send_many(setup::MANY));
-        let all = commands::new_messages(0, setup::MANY, &Vec::from_iter(0..setup::MANY));
+        let all = commands::new_messages(0, setup::MANY, &(0..setup::MANY).collect::<Vec<_>>());
         setup::apply_one(&mut replica, 2, auto_renewed_pop(1_000, all));
         setup::apply_one(&mut replica, 2, commands::reset_offset(4_000));
         if restarts {
@@ -211,7 +211,7 @@ fn restart_after_reset_does_not_change_replies_or_state() {
     // Reuse the client ID, attempt ID and visibility deadline from before the reset.
     let part = wire::QueuePop {
         held: vec![4_008, 4_009],
-        ..commands::new_messages(4_000, 4_010, &Vec::from_iter(4_000..4_008))
+        ..commands::new_messages(4_000, 4_010, &(4_000..4_008).collect::<Vec<_>>())
     };
     let popped = setup::expect_popped(apply(3, &[auto_renewed_pop(1_000, part)]).remove(0));
     assert_eq!(popped.len(), 8);
@@ -244,7 +244,7 @@ fn restart_after_reset_does_not_change_replies_or_state() {
     let release = || commands::release_client("c", 1_000);
     let redeliver = Command::Pop(commands::pop(
         9_000,
-        vec![commands::redeliveries(&Vec::from_iter(4_000..setup::MANY))],
+        vec![commands::redeliveries(&(4_000..setup::MANY).collect::<Vec<_>>())],
     ));
     let replies = apply(1_000, &[release(), release(), redeliver]);
     // The count excludes the acknowledged message, the dead-lettered message, and the message whose

@@ -360,7 +360,7 @@ fn topic_with_many_groups_is_trimmed_in_batches() {
     let groups = (2..=GROUPS).map(|group_id| commands::group(&format!("g-{group_id}"), 1));
     let first_pop =
         |group_id| Command::Pop(wire::Pop { group_id, topic_id: 1, ..Default::default() });
-    replica.apply(1, &Vec::from_iter(groups.chain((1..=GROUPS).map(first_pop))));
+    replica.apply(1, &groups.chain((1..=GROUPS).map(first_pop)).collect::<Vec<_>>());
     let message =
         |queue_id: u32| NewMessage { queue_id, ..commands::message(&queue_id.to_string()) };
     setup::apply_one(&mut replica, 1000, commands::send(vec![message(0), message(1)]));

@@ -76,7 +76,7 @@ pub const MANY: u64 = 5_000;
 /// Sends [`MANY`] messages to queue 0 and pops them with an invisible time of one second.
 pub fn pop_many(replica: &mut Replica, time_ms: u64) -> Vec<Popped> {
     apply_one(replica, time_ms, commands::send_many(MANY));
-    pop(replica, time_ms, commands::new_messages(0, MANY, &Vec::from_iter(0..MANY)))
+    pop(replica, time_ms, commands::new_messages(0, MANY, &(0..MANY).collect::<Vec<_>>()))
 }
 
 pub fn offsets(popped: &[Popped]) -> Vec<u64> {

@@ -180,9 +180,10 @@ fn blocker_text(view: &DrainView) -> String {
 
 fn text(view: &DrainView) -> String {
     let name = &view.broker_group;
-    let mut text = match view.can_be_removed {
-        true => format!("broker group {name} is empty: stop its nodes"),
-        false => format!("broker group {name} is not empty yet: {}", blocker_text(view)),
+    let mut text = if view.can_be_removed {
+        format!("broker group {name} is empty: stop its nodes")
+    } else {
+        format!("broker group {name} is not empty yet: {}", blocker_text(view))
     };
     if view.dead_letter_count > 0 {
         text.push_str(&format!(

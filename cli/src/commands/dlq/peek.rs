@@ -57,9 +57,12 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         })
     });
     let letters: Vec<_> = letters.collect();
-    output.print(&letters, |letters| match letters.is_empty() {
-        true => format!("consumer group {} has no dead letters in this range", args.group),
-        false => letters.iter().map(text).collect(),
+    output.print(&letters, |letters| {
+        if letters.is_empty() {
+            format!("consumer group {} has no dead letters in this range", args.group)
+        } else {
+            letters.iter().map(text).collect()
+        }
     })
 }
 

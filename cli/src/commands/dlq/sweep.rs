@@ -250,12 +250,13 @@ fn text(swept: &SweptView) -> String {
         unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
     let unknown = String::from_iter(unknown);
     let done = verb.past_participle();
-    match executed {
-        true => format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}"),
-        false => format!(
+    if executed {
+        format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}")
+    } else {
+        format!(
             "{done_count} dead letters of group {group} would be {done}{skipped}{unknown}\n\
              nothing was changed; run the same command with --execute to apply the change"
-        ),
+        )
     }
 }
 

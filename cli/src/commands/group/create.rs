@@ -82,9 +82,10 @@ pub enum BackoffView {
 impl From<Backoff> for BackoffView {
     fn from(backoff: Backoff) -> Self {
         let Backoff { delays_ms, initial_ms, max_ms, multiplier } = backoff;
-        match delays_ms.is_empty() {
-            true => BackoffView::Exponential { initial_ms, max_ms, multiplier },
-            false => BackoffView::DelaysMs(delays_ms),
+        if delays_ms.is_empty() {
+            BackoffView::Exponential { initial_ms, max_ms, multiplier }
+        } else {
+            BackoffView::DelaysMs(delays_ms)
         }
     }
 }

@@ -127,12 +127,13 @@ fn text(reset: &ResetView) -> String {
         ]);
     }
     let (group, topic) = (&reset.group, &reset.topic);
-    match reset.executed {
-        true => format!("{table}\nreset the offsets of consumer group {group} in topic {topic}\n"),
-        false => format!(
+    if reset.executed {
+        format!("{table}\nreset the offsets of consumer group {group} in topic {topic}\n")
+    } else {
+        format!(
             "{table}\nnothing was changed; run the same command with --execute to reset the \
              offsets of consumer group {group} in topic {topic}\n"
-        ),
+        )
     }
 }
 

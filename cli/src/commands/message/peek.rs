@@ -56,9 +56,12 @@ pub async fn run(args: PeekArgs, output: OutputArgs) -> Result<(), Failure> {
         part.messages.into_iter().map(move |message| MessageView::new(&broker_group, message))
     });
     let messages: Vec<_> = messages.collect();
-    output.print(&messages, |messages| match messages.is_empty() {
-        true => "no messages found".to_owned(),
-        false => messages.iter().map(text).collect(),
+    output.print(&messages, |messages| {
+        if messages.is_empty() {
+            "no messages found".to_owned()
+        } else {
+            messages.iter().map(text).collect()
+        }
     })
 }
 

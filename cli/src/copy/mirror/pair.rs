@@ -281,9 +281,10 @@ impl QueuePair {
         let (cluster, queue) = (&self.clusters[1 - side], &self.queues[1 - side]);
         // Clamp the offset, because retention may have deleted older messages in the target.
         let to = to.max(offsets::start(cluster, &self.topic, queue).await?);
-        match current == Some(to) {
-            true => Ok(()),
-            false => offsets::set(cluster, &self.topic, group, queue, to).await,
+        if current == Some(to) {
+            Ok(())
+        } else {
+            offsets::set(cluster, &self.topic, group, queue, to).await
         }
     }
 }

@@ -27,7 +27,7 @@ pub async fn add_routes(
         None => Err("a broker reveals them only in the route of a topic".to_owned()),
     };
     let route = route.map(|route| {
-        Vec::from_iter(route.brokers.into_iter().map(|broker| (broker.name, broker.address)))
+        route.brokers.into_iter().map(|broker| (broker.name, broker.address)).collect::<Vec<_>>()
     });
     let remoting_route = match timeout(PROBE_TIMEOUT, Box::pin(remoting_addresses(endpoint))).await
     {
@@ -36,9 +36,10 @@ pub async fn add_routes(
     };
     let mut unchecked = Vec::new();
     for (addresses, is_remoting) in [(route, false), (remoting_route, true)] {
-        let (version, alternative) = match is_remoting {
-            true => (4, "authenticate as a user with permission to list the cluster"),
-            false => (5, "add --topic with a topic that clients use"),
+        let (version, alternative) = if is_remoting {
+            (4, "authenticate as a user with permission to list the cluster")
+        } else {
+            (5, "add --topic with a topic that clients use")
         };
         match addresses {
             Ok(mut addresses) => {

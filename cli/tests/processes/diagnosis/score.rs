@@ -285,7 +285,7 @@ fn at_least_18_of_20_faults_are_named() {
         // Use a longer timeout, because the test machine may really be slow for a while.
         let control = run_scenario(3, CONTROL, TEST_TIMEOUT);
         (
-            Vec::from_iter(scenarios.into_iter().flat_map(|scenario| scenario.join().unwrap())),
+            scenarios.into_iter().flat_map(|scenario| scenario.join().unwrap()).collect::<Vec<_>>(),
             control,
         )
     });
@@ -360,7 +360,7 @@ impl Scenario {
 
     fn wait_for_nodes(&self) {
         self.cluster
-            .wait_for_voters(&Vec::from_iter(self.cluster.nodes.iter().map(|node| node.id)));
+            .wait_for_voters(&self.cluster.nodes.iter().map(|node| node.id).collect::<Vec<_>>());
     }
 
     /// Restarts `node` with `options` replacing its previous options. Also restarts the name
@@ -405,7 +405,7 @@ impl Scenario {
 
     /// Starts a client command that runs until the current case has a verdict.
     fn spawn_client(&mut self, line: &str) {
-        let mut process = command(&Vec::from_iter(line.split_whitespace()));
+        let mut process = command(&line.split_whitespace().collect::<Vec<_>>());
         process.args(["--endpoint", &self.endpoint()]).stdout(Stdio::null()).stderr(Stdio::null());
         self.clients.push(Process::spawn(line, &mut process).unwrap());
     }
@@ -437,8 +437,8 @@ impl Scenario {
     /// Runs a diagnostic command and returns the reported causes, or its error output. The result
     /// is never empty.
     fn diagnose(&self, line: &str) -> Vec<String> {
-        let admins = Vec::from_iter(self.cluster.nodes.iter().map(Node::admin));
-        let output = command(&Vec::from_iter(line.split_whitespace()))
+        let admins: Vec<_> = self.cluster.nodes.iter().map(Node::admin).collect();
+        let output = command(&line.split_whitespace().collect::<Vec<_>>())
             .args(["--output", "json", "--endpoint", &self.name_server.nodes[0].client()])
             .env("RAFTMQ_ADMIN", admins.join(","))
             .envs(self.cluster.cli_env.clone())

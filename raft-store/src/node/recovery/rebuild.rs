@@ -50,7 +50,7 @@ pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::R
                     format!("its state store is corrupt ({})", *corruption.borrow_and_update());
                 Some((
                     reason,
-                    Vec::from_iter(member.segments.peers.all().into_iter().map(|peer| peer.1)),
+                    member.segments.peers.all().into_iter().map(|peer| peer.1).collect::<Vec<_>>(),
                 ))
             }
             _ => compare(&member).await,
@@ -82,12 +82,12 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         Some((status.node_id, (is_same, status)))
     });
     let compared = BTreeMap::from_iter(
-        futures::future::join_all(Vec::from_iter(requests)).await.into_iter().flatten(),
+        futures::future::join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten(),
     );
     *member.matching_peers.lock() =
         compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
 
-    let voters = Vec::from_iter(membership.voter_ids());
+    let voters = membership.voter_ids().collect::<Vec<_>>();
     // A peer's list of matching nodes is from its previous round, so count only the nodes that
     // differ from this node now.
     let is_quorum = |status: &&wire::NodeStatusResponse| {
@@ -95,15 +95,13 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let differs = |id: &&NodeId| compared.get(id).is_some_and(|(is_same, _)| !is_same);
         voters.iter().filter(differs).filter(agrees).count() > voters.len() / 2
     };
-    let differing = Vec::from_iter(
-        compared.values().filter(|comparison| !comparison.0).map(|(_, status)| status),
-    );
+    let differing: Vec<_> =
+        compared.values().filter(|comparison| !comparison.0).map(|(_, status)| status).collect();
     let problem = differing.first().map(|status| {
         format!("its state differs from node {} at entry {}", status.node_id, status.applied_index)
     });
-    let sources = Vec::from_iter(
-        differing.into_iter().filter(is_quorum).map(|status| status.peer_address.clone()),
-    );
+    let sources: Vec<_> =
+        differing.into_iter().filter(is_quorum).map(|status| status.peer_address.clone()).collect();
     member.set_problem(PROBLEM_SOURCE, problem.clone().unwrap_or_default());
     metrics::gauge!("raftmq_state_differs").set(f64::from(problem.is_some()));
     Some((problem?, sources)).filter(|(_, sources)| !sources.is_empty())
@@ -125,7 +123,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
         }
         // The membership may have changed since the comparison, so try the current members too.
         let members = member.segments.peers.all().into_iter().map(|(_, address)| address);
-        let sources = Vec::from_iter(sources.iter().cloned().chain(members));
+        let sources: Vec<_> = sources.iter().cloned().chain(members).collect();
         let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
         // The rebuild blocks on file writes.
         let rebuilt = task::spawn_blocking_future(rebuild(member.clone(), source.clone())).await;

@@ -64,9 +64,10 @@ impl PeerService {
     fn check_may_read<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check_group(request.metadata())?;
         net::protect_connection(request);
-        match self.member.is_admitted() {
-            true => Ok(()),
-            false => Err(Status::unavailable("this node has no committed entries")),
+        if self.member.is_admitted() {
+            Ok(())
+        } else {
+            Err(Status::unavailable("this node has no committed entries"))
         }
     }
 

@@ -457,7 +457,10 @@ pub(super) mod tests {
         ];
         fill(&node, true, messages).await;
         let received = receive(32).handle(&node, &RequestContext::for_test(&node)).await.unwrap();
-        assert_eq!(Vec::from_iter(received.iter().map(|delivered| delivered.placed.offset)), [2]);
+        assert_eq!(
+            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            [2]
+        );
         raft.shutdown().await;
     }
 
@@ -492,7 +495,8 @@ pub(super) mod tests {
             let (client_id, language) = (group.to_owned(), language.to_owned());
             let caller = RequestContext { client_id, language, ..RequestContext::for_test(&node) };
             let received = receive.handle(&node, &caller).await.unwrap();
-            let offsets = Vec::from_iter(received.iter().map(|delivered| delivered.placed.offset));
+            let offsets: Vec<_> =
+                received.iter().map(|delivered| delivered.placed.offset).collect();
             assert_eq!(offsets, expected, "{group}");
         }
         raft.shutdown().await;
@@ -506,7 +510,7 @@ pub(super) mod tests {
         let receive = Receive { renew: true, attempt_hash: 7, ..receive(1) };
         for _ in 0..2 {
             let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
-            assert_eq!(Vec::from_iter(received.iter().map(|delivered| delivered.attempt)), [1]);
+            assert_eq!(received.iter().map(|delivered| delivered.attempt).collect::<Vec<_>>(), [1]);
         }
         raft.shutdown().await;
     }
@@ -526,7 +530,10 @@ pub(super) mod tests {
         let wait = Duration::from_secs(9);
         let receive = Receive { attempt_hash: 7, wait, ..receive(1) };
         let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
-        assert_eq!(Vec::from_iter(received.iter().map(|delivered| delivered.placed.offset)), [1]);
+        assert_eq!(
+            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            [1]
+        );
         raft.shutdown().await;
     }
 
@@ -534,10 +541,12 @@ pub(super) mod tests {
     fn block_reads(node: &Node) -> impl Sized {
         let (release, waiting) = std::sync::mpsc::channel::<()>();
         let waiting = Arc::new(std::sync::Mutex::new(waiting));
-        let mut reads = Vec::from_iter((0..100).map(|_| {
-            let waiting = waiting.clone();
-            Box::pin(node.raft.query_state(move |_| waiting.lock().unwrap().recv().is_ok()))
-        }));
+        let mut reads: Vec<_> = (0..100)
+            .map(|_| {
+                let waiting = waiting.clone();
+                Box::pin(node.raft.query_state(move |_| waiting.lock().unwrap().recv().is_ok()))
+            })
+            .collect();
         assert!(reads.iter_mut().all(|read| read.as_mut().now_or_never().is_none()));
         (release, reads)
     }
@@ -561,7 +570,10 @@ pub(super) mod tests {
         node.proposer.propose(&Command::CreateGroup(group)).await.unwrap();
         let receive = Receive { wait: Duration::from_secs(9), ..receive };
         let received = receive.handle(&node, &caller).await.unwrap();
-        assert_eq!(Vec::from_iter(received.iter().map(|delivered| delivered.placed.offset)), [2]);
+        assert_eq!(
+            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            [2]
+        );
         raft.shutdown().await;
     }
 
@@ -808,7 +820,7 @@ pub(super) mod tests {
             let received = tokio::time::timeout(Duration::from_secs(30), received).await;
             let received = received.expect("the receive must use the read-ahead").unwrap();
             assert_eq!(
-                Vec::from_iter(received.iter().map(|delivered| delivered.placed.offset)),
+                received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
                 [offset]
             );
         }

@@ -180,9 +180,10 @@ impl PopAttempt<'_> {
         // Hold only this dispatcher's permit during a disk read. Other dispatchers keep running,
         // while requests of the same dispatcher wait and then find the messages in memory. Hold no
         // permit during an object store read.
-        let dispatcher_permit = match reads_remote {
-            true => None,
-            false => self.dispatcher.filter_permit.clone().acquire_owned().await.ok(),
+        let dispatcher_permit = if reads_remote {
+            None
+        } else {
+            self.dispatcher.filter_permit.clone().acquire_owned().await.ok()
         };
         let read = self.node.read_all(pending_filter.entries.iter().map(|(_, entry)| entry)).await;
         let messages: Vec<_> = read.into_iter().map(Result::ok).collect();

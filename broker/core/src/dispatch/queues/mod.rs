@@ -503,7 +503,7 @@ mod tests {
             select_and_pop_with(&node, &selector, &index_cache, 1, false, &own.0, &filter_results)
                 .await;
         let SelectOutcome::Submitted(pending) = outcome else { panic!("no message was selected") };
-        assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
+        assert_eq!(pending.entries.into_keys().collect::<Vec<_>>(), [(2, MANY)]);
 
         // A member whose filter has changed also scans all expired deliveries without a pause, and
         // only then waits.
@@ -718,7 +718,7 @@ mod tests {
                 _ => notifier.notified().now_or_never().expect("the receive would wait"),
             }
         };
-        assert_eq!(Vec::from_iter(pending.entries.into_keys()), [(2, MANY)]);
+        assert_eq!(pending.entries.into_keys().collect::<Vec<_>>(), [(2, MANY)]);
         raft.shutdown().await;
     }
 

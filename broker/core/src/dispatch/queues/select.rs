@@ -310,10 +310,8 @@ impl Reservations {
         request: &SelectQuery<'_>,
     ) -> impl Iterator<Item = usize> + use<> {
         let (first, by_priority) = (self.first_queue, request.by_priority);
-        (0..count).map(move |step| match by_priority {
-            true => count - 1 - step,
-            false => (first + step) % count,
-        })
+        (0..count)
+            .map(move |step| if by_priority { count - 1 - step } else { (first + step) % count })
     }
 
     /// Selects expired deliveries. Deliveries made with the request's filter are scanned first,
@@ -409,13 +407,10 @@ impl Reservations {
         let Some((successors, has_behind)) = state.successors(position, message_group_hash) else {
             return;
         };
-        let behind = match has_behind {
-            true => request.index_cache.deferred_behind(
-                &mut selection.misses,
-                position,
-                message_group_hash,
-            ),
-            false => Some(&[][..]),
+        let behind = if has_behind {
+            request.index_cache.deferred_behind(&mut selection.misses, position, message_group_hash)
+        } else {
+            Some(&[][..])
         };
         if behind.is_none_or(|behind| !behind.is_empty()) {
             // Some deferred messages may remain, and new messages of this message group must not

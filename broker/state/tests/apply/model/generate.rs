@@ -374,9 +374,10 @@ fn reset(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
             queues.push(wire::QueueOffset { queue_id, offset });
         }
     }
-    Some(match rng.chance(50) {
-        true => Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues }),
-        false => Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues }),
+    Some(if rng.chance(50) {
+        Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
+    } else {
+        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues })
     })
 }
 
@@ -467,19 +468,20 @@ fn create_group(_: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Com
 
 fn update(_: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
     let (number, rate_max) = (rng.below(4), rng.below(3) as u32);
-    Some(match rng.chance(50) {
-        true => Command::UpdateTopic(wire::UpdateTopic {
+    Some(if rng.chance(50) {
+        Command::UpdateTopic(wire::UpdateTopic {
             name: format!("topic-{number}"),
             send_rate_max: rng.chance(50).then_some(rate_max),
             queue_count: rng.chance(50).then(|| 1 + rng.below(4) as u32),
             ..Default::default()
-        }),
-        false => Command::UpdateGroup(wire::UpdateGroup {
+        })
+    } else {
+        Command::UpdateGroup(wire::UpdateGroup {
             name: format!("group-{number}"),
             receive_rate_max: Some(rate_max),
             max_attempts: rng.chance(50).then(|| 2 + rng.below(3) as u32),
             ..Default::default()
-        }),
+        })
     })
 }
 
