@@ -90,7 +90,7 @@ fn trim_cost_is_independent_of_consumers_of_other_topics() {
 
 /// Applies a command for each number from 1 to `count`.
 fn apply_each(replica: &mut Replica, count: u32, command: impl Fn(u32) -> Command) {
-    for numbers in Vec::from_iter(1..=count).chunks(1000) {
+    for numbers in (1..=count).collect::<Vec<_>>().chunks(1000) {
         apply(replica, numbers.iter().copied().map(&command));
     }
 }
@@ -200,7 +200,7 @@ fn with_messages(count: u64) -> Replica {
 /// Pops all messages. If `client_id` is not empty, that client owns the deliveries.
 fn pop_all(replica: &mut Replica, client_id: &str) {
     let count = replica.state.read().view(&replica.store).queues(1)[0].max;
-    let part = commands::new_messages(0, count, &Vec::from_iter(0..count));
+    let part = commands::new_messages(0, count, &(0..count).collect::<Vec<_>>());
     let renew_client_id = client_id.to_owned();
     let pop = wire::Pop { renew_client_id, ..commands::pop(1000, vec![part]) };
     apply(replica, [Command::Pop(pop)]);

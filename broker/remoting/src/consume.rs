@@ -499,7 +499,7 @@ pub(super) async fn lock(
     };
     let locked = session.service.call(caller, &lock_queues).await?;
     let acquired = lock.mq_set.iter().zip(locked).filter(|(_, locked)| *locked);
-    let acquired = Vec::from_iter(acquired.map(|(queue, _)| queue));
+    let acquired = acquired.map(|(queue, _)| queue).collect::<Vec<_>>();
     let body = json!({ "lockOKMQSet": acquired }).to_string();
     Ok(request.response(codes::SUCCESS).with_body(body))
 }

@@ -210,7 +210,7 @@ fn retries(message: &wire::Message, topic: &str) -> u32 {
 fn encode_properties(queued: &QueuedMessage, location: &ClientLocation<'_>) -> String {
     let message = &*queued.message;
     let keys = message.keys.iter().filter(|key| !key.is_empty()).map(String::as_str);
-    let keys = Vec::from_iter(keys).join(" ");
+    let keys = keys.collect::<Vec<_>>().join(" ");
     let mut all: BTreeMap<&str, &str> = message::properties(message, &keys).collect();
     // Consumers derive the reply topic from this property.
     all.insert("CLUSTER", location.cluster);

@@ -88,7 +88,7 @@ pub(super) async fn query_assignment(
         let all = json!({ "topic": topic, "brokerName": name, "queueId": -1 });
         json!({ "messageQueue": all, "mode": "POP", "attachments": null })
     });
-    let body = json!({ "messageQueueAssignments": Vec::from_iter(assignments) }).to_string();
+    let body = json!({ "messageQueueAssignments": assignments.collect::<Vec<_>>() }).to_string();
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 

@@ -365,7 +365,7 @@ async fn assert_single_node_continues(corrupt: fn(&Path)) {
     let queue_ids = all.into_iter().map(|message| message.system_properties.unwrap().queue_id);
     peek.count = 1;
     let first = admin.peek_messages(peek).await.unwrap().into_inner().messages;
-    assert_eq!(first.len(), BTreeSet::from_iter(queue_ids).len());
+    assert_eq!(first.len(), queue_ids.collect::<BTreeSet<_>>().len());
     let find = wire::FindMessagesRequest {
         topic: "t".into(),
         by: Some(By::Stored(wire::TimeRange { from_ms: 0, to_ms: u64::MAX })),

@@ -707,7 +707,6 @@ mod tests {
     use super::*;
     use crate::status::by_broker_group;
     use crate::status::no_leader_text;
-    use crate::status::status;
     use raftmq_proto::raftmq::NodeStatusResponse;
 
     fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {

@@ -448,7 +448,7 @@ fn check_addresses(observations: &Observations) -> Vec<Finding> {
         if let Some(cause) = error
             && !down.contains(&**broker)
         {
-            let (clients, key) = if is_remoting {
+            let (clients, key) = if *is_remoting {
                 ("RocketMQ 4 clients", "client_advertise and remoting_advertise_port")
             } else {
                 ("clients", "client_advertise")
@@ -507,7 +507,6 @@ fn loopback_brokers(topology: &Topology) -> BTreeSet<&str> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::cluster;
     use raftmq_proto::raftmq::GroupRoute;
     use raftmq_proto::v2::MessageType;
 

@@ -293,7 +293,6 @@ fn busiest_client(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::cluster;
     use raftmq_proto::raftmq::ConsumerGroup;
     use raftmq_proto::raftmq::TopicFilters;
 

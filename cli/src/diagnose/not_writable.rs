@@ -230,7 +230,6 @@ fn unreachable_endpoints(observations: &Observations) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::cluster;
     use raftmq_proto::raftmq::MemberStatus;
     use raftmq_proto::raftmq::NodeStatusResponse;
     use raftmq_proto::raftmq::Policy;

@@ -135,7 +135,6 @@ fn find_cause(observations: &Observations) -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use crate::commands::cluster;
     use raftmq_proto::raftmq::MemberStatus;
 
     use super::*;

@@ -102,7 +102,7 @@ fn start(count: u64, options: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(count);
     cluster.options = options.iter().map(|option| option.to_string()).collect();
     (0..count as usize).for_each(|node| cluster.run(node));
-    cluster.wait_for_voters(&Vec::from_iter(1..=count));
+    cluster.wait_for_voters(&(1..=count).collect::<Vec<_>>());
     cluster.ok("topic create orders --queues 1");
     cluster.ok("group create readers");
     for number in 0..5 {

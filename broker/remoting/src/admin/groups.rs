@@ -341,7 +341,7 @@ fn queue_progress(
 ) -> Vec<QueueProgress> {
     let consumed = match topic_filter {
         "" => node.consumed_topics(group).unwrap_or_default(),
-        topic => node.group_id(group).ok().zip(node.topic_id(topic).ok()).collect::<Vec<_>>(),
+        topic => node.group_id(group).ok().zip(node.topic_id(topic).ok()).into_iter().collect(),
     };
     node.state.flat_map_in_steps(&consumed, |state, ids| {
         let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.1));
@@ -447,7 +447,7 @@ fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String
         queue["offset"] = json!(offset);
         queue
     });
-    json!({ "offsetTable": Vec::from_iter(offsets) }).to_string()
+    json!({ "offsetTable": offsets.collect::<Vec<_>>() }).to_string()
 }
 
 /// Builds the `RESET_CONSUMER_CLIENT_OFFSET` request that notifies a member of its group's new
@@ -569,7 +569,7 @@ pub(super) async fn consumers(
     let subscriptions = members.flat_map(|(_, member)| subscriptions(member));
     let subscriptions: serde_json::Map<String, Value> = subscriptions.collect();
     let body = json!({
-        "connectionSet": Vec::from_iter(clients.iter().map(connection)),
+        "connectionSet": clients.iter().map(connection).collect::<Vec<_>>(),
         "consumeFromWhere": match member.start {
             ConsumeFrom::First => "CONSUME_FROM_FIRST_OFFSET",
             ConsumeFrom::Last => "CONSUME_FROM_LAST_OFFSET",
@@ -595,7 +595,7 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
             "expressionType": if filter.is_sql { "SQL92" } else { "TAG" },
             "subString": filter.expression,
             "subVersion": filter.version,
-            "tagsSet": Vec::from_iter(tags),
+            "tagsSet": tags.collect::<Vec<_>>(),
             "topic": topic,
         });
         (topic.clone(), subscription)

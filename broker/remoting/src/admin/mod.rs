@@ -155,7 +155,7 @@ fn message_queue_json(node: &Node, topic: &str, queue_id: u32) -> Value {
 /// that the tools use.
 fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String {
     let entries = entries.into_iter().map(|(key, value)| format!("{key}:{value}"));
-    format!("{{{}}}", Vec::from_iter(entries).join(","))
+    format!("{{{}}}", entries.collect::<Vec<_>>().join(","))
 }
 
 /// Returns the admin service, acting with the requesting client's permissions.

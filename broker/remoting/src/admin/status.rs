@@ -249,7 +249,7 @@ fn queue_spans(
         };
         (queue_id, queue, end)
     });
-    Ok((topic_id, Vec::from_iter(queues)))
+    Ok((topic_id, queues.collect::<Vec<_>>()))
 }
 
 /// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.

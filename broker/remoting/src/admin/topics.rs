@@ -253,7 +253,7 @@ pub(super) async fn stats(
         let state = node.state.read();
         let is_group = |group| state.group(group).is_some();
         match state.topic(&name) {
-            Some(topic) => (topic.record.id, Vec::from_iter(target.queues(topic))),
+            Some(topic) => (topic.record.id, target.queues(topic).collect::<Vec<_>>()),
             // Name servers list a retry topic for every group even before it exists, and the tools
             // query all listed topics.
             None if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {

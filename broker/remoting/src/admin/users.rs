@@ -154,7 +154,7 @@ pub(super) fn get(session: &Session, request: &Frame) -> Result<String, Remoting
 pub(super) fn list(session: &Session, request: &Frame) -> String {
     let rules = rules(session);
     let users = rules.users().filter(|user| user.name.contains(request.field("filter")));
-    Value::from_iter(users.map(|user| user_json(user))).to_string()
+    users.map(|user| user_json(user)).collect::<Value>().to_string()
 }
 
 /// Returns the JSON form of a user, which never includes the secret key.
@@ -238,7 +238,7 @@ pub(super) fn all_policies(session: &Session, request: &Frame) -> String {
             && user.policies.iter().any(|policy| policy.resource.contains(resource))
     };
     let users = rules.users().filter(matches_filters);
-    Value::from_iter(users.map(|user| acl_json(user, resource))).to_string()
+    users.map(|user| acl_json(user, resource)).collect::<Value>().to_string()
 }
 
 /// Returns a user's `AclInfo`, restricted to the resources whose names contain `resource`.
@@ -254,7 +254,7 @@ fn acl_json(user: &wire::UserRecord, resource: &str) -> Value {
     });
     json!({
         "subject": format!("{SUBJECT_PREFIX}{}", user.name),
-        "policies": [{ "policyType": "Custom", "entries": Vec::from_iter(entries) }],
+        "policies": [{ "policyType": "Custom", "entries": entries.collect::<Vec<_>>() }],
     })
 }
 

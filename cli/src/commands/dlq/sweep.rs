@@ -250,7 +250,7 @@ fn text(swept: &SweptView) -> String {
         unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
     let unknown = String::from_iter(unknown);
     let done = verb.past_participle();
-    if executed {
+    if *executed {
         format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}")
     } else {
         format!(

@@ -81,9 +81,11 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let is_same = member.shared.state_hash_at(status.applied_index)? == status.state_hash;
         Some((status.node_id, (is_same, status)))
     });
-    let compared = BTreeMap::from_iter(
-        futures::future::join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten(),
-    );
+    let compared = futures::future::join_all(requests.collect::<Vec<_>>())
+        .await
+        .into_iter()
+        .flatten()
+        .collect::<BTreeMap<_, _>>();
     *member.matching_peers.lock() =
         compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
 

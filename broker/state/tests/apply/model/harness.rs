@@ -89,7 +89,7 @@ impl Harness {
         );
 
         let restarting_replies = self.restarting.apply(time_ms, &translated);
-        let restarting_replies = self.whole.to_model_replies(restarting_replies, &expected);
+        let restarting_replies = self.whole.model_replies(restarting_replies, &expected);
         assert_replies_match(batch, &restarting_replies, &expected);
         assert_eq!(self.restarting.applied, self.whole.replica.applied, "after {batch:#?}");
         match rng.below(4) {
@@ -166,7 +166,7 @@ impl MappedReplica {
         expected: &[ModelReply],
     ) -> Vec<ModelReply> {
         let replies = self.replica.apply(time_ms, commands);
-        self.to_model_replies(replies, expected)
+        self.model_replies(replies, expected)
     }
 
     fn observe(&self) -> ObservedState {
@@ -216,16 +216,16 @@ impl MappedReplica {
 
     /// Converts replies to the model's form, and learns new nonces and timers by pairing each reply
     /// with the expected reply.
-    fn to_model_replies(
+    fn model_replies(
         &mut self,
         replies: Vec<CommandReply>,
         expected: &[ModelReply],
     ) -> Vec<ModelReply> {
         let pairs = replies.into_iter().zip(expected);
-        pairs.map(|(reply, expected)| self.to_model_reply(reply, expected)).collect()
+        pairs.map(|(reply, expected)| self.model_reply(reply, expected)).collect()
     }
 
-    fn to_model_reply(&mut self, reply: CommandReply, expected: &ModelReply) -> ModelReply {
+    fn model_reply(&mut self, reply: CommandReply, expected: &ModelReply) -> ModelReply {
         match (&reply, expected) {
             (CommandReply::Popped(popped), ModelReply::Popped(expected)) => {
                 for (popped, expected) in popped.iter().zip(expected) {
