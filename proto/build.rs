@@ -1,10 +1,9 @@
 //! Generates the protobuf and gRPC types with the pure-Rust compiler `protox`, so the build does
 //! not need `protoc`.
 
-use std::env;
 use std::error::Error;
-use std::fs;
 use std::path::PathBuf;
+use std::{env, fs};
 
 use prost::Message;
 

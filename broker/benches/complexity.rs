@@ -12,25 +12,16 @@ mod cluster;
 mod replica;
 
 use std::iter;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use cluster::Cluster;
-use cluster::TEST_TIMEOUT;
-use cluster::code;
-use cluster::message;
-use cluster::request;
-use cluster::resource;
+use cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 use raftmq_env::time;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_proto::{raftmq as wire, v2};
 use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use replica::Replica;
-use replica::commands;
+use raftmq_state::command::{Command, NewMessage};
+use replica::{Replica, commands};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 

@@ -13,18 +13,12 @@ use raftmq_env::net;
 use raftmq_proto::remoting::route::PORT_STEP;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
-use raftmq_raft_store::FatalError;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_transport::Certificates;
-use raftmq_transport::ConnectionBudget;
-use raftmq_transport::Limits;
-use raftmq_transport::Listener;
-use raftmq_transport::Role;
-use raftmq_transport::TlsError;
-use raftmq_transport::serve_http;
+use raftmq_raft_store::{FatalError, Leadership, RaftGroup};
+use raftmq_transport::{
+    Certificates, ConnectionBudget, Limits, Listener, Role, TlsError, serve_http,
+};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
@@ -34,22 +28,13 @@ use crate::fatal::fatal_exit;
 use crate::http;
 use raftmq_console::Console;
 use raftmq_core::config::Config;
-use raftmq_core::node::Node;
-use raftmq_core::node::assemble;
-use raftmq_core::service::Service;
-use raftmq_core::service::members;
-use raftmq_core::service::peer_routes;
-use raftmq_core::tasks::disk;
-use raftmq_core::tasks::first_user;
-use raftmq_core::tasks::metadata_sync;
-use raftmq_core::tasks::redelivery;
-use raftmq_core::tasks::registrar;
-use raftmq_core::tasks::retention;
-use raftmq_core::tasks::tiering;
-use raftmq_core::tasks::timers;
+use raftmq_core::node::{Node, assemble};
+use raftmq_core::service::{Service, members, peer_routes};
+use raftmq_core::tasks::{
+    disk, first_user, metadata_sync, redelivery, registrar, retention, tiering, timers,
+};
 use raftmq_grpc as grpc;
-use raftmq_grpc::AdmissionLayer;
-use raftmq_grpc::MessagingService;
+use raftmq_grpc::{AdmissionLayer, MessagingService};
 use raftmq_remoting as remoting;
 
 /// The maximum number of concurrent HTTP/2 streams (requests) per connection.

@@ -3,14 +3,10 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use raftmq_proto::raftmq::Encoding;
-use raftmq_proto::raftmq::FilterType;
-use raftmq_proto::raftmq::Message;
-use raftmq_proto::raftmq::UpdatePoliciesRequest;
+use raftmq_proto::raftmq::{Encoding, FilterType, Message, UpdatePoliciesRequest};
 use raftmq_proto::remoting::properties;
 
-use raftmq_core::request::compression;
-use raftmq_core::request::handle;
+use raftmq_core::request::{compression, handle};
 use raftmq_filter::Filter;
 use raftmq_state::acl;
 

@@ -8,17 +8,14 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::Request;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::IntoResponse;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_raft_store::Leadership;
-use raftmq_transport::ConnectionInfo;
-use raftmq_transport::hold_data_until_sent;
+use raftmq_transport::{ConnectionInfo, hold_data_until_sent};
 use tokio::sync::Mutex;
 
 use raftmq_core::gauges;

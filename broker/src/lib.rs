@@ -22,17 +22,9 @@ mod http;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
-pub use broker::Broker;
-pub use broker::StartError;
-pub use fatal::fatal_exit;
-pub use fatal::set_fatal_exit_hook;
+pub use broker::{Broker, StartError};
+pub use fatal::{fatal_exit, set_fatal_exit_hook};
 pub use raftmq_core::broker_settings;
-pub use raftmq_core::config::Config;
-pub use raftmq_core::config::FlushMode;
-pub use raftmq_core::config::Member;
-pub use raftmq_core::config::Plaintext;
-pub use raftmq_core::config::Settings;
-pub use raftmq_core::config::Timing;
-pub use raftmq_core::config::Tls;
+pub use raftmq_core::config::{Config, FlushMode, Member, Plaintext, Settings, Timing, Tls};
 pub use raftmq_env::CorruptStateStore;
 pub use raftmq_raft_store::FatalError;

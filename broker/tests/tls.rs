@@ -6,24 +6,16 @@
 
 mod cluster;
 
-use cluster::Cluster;
-use cluster::code;
-use cluster::message;
-use raftmq_broker::Plaintext;
-use raftmq_broker::Tls;
+use cluster::{Cluster, code, message};
+use raftmq_broker::{Plaintext, Tls};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::v2::Code;
 use raftmq_transport::Authority;
-use serde_json::Value;
-use serde_json::json;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 

@@ -21,11 +21,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::launch;
-use crate::paths;
 use crate::process::Process;
 use crate::site::ServerSite;
-use crate::{ClusterFailure, eventually, must};
+use crate::{ClusterFailure, eventually, launch, must, paths};
 
 /// The timeout for operations that take a healthy cluster a second or two, with a margin for a busy
 /// machine.

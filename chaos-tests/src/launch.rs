@@ -4,8 +4,7 @@
 
 use std::net::Ipv4Addr;
 use std::path::Path;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Returns an address in 127.0.0.0/8 that no other server uses, in this or any other test process.
 pub fn unique_host() -> Ipv4Addr {

@@ -1,7 +1,6 @@
 //! The interface through which the comparison controls both RaftMQ and Apache RocketMQ.
 
-use crate::cluster::Cluster;
-use crate::cluster::StoredMessage;
+use crate::cluster::{Cluster, StoredMessage};
 
 /// A cluster into which process faults can be injected. Brokers are indexed from 0.
 pub(crate) trait SystemUnderTest {

@@ -16,15 +16,13 @@ pub mod recovery;
 mod restore;
 mod store;
 
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Target};
 
 pub use self::create::create;
 pub use self::meter::TransferMeter;
 pub use self::restore::RestorePlan;
 pub use self::store::BackupStore;
-use crate::exit::Exit;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
 
 /// Adds the newest backup of a broker group at `url` to `recovery`, and returns its size in

@@ -19,15 +19,9 @@ mod store;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clap::Args;
-use clap::Subcommand;
-use futures::future::join_all;
-use futures::future::try_join_all;
-use raftmq_client::Consumer;
-use raftmq_client::ConsumerOptions;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
-use raftmq_client::RpcError;
+use clap::{Args, Subcommand};
+use futures::future::{join_all, try_join_all};
+use raftmq_client::{Consumer, ConsumerOptions, Producer, ProducerOptions, RpcError};
 use rand::RngCore;
 
 use crate::commands::EndpointArgs;

@@ -27,8 +27,7 @@ pub mod user;
 pub mod why;
 
 use clap::Args;
-use raftmq_client::Admin;
-use raftmq_client::addresses;
+use raftmq_client::{Admin, addresses};
 
 use crate::output::COMMON_OPTIONS;
 

@@ -10,33 +10,24 @@ mod namesrv;
 mod running;
 
 use std::fmt;
-use std::net::Ipv6Addr;
-use std::net::UdpSocket;
-use std::path::Path;
-use std::path::PathBuf;
+use std::net::{Ipv6Addr, UdpSocket};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use clap::Args;
-use clap::ValueEnum;
-use raftmq_transport::Plaintext;
-use raftmq_transport::Tls;
-use serde::Deserialize;
-use serde::Serialize;
+use clap::{Args, ValueEnum};
+use raftmq_transport::{Plaintext, Tls};
 use serde::de::DeserializeOwned;
-use serde_json::Map;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 
 use crate::exit::Failure;
 
-pub use broker::BrokerSettings;
-pub use broker::to_file as broker_to_file;
-pub use namesrv::NamesrvSettings;
-pub use namesrv::to_file as namesrv_to_file;
-pub use running::EnvArgIds;
-pub use running::RuntimeSettings;
+pub use broker::{BrokerSettings, to_file as broker_to_file};
+pub use namesrv::{NamesrvSettings, to_file as namesrv_to_file};
+pub use running::{EnvArgIds, RuntimeSettings};
 
 /// The options that select the configuration file and print the effective configuration.
 #[derive(Args, Clone, Debug, Default)]

@@ -1,9 +1,6 @@
 //! The file descriptor limit (`RLIMIT_NOFILE`) of a server process.
 
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The recommended number of descriptors per server. With fewer, a server accepts fewer client
 /// connections than usual.

@@ -1,13 +1,9 @@
 //! Command failures: the error message, an optional hint, and the exit code.
 
-use std::fmt;
-use std::io;
 use std::process::ExitCode;
+use std::{fmt, io};
 
-use raftmq_client::AdminError;
-use raftmq_client::RpcError;
-use raftmq_client::SendError;
-use raftmq_client::remoting;
+use raftmq_client::{AdminError, RpcError, SendError, remoting};
 use raftmq_proto::v2::Code;
 use raftmq_transport::TlsError;
 

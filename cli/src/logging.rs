@@ -4,39 +4,25 @@
 //! collector does not block request handling. One queue is lossless and holds audit and fatal
 //! lines. The other drops lines when it is full. All other commands write synchronously.
 
-use std::io;
-use std::io::IsTerminal;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
-use std::sync::OnceLock;
-use std::sync::mpsc;
-use std::thread;
+use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
+use std::{io, thread};
 
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use raftmq_broker::CorruptStateStore;
 use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
-use tracing::Level;
-use tracing::Metadata;
-use tracing_appender::non_blocking::ErrorCounter;
-use tracing_appender::non_blocking::NonBlocking;
-use tracing_appender::non_blocking::NonBlockingBuilder;
-use tracing_appender::non_blocking::WorkerGuard;
-use tracing_subscriber::EnvFilter;
-use tracing_subscriber::Registry;
-use tracing_subscriber::fmt;
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
-use tracing_subscriber::fmt::writer::MakeWriterExt;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tracing::{Level, Metadata};
+use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
 
 use crate::stop;
 

@@ -34,14 +34,12 @@ mod stop;
 use std::io;
 use std::process::ExitCode;
 
-use clap::Parser;
-use clap::Subcommand;
+use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
-use crate::exit::EXIT_CODES;
-use crate::exit::Failure;
+use crate::exit::{EXIT_CODES, Failure};
 use crate::logging::LogFormat;
 use crate::output::COMMON_OPTIONS;
 

@@ -2,17 +2,13 @@
 //!
 //! Errors and logs go to standard error; see the `exit` and `logging` modules.
 
-use std::fmt;
-use std::io;
 use std::io::Write;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
 use bytesize::ByteSize;
-use clap::Args;
-use clap::ValueEnum;
-use comfy_table::CellAlignment;
-use comfy_table::presets;
+use clap::{Args, ValueEnum};
+use comfy_table::{CellAlignment, presets};
 use serde::Serialize;
 
 use crate::exit::Failure;

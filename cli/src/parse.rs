@@ -1,7 +1,6 @@
 //! Parsers for command-line values: durations, timestamps, queue positions, rates and properties.
 
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::start::Kind;

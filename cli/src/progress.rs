@@ -3,15 +3,12 @@
 //! The bar is drawn on standard error, so it does not mix with the command's output. It is hidden
 //! unless standard error is a terminal.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use indicatif::ProgressBar;
-use indicatif::ProgressStyle;
+use indicatif::{ProgressBar, ProgressStyle};
 use raftmq_raft_store::commit_log::inspect::InspectedEntry;
 
-use crate::output::Format;
-use crate::output::OutputArgs;
+use crate::output::{Format, OutputArgs};
 
 const TEMPLATE: &str = "[{bar:30}] {percent:>3} %  {msg}";
 

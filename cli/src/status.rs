@@ -4,14 +4,11 @@ use crate::exit::Failure;
 use crate::output;
 
 use futures::future::join_all;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_proto::raftmq::BrokerGroup;
-use raftmq_proto::raftmq::ClusterStatusRequest;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::NodeStatusResponse;
-use raftmq_proto::raftmq::QueueProgress;
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    BrokerGroup, ClusterStatusRequest, ClusterStatusResponse, NodeStatusResponse, QueueProgress,
+};
 use serde::Serialize;
 use tracing::warn;
 

@@ -1,11 +1,9 @@
 //! Signal handling for graceful shutdown (SIGTERM, SIGINT) and certificate reloads (SIGHUP).
 
 use std::future::Future;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use tokio::signal::unix::SignalKind;
-use tokio::signal::unix::signal;
+use tokio::signal::unix::{SignalKind, signal};
 use tracing::info;
 
 use crate::exit::Failure;

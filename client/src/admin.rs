@@ -4,31 +4,24 @@
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_proto::header;
-use raftmq_proto::raftmq::BrokerGroup;
-use raftmq_proto::raftmq::ListBrokerGroupsRequest;
-use raftmq_proto::raftmq::ListRoutesRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::route::BROKER_GROUP_HEADER;
-use raftmq_proto::route::MISSING_HEADER;
+use raftmq_proto::raftmq::{BrokerGroup, ListBrokerGroupsRequest, ListRoutesRequest};
+use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::Credentials;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 use tracing::warn;
 
 use super::RpcError;
 use super::connection::channel;
-use super::error::find_source;
-use super::error::root_cause;
+use super::error::{find_source, root_cause};
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
 /// during one.

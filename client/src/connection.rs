@@ -5,49 +5,28 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raftmq_proto::v2::AckMessageEntry;
-use raftmq_proto::v2::AckMessageRequest;
-use raftmq_proto::v2::AckMessageResultEntry;
-use raftmq_proto::v2::ChangeInvisibleDurationRequest;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::EndTransactionRequest;
-use raftmq_proto::v2::ForwardMessageToDeadLetterQueueRequest;
-use raftmq_proto::v2::GetOffsetRequest;
-use raftmq_proto::v2::Message;
-use raftmq_proto::v2::NotifyClientTerminationRequest;
-use raftmq_proto::v2::PullMessageRequest;
-use raftmq_proto::v2::QueryOffsetRequest;
-use raftmq_proto::v2::QueryRouteRequest;
-use raftmq_proto::v2::RecallMessageRequest;
-use raftmq_proto::v2::ReceiveMessageRequest;
-use raftmq_proto::v2::ReceiveMessageResponse;
-use raftmq_proto::v2::Resource;
-use raftmq_proto::v2::SendMessageRequest;
-use raftmq_proto::v2::SendResultEntry;
-use raftmq_proto::v2::Settings;
-use raftmq_proto::v2::SyncLiteSubscriptionRequest;
-use raftmq_proto::v2::UpdateOffsetRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::v2::{
+    AckMessageEntry, AckMessageRequest, AckMessageResultEntry, ChangeInvisibleDurationRequest,
+    Code, EndTransactionRequest, ForwardMessageToDeadLetterQueueRequest, GetOffsetRequest, Message,
+    NotifyClientTerminationRequest, PullMessageRequest, QueryOffsetRequest, QueryRouteRequest,
+    RecallMessageRequest, ReceiveMessageRequest, ReceiveMessageResponse, Resource,
+    SendMessageRequest, SendResultEntry, Settings, SyncLiteSubscriptionRequest,
+    UpdateOffsetRequest,
+};
 use tokio::sync::mpsc;
-use tonic::Response;
-use tonic::Status;
-use tonic::Streaming;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Response, Status, Streaming};
 
-use super::Route;
-use super::RpcError;
 use super::identity::Identity;
 use super::message::resource;
-use super::session::Session;
-use super::session::SessionTarget;
-use super::session::TransactionCheck;
+use super::session::{Session, SessionTarget, TransactionCheck};
+use super::{Route, RpcError};
 
 /// The connect timeout. A dead host never responds, while an intercontinental connection takes half
 /// a second. The kernel retransmits a lost SYN only after one second, so a new attempt is no

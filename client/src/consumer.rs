@@ -2,31 +2,21 @@
 //! caller decides when to receive and when to acknowledge.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_proto::route::broker_group_of;
-use raftmq_proto::v2::AckMessageEntry;
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::FilterExpression;
-use raftmq_proto::v2::FilterType;
-use raftmq_proto::v2::LiteSubscriptionAction;
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::ReceiveMessageRequest;
-use raftmq_proto::v2::Subscription;
-use raftmq_proto::v2::SubscriptionEntry;
-use raftmq_proto::v2::SyncLiteSubscriptionRequest;
 use raftmq_proto::v2::settings::PubSub;
+use raftmq_proto::v2::{
+    AckMessageEntry, ClientType, FilterExpression, FilterType, LiteSubscriptionAction,
+    MessageQueue, ReceiveMessageRequest, Subscription, SubscriptionEntry,
+    SyncLiteSubscriptionRequest,
+};
 
-use super::Delivery;
-use super::REQUEST_TIMEOUT;
-use super::Route;
-use super::RpcError;
 use super::connection::Connection;
 use super::message::resource;
-use super::pool::ConnectionPool;
-use super::pool::call_with_failover;
+use super::pool::{ConnectionPool, call_with_failover};
+use super::{Delivery, REQUEST_TIMEOUT, Route, RpcError};
 
 /// The maximum number of messages that servers return in one response.
 const BATCH_MAX: i32 = 32;

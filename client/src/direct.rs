@@ -8,8 +8,7 @@
 //! A background task per broker keeps a telemetry session open, and requests do not wait for it.
 //! Dropping a client disconnects it without notifying the brokers, as a crash would.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_proto::v2;
@@ -18,17 +17,14 @@ use raftmq_proto::v2::settings::PubSub;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::ConsumerOptions;
-use super::Outcome;
-use super::OutgoingMessage;
-use super::PullOptions;
-use super::REQUEST_TIMEOUT;
-use super::ReceiveOptions;
-use super::RpcError;
 use super::connection::Connection;
 use super::identity::Identity;
 use super::message::resource;
 pub use super::session::TransactionCheck;
+use super::{
+    ConsumerOptions, Outcome, OutgoingMessage, PullOptions, REQUEST_TIMEOUT, ReceiveOptions,
+    RpcError,
+};
 
 /// The delay before a closed telemetry session is reopened.
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
@@ -102,10 +98,8 @@ impl DirectProducer {
         commit: bool,
         checked: bool,
     ) -> Result<(), RpcError> {
-        use v2::TransactionResolution::Commit;
-        use v2::TransactionResolution::Rollback;
-        use v2::TransactionSource::SourceClient;
-        use v2::TransactionSource::SourceServerCheck;
+        use v2::TransactionResolution::{Commit, Rollback};
+        use v2::TransactionSource::{SourceClient, SourceServerCheck};
 
         let request = v2::EndTransactionRequest {
             topic: Some(resource(&self.topic)),

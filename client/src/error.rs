@@ -3,8 +3,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::Status;
+use raftmq_proto::v2::{Code, Status};
 
 /// The error of a failed gRPC request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

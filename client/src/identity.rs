@@ -1,15 +1,11 @@
 //! The identity of a client, which is sent in the headers of every request.
 
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmq_proto::signature::Credentials;
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::Language;
-use raftmq_proto::v2::Settings;
-use raftmq_proto::v2::Ua;
 use raftmq_proto::v2::settings::PubSub;
+use raftmq_proto::v2::{ClientType, Language, Settings, Ua};
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
 

@@ -105,40 +105,21 @@ pub mod remoting;
 mod route;
 mod session;
 
-pub use admin::Admin;
-pub use admin::AdminError;
-pub use admin::GroupResults;
-pub use admin::collect_results;
-pub use consumer::Consumer;
-pub use consumer::ConsumerOptions;
-pub use consumer::ReceiveOptions;
-pub use consumer::Received;
-pub use error::Outcome;
-pub use error::RpcError;
-pub use message::Delivery;
-pub use message::OutgoingMessage;
-pub use message_id::MessageId;
-pub use message_id::ParseMessageIdError;
-pub use producer::Attempt;
-pub use producer::Producer;
-pub use producer::ProducerOptions;
-pub use producer::SendError;
-pub use producer::SendReceipt;
-pub use pull::PullOptions;
-pub use pull::Pulled;
-pub use route::Broker;
-pub use route::Queue;
-pub use route::Route;
+pub use admin::{Admin, AdminError, GroupResults, collect_results};
+pub use consumer::{Consumer, ConsumerOptions, ReceiveOptions, Received};
+pub use error::{Outcome, RpcError};
+pub use message::{Delivery, OutgoingMessage};
+pub use message_id::{MessageId, ParseMessageIdError};
+pub use producer::{Attempt, Producer, ProducerOptions, SendError, SendReceipt};
+pub use pull::{PullOptions, Pulled};
+pub use route::{Broker, Queue, Route};
 
-use std::env;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{env, fs};
 
 use raftmq_proto::signature::Credentials;
-use raftmq_transport::Plaintext;
-use raftmq_transport::TlsError;
-use raftmq_transport::init_operator_tls;
+use raftmq_transport::{Plaintext, TlsError, init_operator_tls};
 
 /// The timeout of one request, excluding any long-polling time. It matches the default of the
 /// official clients.

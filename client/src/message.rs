@@ -4,14 +4,8 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use md5::Digest as _;
-use md5::Md5;
-use raftmq_proto::v2::DigestType;
-use raftmq_proto::v2::Encoding;
-use raftmq_proto::v2::Message;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::Resource;
-use raftmq_proto::v2::SystemProperties;
+use md5::{Digest as _, Md5};
+use raftmq_proto::v2::{DigestType, Encoding, Message, MessageType, Resource, SystemProperties};
 
 use super::MessageId;
 

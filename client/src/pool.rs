@@ -7,19 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::Resource;
-use raftmq_proto::v2::Settings;
 use raftmq_proto::v2::settings::PubSub;
+use raftmq_proto::v2::{ClientType, Resource, Settings};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tracing::debug;
 
-use super::Outcome;
-use super::Route;
-use super::RpcError;
 use super::connection::Connection;
 use super::identity::Identity;
+use super::{Outcome, Route, RpcError};
 
 /// The interval between route refreshes, as in the official clients.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);

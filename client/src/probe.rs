@@ -1,23 +1,16 @@
 //! One-off diagnostic requests to a single address.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::ListRoutesRequest;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::raftmq::{GroupRoute, ListRoutesRequest};
 use raftmq_proto::v2::QueryRouteRequest;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use tonic::Response;
 
-use super::REQUEST_TIMEOUT;
-use super::Route;
-use super::RpcError;
-use super::connection::Connection;
-use super::connection::RESPONSE_BYTES_MAX;
-use super::connection::await_response;
-use super::connection::channel;
+use super::connection::{Connection, RESPONSE_BYTES_MAX, await_response, channel};
 use super::identity::Identity;
+use super::{REQUEST_TIMEOUT, Route, RpcError};
 
 /// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
 ///

@@ -1,26 +1,15 @@
 //! A producer that sends messages to one topic and fails over between brokers.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::Publishing;
-use raftmq_proto::v2::SendResultEntry;
 use raftmq_proto::v2::settings::PubSub;
+use raftmq_proto::v2::{ClientType, Code, Publishing, SendResultEntry};
 
-use super::MessageId;
-use super::Outcome;
-use super::OutgoingMessage;
-use super::REQUEST_TIMEOUT;
-use super::Route;
-use super::RpcError;
 use super::connection::Connection;
 use super::message::resource;
-use super::pool::ConnectionPool;
-use super::pool::call_with_failover;
+use super::pool::{ConnectionPool, call_with_failover};
+use super::{MessageId, Outcome, OutgoingMessage, REQUEST_TIMEOUT, Route, RpcError};
 
 /// The maximum number of attempts if the server's settings do not specify one.
 const ATTEMPTS_DEFAULT: usize = 3;

@@ -3,16 +3,12 @@
 
 use std::time::Duration;
 
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::PullMessageRequest;
+use raftmq_proto::v2::{MessageQueue, PullMessageRequest};
 
-use super::Consumer;
-use super::ConsumerOptions;
-use super::Delivery;
-use super::RpcError;
 use super::connection::Connection;
 use super::message::resource;
 use super::pool::call_with_failover;
+use super::{Consumer, ConsumerOptions, Delivery, RpcError};
 
 /// The parameters of one pull request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

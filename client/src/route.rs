@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use raftmq_proto::route::broker_group_of;
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::Permission;
+use raftmq_proto::v2::{MessageQueue, Permission};
 
 /// The queues of one topic, in the order that the server returned.
 #[derive(Clone, Debug)]
@@ -87,11 +86,8 @@ fn usable_broker(queue: &MessageQueue) -> Option<Broker> {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::GroupRoute;
-    use raftmq_proto::raftmq::RouteMember;
-    use raftmq_proto::raftmq::RouteTopic;
-    use raftmq_proto::route::Shape;
-    use raftmq_proto::route::message_queues;
+    use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
+    use raftmq_proto::route::{Shape, message_queues};
     use raftmq_proto::v2::Resource;
 
     use super::*;

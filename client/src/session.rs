@@ -8,19 +8,14 @@
 
 use std::time::Duration;
 
-use raftmq_proto::CODE_TRAILER;
-use raftmq_proto::header;
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::HeartbeatRequest;
-use raftmq_proto::v2::RecoverOrphanedTransactionCommand;
-use raftmq_proto::v2::Resource;
-use raftmq_proto::v2::Settings;
-use raftmq_proto::v2::Status;
-use raftmq_proto::v2::TelemetryCommand;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
+use raftmq_proto::v2::{
+    ClientType, Code, HeartbeatRequest, RecoverOrphanedTransactionCommand, Resource, Settings,
+    Status, TelemetryCommand,
+};
+use raftmq_proto::{CODE_TRAILER, header};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;

@@ -6,16 +6,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use http_body_util::Full;
 use libfuzzer_sys::fuzz_target;
-use prost::Message;
-use prost::Name;
-use raftmq_proto::Codec;
-use raftmq_proto::raftmq;
+use prost::{Message, Name};
 use raftmq_proto::signature::SignedRequest;
-use raftmq_proto::v2;
+use raftmq_proto::{Codec, raftmq, v2};
 use tonic::Streaming;
 use tonic::codec::Codec as _;
-use tonic::codegen::http::HeaderMap;
-use tonic::codegen::http::HeaderValue;
+use tonic::codegen::http::{HeaderMap, HeaderValue};
 
 fn decode<M: Message + Name + Default + Send + 'static>(data: &[u8]) {
     // The gRPC frame header: a compression flag of zero, followed by the length.

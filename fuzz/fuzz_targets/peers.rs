@@ -2,18 +2,16 @@
 //! and route registrations.
 #![no_main]
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 use raftmq_namesrv::route_table::RouteTable;
 use raftmq_proto::checksum::Checksummed;
-use raftmq_proto::raftmq;
-use raftmq_proto::remoting;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::Resource;
+use raftmq_proto::{raftmq, remoting};
 use raftmq_raft_store::commit_log::format;
 use raftmq_state::command;
 

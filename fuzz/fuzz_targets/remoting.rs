@@ -4,10 +4,7 @@
 
 use futures::FutureExt;
 use libfuzzer_sys::fuzz_target;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::properties;
-use raftmq_proto::remoting::read_frame;
-use raftmq_proto::remoting::record;
+use raftmq_proto::remoting::{Frame, properties, read_frame, record};
 use raftmq_proto::signature::SignedRequest;
 
 fuzz_target!(|data: &[u8]| {

@@ -3,11 +3,7 @@
 
 use raftmq_proto::limits::RejectedRequest;
 use raftmq_proto::v2::Code;
-use raftmq_transport::AdmissionError;
-use raftmq_transport::ConnectionInfo;
-use raftmq_transport::RequestBudget;
-use raftmq_transport::RequestPermit;
-use raftmq_transport::Role;
+use raftmq_transport::{AdmissionError, ConnectionInfo, RequestBudget, RequestPermit, Role};
 use tonic::Status;
 
 /// The total bytes of requests that are being received or forwarded. Brokers and other peers each

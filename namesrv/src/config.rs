@@ -2,9 +2,8 @@
 //!
 //! The `raftmq` binary builds them from files, flags and environment variables.
 
-pub use raftmq_transport::Plaintext;
-pub use raftmq_transport::Tls;
 use raftmq_transport::is_loopback;
+pub use raftmq_transport::{Plaintext, Tls};
 
 /// The configuration of a name server.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -30,5 +30,4 @@ mod rpc;
 mod server;
 
 pub use config::Config;
-pub use server::NameServer;
-pub use server::StartError;
+pub use server::{NameServer, StartError};

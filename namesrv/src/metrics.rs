@@ -3,8 +3,7 @@
 use raftmq_proto::remoting::codes;
 use raftmq_proto::v2::Code;
 
-use crate::route_table::Accepted;
-use crate::route_table::RegisterError;
+use crate::route_table::{Accepted, RegisterError};
 
 const GROUPS: &str = "raftmq_namesrv_groups";
 const TOPICS: &str = "raftmq_namesrv_topics";

@@ -4,27 +4,19 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
-use raftmq_proto::remoting::route;
+use raftmq_proto::remoting::{Frame, codes, read_frame, route};
 use raftmq_transport::Connection;
 use serde_json::json;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
-use tokio_stream::Stream;
-use tokio_stream::StreamExt;
+use tokio::io::{AsyncWriteExt, BufReader};
+use tokio_stream::{Stream, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::metrics;
-use crate::route_table::NoRoute;
-use crate::route_table::RouteSnapshot;
-use crate::route_table::RouteTable;
+use crate::route_table::{NoRoute, RouteSnapshot, RouteTable};
 use crate::rpc::SharedTable;
 
 /// The maximum size of a request, which contains only a few names.
@@ -168,8 +160,7 @@ fn handle(table: &RouteTable, request: &Frame, now: Instant) -> Frame {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::GroupRoute;
-    use raftmq_proto::raftmq::RouteMember;
+    use raftmq_proto::raftmq::{GroupRoute, RouteMember};
     use raftmq_proto::route::auto_created_topic;
 
     use super::*;

@@ -7,12 +7,8 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_proto::limits::RejectedRequest;
 use raftmq_proto::v2::Code;
-use raftmq_transport::ConnectionInfo;
-use raftmq_transport::RequestBudget;
-use raftmq_transport::RequestPermit;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
+use raftmq_transport::{ConnectionInfo, RequestBudget, RequestPermit};
+use tonic::{Request, Response, Status};
 
 /// The total budget for small responses, in bytes. One IP address may use half of it.
 const SMALL_RESPONSES_BYTES_MAX: usize = 32 << 20;

@@ -14,30 +14,20 @@
 //!   last is evicted or rejected.
 //! - All groups with the same cluster name have the same cluster id, or none yet.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
-use std::fmt;
-use std::mem;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fmt, mem};
 
 use prost::Message;
 use raftmq_proto::limits::TERM_STEP_MAX;
-use raftmq_proto::names;
-use raftmq_proto::raftmq::BrokerGroup;
-use raftmq_proto::raftmq::DefinitionsVersion;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::ListClusterRequest;
-use raftmq_proto::raftmq::ListedRoute;
-use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::raftmq::RouteTopic;
-use raftmq_proto::route;
+use raftmq_proto::raftmq::{
+    BrokerGroup, DefinitionsVersion, GroupRoute, ListClusterRequest, ListedRoute, RouteMember,
+    RouteTopic,
+};
 use raftmq_proto::route::Shape;
-use raftmq_proto::v2::Assignment;
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::Permission;
-use raftmq_proto::v2::Resource;
+use raftmq_proto::v2::{Assignment, MessageQueue, Permission, Resource};
+use raftmq_proto::{names, route};
 
 /// The minimum route TTL. With less, a single late heartbeat would expire a healthy group.
 pub const TTL_MIN: Duration = Duration::from_secs(1);

@@ -14,8 +14,7 @@ use tokio::sync::Semaphore;
 
 use crate::metrics;
 use crate::response_budget::ResponseBudget;
-use crate::route_table::RouteSnapshot;
-use crate::route_table::RouteTable;
+use crate::route_table::{RouteSnapshot, RouteTable};
 
 pub(crate) use forward::Forwarder;
 pub(crate) use messaging::Messaging;

@@ -8,14 +8,10 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use raftmq_proto::DESCRIPTORS;
 use raftmq_proto::raftmq::name_server_server::NameServerServer;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
-use raftmq_transport::BudgetedService;
-use raftmq_transport::ConnectionBudget;
-use raftmq_transport::Limits;
-use raftmq_transport::Listener;
-use raftmq_transport::Role;
-use raftmq_transport::TlsError;
-use raftmq_transport::hold_until_sent;
-use raftmq_transport::serve_http;
+use raftmq_transport::{
+    BudgetedService, ConnectionBudget, Limits, Listener, Role, TlsError, hold_until_sent,
+    serve_http,
+};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
@@ -23,21 +19,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::LayerExt;
 use tower::util::MapResponseLayer;
-use tracing::error;
-use tracing::info;
-use tracing::warn;
+use tracing::{error, info, warn};
 
-use crate::admission::admission_status;
-use crate::admission::permit_factory;
+use crate::admission::{admission_status, permit_factory};
 use crate::config::Config;
-use crate::http;
-use crate::metrics;
-use crate::remoting;
 use crate::response_budget::ResponsePermit;
-use crate::rpc::Forwarder;
-use crate::rpc::Messaging;
-use crate::rpc::Registry;
-use crate::rpc::SharedTable;
+use crate::rpc::{Forwarder, Messaging, Registry, SharedTable};
+use crate::{http, metrics, remoting};
 
 /// The maximum size of a client request: a 4 MiB message with its properties, to be forwarded to a
 /// broker. Other client requests contain only a few names.

@@ -5,41 +5,24 @@
 use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use raftmq_namesrv::Config;
-use raftmq_namesrv::NameServer;
-use raftmq_namesrv::StartError;
 use raftmq_namesrv::config::Tls;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::ListRoutesRequest;
-use raftmq_proto::raftmq::RegisterRequest;
-use raftmq_proto::raftmq::RegisterResponse;
-use raftmq_proto::raftmq::RouteMember;
+use raftmq_namesrv::{Config, NameServer, StartError};
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
+use raftmq_proto::raftmq::{
+    GroupRoute, ListRoutesRequest, RegisterRequest, RegisterResponse, RouteMember,
+};
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::route::auto_created_topic;
-use raftmq_proto::v2::Broker;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::EndTransactionRequest;
-use raftmq_proto::v2::GetOffsetRequest;
-use raftmq_proto::v2::Message;
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::NotifyClientTerminationRequest;
-use raftmq_proto::v2::QueryAssignmentRequest;
-use raftmq_proto::v2::QueryRouteRequest;
-use raftmq_proto::v2::RecallMessageRequest;
-use raftmq_proto::v2::Resource;
-use raftmq_proto::v2::SendMessageRequest;
-use raftmq_proto::v2::TelemetryCommand;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use raftmq_proto::v2::{
+    Broker, Code, EndTransactionRequest, GetOffsetRequest, Message, MessageQueue,
+    NotifyClientTerminationRequest, QueryAssignmentRequest, QueryRouteRequest,
+    RecallMessageRequest, Resource, SendMessageRequest, TelemetryCommand,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 #[tokio::test]
 async fn registered_routes_are_served_to_clients() {

@@ -4,27 +4,18 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is the intended way to fail a test")]
 
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use raftmq_namesrv::Config;
-use raftmq_namesrv::NameServer;
-use raftmq_namesrv::route_table::TOPICS_GUARANTEED;
-use raftmq_namesrv::route_table::TOPICS_MAX;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::RegisterRequest;
-use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::raftmq::RouteTopic;
+use raftmq_namesrv::route_table::{TOPICS_GUARANTEED, TOPICS_MAX};
+use raftmq_namesrv::{Config, NameServer};
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RouteMember, RouteTopic};
 use raftmq_proto::route::auto_created_topic;
-use raftmq_proto::v2::QueryRouteRequest;
-use raftmq_proto::v2::Resource;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use raftmq_transport::Authority;
-use raftmq_transport::Tls;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use raftmq_proto::v2::{QueryRouteRequest, Resource};
+use raftmq_transport::{Authority, Tls};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::Code;

@@ -5,23 +5,17 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Buf;
-use prost::Message;
-use prost::Name;
+use prost::{Message, Name};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codec::DecodeBuf;
-use tonic::codec::Decoder;
-use tonic::codec::EncodeBody;
+use tonic::codec::{DecodeBuf, Decoder, EncodeBody};
 use tonic::codegen::http::Response;
 use tonic::codegen::tokio_stream;
-use tonic_prost::ProstDecoder;
-use tonic_prost::ProstEncoder;
+use tonic_prost::{ProstDecoder, ProstEncoder};
 
-use crate::limits;
-use crate::limits::MessageLimits;
-use crate::limits::RejectedRequest;
-use crate::v2;
+use crate::limits::{MessageLimits, RejectedRequest};
 use crate::v2::Code;
+use crate::{limits, v2};
 
 /// The gRPC codec of all services. It encodes `T` and decodes `U`, enforcing [`limits`] if `U` is a
 /// request.

@@ -24,8 +24,7 @@ pub mod signature;
 
 use tonic::metadata::MetadataMap;
 
-pub use codec::Codec;
-pub use codec::move_error_to_body;
+pub use codec::{Codec, move_error_to_body};
 pub use generated::apache::rocketmq::v2;
 pub use generated::raftmq::v1 as raftmq;
 

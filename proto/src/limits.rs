@@ -11,13 +11,10 @@ use std::fmt;
 use std::sync::LazyLock;
 
 use prost::Message;
-use prost_types::DescriptorProto;
-use prost_types::FileDescriptorSet;
-use prost_types::field_descriptor_proto::Label;
-use prost_types::field_descriptor_proto::Type;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FileDescriptorSet};
 
-use crate::names::RESERVED_TOPIC_LEN_MAX;
-use crate::names::USER_LEN_MAX;
+use crate::names::{RESERVED_TOPIC_LEN_MAX, USER_LEN_MAX};
 use crate::v2::Code;
 
 /// The gRPC services whose requests are checked.

@@ -14,18 +14,11 @@
 //! The caller supplies the topics and the current leader.
 
 use crate::names;
-use crate::raftmq::GroupRoute;
-use crate::raftmq::RouteMember;
-use crate::raftmq::RouteTopic;
-use crate::v2::Address;
-use crate::v2::AddressScheme;
-use crate::v2::Assignment;
-use crate::v2::Broker;
-use crate::v2::Endpoints;
-use crate::v2::MessageQueue;
-use crate::v2::MessageType;
-use crate::v2::Permission;
-use crate::v2::Resource;
+use crate::raftmq::{GroupRoute, RouteMember, RouteTopic};
+use crate::v2::{
+    Address, AddressScheme, Assignment, Broker, Endpoints, MessageQueue, MessageType, Permission,
+    Resource,
+};
 
 /// The queue ID in an assignment that means any queue of the broker.
 pub const ANY_QUEUE: i32 = -1;

@@ -13,8 +13,7 @@ use std::time::SystemTime;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hmac::Hmac;
-use hmac::Mac;
+use hmac::{Hmac, Mac};
 use prost_types::Timestamp;
 use sha1::Sha1;
 use tonic::codegen::http::HeaderMap;
@@ -22,8 +21,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::names;
 use crate::raftmq::Secret;
-use crate::remoting::Fields;
-use crate::remoting::Frame;
+use crate::remoting::{Fields, Frame};
 
 const AUTHORIZATION: &str = "authorization";
 const DATE_TIME: &str = "x-mq-date-time";

@@ -1,10 +1,7 @@
 //! The configuration of one Raft node.
 
-use crate::commit_log::FatalHandler;
-use crate::commit_log::FlushMode;
-use crate::commit_log::Identity;
-use crate::types::Node;
-use crate::types::NodeId;
+use crate::commit_log::{FatalHandler, FlushMode, Identity};
+use crate::types::{Node, NodeId};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -5,9 +5,7 @@
 //! features. A node below the group's level does not apply that entry, because it could not read
 //! the entries that follow.
 
-use crate::types::Membership;
-use crate::types::Node;
-use crate::types::NodeId;
+use crate::types::{Membership, Node, NodeId};
 
 /// Returns the group's feature level, or `None` if the membership is empty.
 pub(crate) fn group_level(membership: &Membership) -> Option<u32> {
@@ -34,8 +32,7 @@ pub(crate) fn check(membership: &Membership, node_id: NodeId, node: &Node) -> Re
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
 

@@ -3,13 +3,11 @@
 use std::io;
 use std::io::Write;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use raftmq_env::fs;
 use raftmq_env::fs::File;
-use raftmq_env::task;
+use raftmq_env::{fs, task};
 
 /// The delay between attempts to write to a full disk.
 pub(crate) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,7 +1,6 @@
 //! The identifiers of a broker group: its unique id, and the hash of its name.
 
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// The random low bits of a group id. The high bits are Unix time: 32 bits of seconds and 10 bits
 /// of fraction.

@@ -72,21 +72,11 @@ mod types;
 
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
-pub use node::AddNodeProgress;
-pub use node::ChangeError;
-pub use node::FatalError;
-pub use node::Leadership;
-pub use node::MemberInfo;
-pub use node::ProposeError;
-pub use node::RaftGroup;
-pub use node::RaftHandle;
-pub use node::RecordLocation;
-pub use node::StartError;
+pub use node::{
+    AddNodeProgress, ChangeError, FatalError, Leadership, MemberInfo, ProposeError, RaftGroup,
+    RaftHandle, RecordLocation, StartError,
+};
 pub use start_clock::clock_ahead_ms;
-pub use types::Body;
-pub use types::Node;
-pub use types::NodeId;
-pub use types::Reply;
-pub use types::TypeConfig;
+pub use types::{Body, Node, NodeId, Reply, TypeConfig};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -3,34 +3,21 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::Bound;
-use std::ops::RangeBounds;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::TryStreamExt;
-use openraft::EntryPayload;
-use openraft::LogState;
-use openraft::OptionalSend;
-use openraft::RaftLogReader;
-use openraft::storage::IOFlushed;
-use openraft::storage::RaftLogStorage;
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 
 use crate::commit_log::CommitLog;
-use crate::segments::FetchError;
-use crate::segments::Segments;
-use crate::segments::Sources;
+use crate::segments::{FetchError, Segments, Sources};
 use crate::snapshot::Incoming;
 use crate::types;
-use crate::types::Body;
-use crate::types::Entry;
-use crate::types::LogId;
-use crate::types::TypeConfig;
-use crate::types::Vote;
+use crate::types::{Body, Entry, LogId, TypeConfig, Vote};
 
 /// The byte budget of one `AppendEntries` request, well below the peer message size limit.
 const REPLICATION_BYTES_MAX: usize = 1 << 20;
@@ -255,10 +242,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::commit_log::LogConfig;
-    use crate::commit_log::LogPosition;
-    use crate::commit_log::format;
-    use crate::commit_log::segment;
+    use crate::commit_log::{LogConfig, LogPosition, format, segment};
 
     fn open(directory: &Path) -> CommitLog {
         let config = LogConfig { can_rejoin: false, ..LogConfig::for_test(directory) };

@@ -2,11 +2,9 @@
 
 use std::io;
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 #[cfg(feature = "object-store")]
@@ -15,13 +13,11 @@ use futures::TryStreamExt as _;
 use object_store::ObjectStoreExt as _;
 #[cfg(feature = "object-store")]
 use object_store::TieredStorage as BucketClient;
-use raftmq_env::fs;
 use raftmq_env::fs::File;
-use raftmq_env::time;
+use raftmq_env::{fs, time};
 use raftmq_proto::raftmq as wire;
 
-use crate::files::create_directory;
-use crate::files::remove_file_if_exists;
+use crate::files::{create_directory, remove_file_if_exists};
 
 /// The maximum time without progress. The total duration of a transfer is not limited.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);

@@ -4,14 +4,11 @@
 //! would make every delayed message due at once, so a node that is far ahead uses its peers' time
 //! instead. A clock that is behind is harmless: a new leader continues from the log's time.
 
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use raftmq_env::PerNode;
-use raftmq_env::time;
 use raftmq_env::time::Instant;
+use raftmq_env::{PerNode, time};
 
 /// The largest skew that is left to time synchronization and operators to correct.
 const AHEAD_MAX_MS: u64 = 60_000;

@@ -1,27 +1,19 @@
 //! The openraft type configuration, and all conversions between openraft and wire types.
 
 use std::any::Any;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::fmt;
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fmt, io};
 
 use bytes::Bytes;
-use openraft::EntryPayload;
-use openraft::RaftTypeConfig;
-use openraft::alias::EntryOf;
-use openraft::alias::LogIdOf;
-use openraft::alias::StoredMembershipOf;
-use openraft::alias::VoteOf;
+use openraft::alias::{EntryOf, LogIdOf, StoredMembershipOf, VoteOf};
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::vote::RaftLeaderId;
+use openraft::{EntryPayload, RaftTypeConfig};
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use crate::commit_log::LogPosition;
-use crate::commit_log::format;
-use crate::commit_log::format::Frame;
-use crate::commit_log::format::FrameKind;
+use crate::commit_log::format::{Frame, FrameKind};
+use crate::commit_log::{LogPosition, format};
 
 /// The id of a node within its group. It must never be assigned to a different node.
 pub type NodeId = u64;

@@ -6,21 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::StorageError;
-use openraft::testing::log::StoreBuilder;
-use openraft::testing::log::Suite;
-use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::Reply;
-use raftmq_raft_store::TypeConfig;
-use raftmq_raft_store::commit_log::CommitLog;
-use raftmq_raft_store::commit_log::LogConfig;
-use raftmq_raft_store::commit_log::LogPosition;
+use openraft::testing::log::{StoreBuilder, Suite};
+use raftmq_raft_store::commit_log::{CommitLog, LogConfig, LogPosition};
 use raftmq_raft_store::log_store::LogStore;
 use raftmq_raft_store::snapshot::SnapshotDirectory;
-use raftmq_raft_store::state::Batch;
-use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::state_machine::Apply;
-use raftmq_raft_store::state_machine::SharedState;
-use raftmq_raft_store::state_machine::StateMachine;
+use raftmq_raft_store::state::{Batch, StateStore};
+use raftmq_raft_store::state_machine::{Apply, SharedState, StateMachine};
+use raftmq_raft_store::{FlushMode, Reply, TypeConfig};
 
 /// A minimal state machine; the suite checks only log positions and memberships.
 struct Counter(u64);

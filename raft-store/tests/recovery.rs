@@ -2,26 +2,18 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic on failure")]
 
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::sync::mpsc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
 use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::commit_log::CommitLog;
-use raftmq_raft_store::commit_log::Identity;
-use raftmq_raft_store::commit_log::LogConfig;
-use raftmq_raft_store::commit_log::LogPosition;
-use raftmq_raft_store::commit_log::OpenError;
-use raftmq_raft_store::commit_log::VoteRecord;
-use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::FrameKind;
-use raftmq_raft_store::commit_log::inspect;
+use raftmq_raft_store::commit_log::{
+    CommitLog, Identity, LogConfig, LogPosition, OpenError, VoteRecord, format, inspect,
+};
 
 fn config(directory: &Path) -> LogConfig {
     LogConfig {

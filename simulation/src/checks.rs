@@ -3,8 +3,7 @@
 //! [`Checks`] observes the nodes and [`History`] records what the clients did. The first violation
 //! ends the run (see `trace::violation`).
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -12,26 +11,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use raftmq_broker::FlushMode;
-use raftmq_env::Disk;
-use raftmq_env::Process;
-use raftmq_env::trace;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
+use raftmq_env::{Disk, Process, trace};
+use raftmq_proto::{raftmq as wire, v2};
 use raftmq_raft_store::Reply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::offline::Recover;
-use raftmq_raft_store::state::Batch;
-use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_state::Applier;
-use raftmq_state::command;
 use raftmq_state::command::Command;
+use raftmq_state::{Applier, command};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::log_file;
-use crate::plan::Fault;
-use crate::plan::Feature;
-use crate::plan::Plan;
+use crate::plan::{Fault, Feature, Plan};
 
 /// The invariant checker, which merges the observations from all nodes into one model of the log
 /// and the state.

@@ -2,33 +2,22 @@
 //! after a crash.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raftmq_broker::Config;
-use raftmq_broker::FlushMode;
-use raftmq_broker::Member;
-use raftmq_broker::StartError;
-use raftmq_broker::Tls;
 use raftmq_broker::simulation::SimulatedBroker;
-use raftmq_env::Disk;
-use raftmq_env::Process;
+use raftmq_broker::{Config, FlushMode, Member, StartError, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
-use raftmq_env::draw;
-use raftmq_env::net;
 use raftmq_env::net::Quality;
-use raftmq_env::trace;
+use raftmq_env::{Disk, Process, draw, net, trace};
 use raftmq_raft_store::commit_log::VoteRecord;
 use tokio::time::Instant;
 
 use crate::checks::Checks;
-use crate::log_file;
 use crate::loss::Loss;
-use crate::plan::Feature;
-use crate::plan::Plan;
-use crate::votes;
+use crate::plan::{Feature, Plan};
+use crate::{log_file, votes};
 
 /// Part of the error message for a full disk, on which a node exits (see
 /// `docs/operator-commands.md`).

@@ -4,25 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_broker::simulation::SimulatedBroker;
-use raftmq_env::Disk;
-use raftmq_env::Process;
 use raftmq_env::disk::Faults;
-use raftmq_env::draw;
-use raftmq_env::net;
 use raftmq_env::net::Quality;
-use raftmq_env::trace;
+use raftmq_env::{Disk, Process, draw, net, trace};
 use tokio::time::Instant;
 
-use crate::cluster::Cluster;
-use crate::cluster::Crash;
-use crate::cluster::REJOIN_TIMEOUT;
-use crate::cluster::config;
-use crate::cluster::each_link;
-use crate::cluster::eventually;
-use crate::cluster::heal_links;
-use crate::cluster::transfer;
-use crate::cluster::wait_for_healthy;
-use crate::cluster::wait_for_rejoin;
+use crate::cluster::{
+    Cluster, Crash, REJOIN_TIMEOUT, config, each_link, eventually, heal_links, transfer,
+    wait_for_healthy, wait_for_rejoin,
+};
 use crate::loss::Loss;
 use crate::operator::Operator;
 use crate::plan::Fault;

@@ -7,27 +7,21 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use parking_lot::Mutex;
-use raftmq_env::draw;
-use raftmq_env::time;
-use raftmq_env::trace;
-use raftmq_proto::raftmq::CreateTopic;
-use raftmq_proto::raftmq::MessageType;
+use raftmq_env::{draw, time, trace};
+use raftmq_proto::raftmq::{CreateTopic, MessageType};
 use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::TransactionResolution;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
+use raftmq_proto::v2::{Code, TransactionResolution};
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::watch;
 use tonic::Request;
 
-use crate::checks::History;
-use crate::checks::Transaction;
+use crate::checks::{History, Transaction};
 use crate::cluster::Cluster;
-use crate::plan::Feature;
-use crate::plan::Plan;
+use crate::plan::{Feature, Plan};
 
 /// The main topic, which the consumers read.
 const TOPIC: &str = "orders";

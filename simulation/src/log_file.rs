@@ -1,13 +1,11 @@
 //! Reads and corrupts the log segments on a simulated disk, bypassing the broker's log reader. See
 //! `docs/formats.md` for the layout.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
-use raftmq_env::Disk;
-use raftmq_env::draw;
+use raftmq_env::{Disk, draw};
 use raftmq_raft_store::commit_log::format;
 
 const DIRECTORY: &str = "log";

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use raftmq_env::Disk;
-use raftmq_env::draw;
+use raftmq_env::{Disk, draw};
 
 use crate::log_file;
 

@@ -4,37 +4,25 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
-use futures::StreamExt;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
-use raftmq_env::Process;
-use raftmq_env::draw;
-use raftmq_env::time;
-use raftmq_env::trace;
+use raftmq_env::{Process, draw, time, trace};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RaftHandle;
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::objects::ObjectStore;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Report;
-use raftmq_raft_store::offline::Survivor;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Report, Survivor, Target};
 use tokio::time::Instant;
 
 use crate::checks::History;
-use crate::cluster::Cluster;
-use crate::cluster::Crash;
-use crate::cluster::REJOIN_TIMEOUT;
-use crate::cluster::eventually;
-use crate::cluster::heal_links;
-use crate::cluster::transfer;
-use crate::cluster::wait_for_healthy;
-use crate::cluster::wait_for_rejoin;
+use crate::cluster::{
+    Cluster, Crash, REJOIN_TIMEOUT, eventually, heal_links, transfer, wait_for_healthy,
+    wait_for_rejoin,
+};
 use crate::log_file;
 use crate::plan::Feature;
 

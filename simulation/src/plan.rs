@@ -6,11 +6,9 @@
 
 use std::time::Duration;
 
-use raftmq_broker::FlushMode;
-use raftmq_broker::Timing;
-use rand::Rng;
-use rand::SeedableRng;
+use raftmq_broker::{FlushMode, Timing};
 use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::loss::Loss;

@@ -1,7 +1,6 @@
 //! Runs one seed: starts the group, injects faults, heals them, and verifies the final state.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +10,8 @@ use crate::votes;
 use anyhow::Context;
 use parking_lot::Mutex;
 use raftmq_broker::simulation::StoredMessage;
-use raftmq_env::Process;
-use raftmq_env::draw;
-use raftmq_env::time;
-use raftmq_env::trace;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_env::{Process, draw, time, trace};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

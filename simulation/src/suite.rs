@@ -1,13 +1,9 @@
 //! Runs many seeds, each in a separate process whose behaviour depends only on the seed.
 
 use std::collections::VecDeque;
-use std::path::Path;
-use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Stdio;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use xxhash_rust::xxh3::xxh3_64;

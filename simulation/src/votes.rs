@@ -4,18 +4,13 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use raftmq_env::Process;
-use raftmq_env::trace;
+use raftmq_env::{Process, trace};
 use raftmq_raft_store::commit_log::VoteRecord;
-use tracing::Event;
-use tracing::Subscriber;
-use tracing::field::Field;
-use tracing::field::Visit;
+use tracing::field::{Field, Visit};
+use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::Context;
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// The `tracing` target that logs a `debug` event when a vote has become durable.

@@ -8,29 +8,21 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
-use tracing::debug;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::connection::Connection;
-use crate::connection_slots::ConnectionSlot;
-use crate::connection_slots::ConnectionSlots;
-use crate::handshake::HandshakeError;
-use crate::handshake::Protocol;
-use crate::handshake::handshake;
+use crate::connection_slots::{ConnectionSlot, ConnectionSlots};
+use crate::handshake::{HandshakeError, Protocol, handshake};
 use crate::limits::Limits;
-use crate::metrics::PortMetrics;
-use crate::metrics::RejectReason;
+use crate::metrics::{PortMetrics, RejectReason};
 use crate::tls;
-use crate::tls::Certificates;
-use crate::tls::Role;
+use crate::tls::{Certificates, Role};
 
 /// A bound port that does not accept connections yet.
 pub struct Listener {

@@ -6,31 +6,24 @@
 
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
-use tokio::net::lookup_host;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
-use tonic::transport::Uri;
+use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 use tracing::debug;
 
-use crate::crc_stream::CRC_MAGIC;
-use crate::crc_stream::CrcStream;
+use crate::crc_stream::{CRC_MAGIC, CrcStream};
 
 /// The DNS name that every broker and name server certificate contains in addition to the names
 /// that clients use. Connections within the cluster verify this name instead of the address, so
@@ -174,8 +167,7 @@ async fn connect_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Res
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
-    use tokio::net::TcpSocket;
+    use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
 

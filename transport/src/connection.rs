@@ -7,20 +7,14 @@ use std::io;
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
-use bytes::Buf;
-use bytes::Bytes;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use crate::connection_slots::ConnectionInfo;
-use crate::connection_slots::ConnectionSlot;
-use crate::handshake::Negotiated;
-use crate::handshake::Transport;
+use crate::connection_slots::{ConnectionInfo, ConnectionSlot};
+use crate::handshake::{Negotiated, Transport};
 use crate::metrics::OpenGuard;
 use crate::tls;
 

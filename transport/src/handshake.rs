@@ -6,18 +6,15 @@ use std::io;
 use std::pin::Pin;
 
 use bytes::Bytes;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use crate::connect::Stream;
-use crate::crc_stream::CRC_MAGIC;
-use crate::crc_stream::CrcStream;
+use crate::crc_stream::{CRC_MAGIC, CrcStream};
 use crate::tls;
-use crate::tls::Certificates;
-use crate::tls::Role;
+use crate::tls::{Certificates, Role};
 
 /// The content type of a TLS handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 0x16;

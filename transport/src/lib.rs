@@ -43,37 +43,19 @@ mod response_body;
 mod tls;
 
 pub use self::metrics::RejectionLogLimiter;
-pub use accept::Incoming;
-pub use accept::Listener;
-pub use authority::Authority;
-pub use authority::IssuedCertificate;
-pub use connect::NODE_NAME;
-pub use connect::channel;
-pub use connect::crc_channel;
-pub use connect::is_loopback;
-pub use connect::stream;
+pub use accept::{Incoming, Listener};
+pub use authority::{Authority, IssuedCertificate};
+pub use connect::{NODE_NAME, channel, crc_channel, is_loopback, stream};
 pub use connection::Connection;
-pub use connection_slots::ConnectionInfo;
-pub use connection_slots::RequestGuard;
+pub use connection_slots::{ConnectionInfo, RequestGuard};
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
-pub use limits::ConnectionBudget;
-pub use limits::Limits;
-pub use limits::TRANSFER_TIMEOUT;
-pub use requests::AdmissionError;
-pub use requests::BudgetedService;
-pub use requests::BytesByOwner;
-pub use requests::MemoryUsage;
-pub use requests::RequestBudget;
-pub use requests::RequestPermit;
-pub use response_body::hold_data_until_sent;
-pub use response_body::hold_until_sent;
-pub use response_body::track_response;
-pub use tls::Certificates;
-pub use tls::Plaintext;
-pub use tls::Role;
-pub use tls::Tls;
-pub use tls::TlsError;
-pub use tls::earliest_certificate_expiry;
-pub use tls::init_operator_tls;
-pub use tls::reload;
+pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
+pub use requests::{
+    AdmissionError, BudgetedService, BytesByOwner, MemoryUsage, RequestBudget, RequestPermit,
+};
+pub use response_body::{hold_data_until_sent, hold_until_sent, track_response};
+pub use tls::{
+    Certificates, Plaintext, Role, Tls, TlsError, earliest_certificate_expiry, init_operator_tls,
+    reload,
+};

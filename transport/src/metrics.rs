@@ -1,7 +1,6 @@
 //! Connection metrics of a port, and rate limiting for the log lines about rejected connections.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 

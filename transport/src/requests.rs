@@ -10,20 +10,15 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::hash::Hash;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use hyper::Request;
-use hyper::Response;
-use hyper::body::Frame;
-use hyper::body::SizeHint;
+use hyper::body::{Frame, SizeHint};
+use hyper::{Request, Response};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 use tonic::Status;

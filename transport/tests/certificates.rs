@@ -7,25 +7,16 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use raftmq_transport::Authority;
-use raftmq_transport::Certificates;
-use raftmq_transport::IssuedCertificate;
-use raftmq_transport::Listener;
-use raftmq_transport::NODE_NAME;
-use raftmq_transport::Plaintext;
-use raftmq_transport::Role;
-use raftmq_transport::Tls;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use raftmq_transport::{
+    Authority, Certificates, IssuedCertificate, Listener, NODE_NAME, Plaintext, Role, Tls,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::ClientConfig;
-use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::CertificateDer;
-use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_stream::StreamExt;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

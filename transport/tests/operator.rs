@@ -3,12 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports failure")]
 
-use raftmq_transport::Authority;
-use raftmq_transport::Listener;
-use raftmq_transport::Tls;
-use raftmq_transport::init_operator_tls;
-use raftmq_transport::reload;
-use raftmq_transport::stream;
+use raftmq_transport::{Authority, Listener, Tls, init_operator_tls, reload, stream};
 use tokio_stream::StreamExt;
 
 #[tokio::test]

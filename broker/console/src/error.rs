@@ -1,14 +1,11 @@
 //! Converts broker errors to gRPC statuses, and gRPC statuses to JSON error responses.
 
-use axum::http::StatusCode;
-use axum::http::header;
-use axum::response::IntoResponse;
-use axum::response::Response;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use raftmq_core::request::RequestError;
 use raftmq_core::service::admin_api;
 use serde_json::json;
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Converts a client API error into an admin API status.
 pub(super) fn to_status(error: &RequestError) -> Status {

@@ -36,15 +36,11 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::HeaderValue;
-use axum::http::header;
-use axum::middleware::Next;
-use axum::middleware::from_fn;
-use axum::middleware::map_response;
+use axum::http::{HeaderValue, header};
+use axum::middleware::{Next, from_fn, map_response};
 use axum::response::Response;
 use axum::routing::get;
-use raftmq_transport::ConnectionInfo;
-use raftmq_transport::Plaintext;
+use raftmq_transport::{ConnectionInfo, Plaintext};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 

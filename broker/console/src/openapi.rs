@@ -4,19 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use axum::http::HeaderName;
-use axum::http::header;
-use prost_reflect::FieldDescriptor;
-use prost_reflect::FileDescriptor;
-use prost_reflect::Kind;
-use prost_reflect::MessageDescriptor;
-use serde_json::Map;
-use serde_json::Value;
-use serde_json::json;
+use axum::http::{HeaderName, header};
+use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
+use serde_json::{Map, Value, json};
 
-use crate::routes::ROUTES;
-use crate::routes::has_raw_body;
-use crate::routes::method;
+use crate::routes::{ROUTES, has_raw_body, method};
 
 const ABOUT: &str = "Request fields may also be passed as query parameters: use a dot for a nested \
                      field (`stored.from_ms=0`), and repeat the parameter for a list. The response \

@@ -3,12 +3,9 @@
 //! Plots contain no translatable text, and `style.css` overrides their colors, so one plot works
 //! for both languages and for the light and dark themes.
 
-use plotters::prelude::BLUE;
-use plotters::prelude::ChartBuilder;
-use plotters::prelude::DrawingAreaErrorKind;
-use plotters::prelude::IntoDrawingArea;
-use plotters::prelude::LineSeries;
-use plotters::prelude::SVGBackend;
+use plotters::prelude::{
+    BLUE, ChartBuilder, DrawingAreaErrorKind, IntoDrawingArea, LineSeries, SVGBackend,
+};
 use tonic::Status;
 
 /// The scale and the suffix of each axis unit, smallest first.

@@ -2,9 +2,7 @@
 
 use std::sync::LazyLock;
 
-use prost_reflect::DescriptorPool;
-use prost_reflect::MessageDescriptor;
-use prost_reflect::MethodDescriptor;
+use prost_reflect::{DescriptorPool, MessageDescriptor, MethodDescriptor};
 
 /// The routes, as (HTTP method, path, gRPC method in `raftmq.v1`, method whose permission is
 /// required). The permission table is in `raftmq-core`.

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use md5::Digest;
-use md5::Md5;
+use md5::{Digest, Md5};
 use prost_types::Timestamp;
 use raftmq_filter::Filter;
 use raftmq_proto::limits::TIME_MS_MAX;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
+use raftmq_proto::{raftmq as wire, v2};
 
 use crate::consume::QueuedMessage;
 use crate::error::RequestError;

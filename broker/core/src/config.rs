@@ -13,9 +13,8 @@ use std::time::Duration;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::signature::Credentials;
 pub use raftmq_raft_store::FlushMode;
-pub use raftmq_transport::Plaintext;
-pub use raftmq_transport::Tls;
 use raftmq_transport::is_loopback;
+pub use raftmq_transport::{Plaintext, Tls};
 
 use raftmq_state::command::FEATURE_LEVEL;
 

@@ -1,20 +1,14 @@
 //! Protocol-independent request errors. Each protocol maps them to its status codes.
 
 use std::net::IpAddr;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use raftmq_proto::limits::BODY_BYTES_MAX;
-use raftmq_proto::limits::KEYS_MAX;
-use raftmq_proto::limits::LABEL_BYTES_MAX;
-use raftmq_proto::limits::MESSAGE_ID_BYTES_MAX;
-use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::names::NameError;
-use raftmq_proto::names::shell_quote;
-use raftmq_proto::names::topic_not_found_message;
+use raftmq_proto::limits::{
+    BODY_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX,
+};
+use raftmq_proto::names::{NameError, shell_quote, topic_not_found_message};
 use raftmq_raft_store::ProposeError;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use raftmq_filter::FilterError;
 use raftmq_state::ApplyError;

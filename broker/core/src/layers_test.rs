@@ -2,8 +2,7 @@
 //! `lib.rs`.
 
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// Returns the modules of the layer table, from top to bottom.
 fn layers() -> Vec<&'static str> {

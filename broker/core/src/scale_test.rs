@@ -15,13 +15,11 @@ use crate::gauges::TimerCache;
 use crate::log::clock;
 use crate::node::Node;
 use crate::node::test_util::single_node_fixture;
-use crate::service::admin_api::AdminOrigin;
-use crate::service::admin_api::AdminService;
+use crate::service::admin_api::{AdminOrigin, AdminService};
 use crate::tasks::redelivery;
 use crate::tasks::redelivery::tests::deliver;
-use raftmq_state::CommandReply;
-use raftmq_state::LONG_READS;
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, LONG_READS};
 
 /// The number of lite subscriptions of one client, and of messages in flight to another client.
 const ITEM_COUNT: u32 = 100_000;

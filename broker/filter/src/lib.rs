@@ -27,12 +27,9 @@ use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::FilterType;
-use serde::Deserialize;
-use serde::Serialize;
-use tokio::sync::Semaphore;
-use tokio::sync::SemaphorePermit;
-use xxhash_rust::xxh3::xxh3_64;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use self::sql::MessageProperties;
 

@@ -1,16 +1,13 @@
 //! The routes of the admin port.
 
 use raftmq_proto::raftmq::admin_server::AdminServer;
-use raftmq_transport::AdmissionError;
-use raftmq_transport::BudgetedService;
-use raftmq_transport::ConnectionInfo;
+use raftmq_transport::{AdmissionError, BudgetedService, ConnectionInfo};
 use tonic::Status;
 use tonic::service::Routes;
 
 use raftmq_core::admission::memory::request_budget_exceeded;
 use raftmq_core::node::Node;
-use raftmq_core::service::admin_api::AdminOrigin;
-use raftmq_core::service::admin_api::AdminService;
+use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 
 /// Returns the routes of the admin port. As on the client port, requests count against the memory
 /// budget and must arrive within a timeout.
@@ -39,8 +36,7 @@ mod tests {
     use axum::body::Body;
     use bytes::Bytes;
     use tokio_stream::StreamExt;
-    use tonic::codegen::Service;
-    use tonic::codegen::http;
+    use tonic::codegen::{Service, http};
     use tonic::server::NamedService;
 
     use super::*;

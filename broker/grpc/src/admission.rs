@@ -7,32 +7,25 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use raftmq_proto::limits::RejectedRequest;
 use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
-use raftmq_transport::AdmissionError;
-use raftmq_transport::BudgetedService;
-use raftmq_transport::ConnectionInfo as Connection;
-use raftmq_transport::hold_until_sent;
-use raftmq_transport::track_response;
+use raftmq_transport::{
+    AdmissionError, BudgetedService, ConnectionInfo as Connection, hold_until_sent, track_response,
+};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::Service;
-use tonic::codegen::http;
+use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
 use crate::codes;
 use crate::messaging::MessagingService;
-use raftmq_core::admission::memory::ResponsePermit;
-use raftmq_core::admission::memory::request_budget_exceeded;
+use raftmq_core::admission::memory::{ResponsePermit, request_budget_exceeded};
 use raftmq_core::node::Node;
-use raftmq_core::request::AuthContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::RequestName;
+use raftmq_core::request::{AuthContext, RequestError, RequestName};
 
 /// The maximum size of a send request in bytes: 16 MiB of messages plus encoding overhead.
 const SEND_BYTES_MAX: usize = 17 << 20;

@@ -3,8 +3,7 @@
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 
-use raftmq_core::request::InvalidMessage;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{InvalidMessage, RequestError};
 use raftmq_state::ApplyError;
 
 pub(super) fn ok() -> v2::Status {

@@ -4,15 +4,13 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
+use raftmq_proto::{raftmq as wire, v2};
 
 use crate::MessagingService;
 use crate::message::delivered;
 use raftmq_core::api_types::resource;
 use raftmq_core::log::clock::now_ms;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_core::service::Service;
 
 const INVISIBLE_DEFAULT_MS: u64 = 30_000;

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use prost_types::Timestamp;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
+use raftmq_proto::{raftmq as wire, v2};
 
 use raftmq_core::api_types;
 use raftmq_core::api_types::RESERVED_PROPERTIES;
 use raftmq_core::consume::Delivered;
 use raftmq_core::log::Record;
 use raftmq_core::produce::message::message_type;
-use raftmq_core::request::InvalidMessage;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{InvalidMessage, RequestError};
 
 /// Converts a producer's message for `topic` to a log record. The addresses become the default born
 /// host and the store host.
@@ -112,8 +110,7 @@ pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_core::api_types::timestamp;
-    use raftmq_core::api_types::to_client;
+    use raftmq_core::api_types::{timestamp, to_client};
     use raftmq_core::consume::QueuedMessage;
 
     use super::*;

@@ -5,63 +5,35 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::Stream;
-use raftmq_proto::header;
+use futures::{FutureExt, Stream};
 use raftmq_proto::limits::LABEL_BYTES_MAX;
-use raftmq_proto::names;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::RouteTopic;
-use raftmq_proto::route;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::QueryOffsetPolicy;
-use raftmq_proto::v2::TransactionResolution;
+use raftmq_proto::raftmq::{GroupRoute, RouteTopic};
+use raftmq_proto::v2::{Code, QueryOffsetPolicy, TransactionResolution};
+use raftmq_proto::{header, names, route, v2};
 use raftmq_transport::ConnectionInfo as Connection;
 use tokio::time::Instant;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-use tonic::Streaming;
 use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
 
-use crate::codes;
-use crate::message;
-use crate::receive;
 use crate::receive::qualified_name;
-use crate::subscribe_lite;
-use crate::telemetry;
-use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
-use raftmq_core::admission::memory::RequestPermit;
-use raftmq_core::admission::memory::ResponsePermit;
-use raftmq_core::admission::memory::request_budget_exceeded;
+use crate::{codes, message, receive, subscribe_lite, telemetry};
+use raftmq_core::admission::memory::{
+    MESSAGE_OVERHEAD_BYTES, RequestPermit, ResponsePermit, request_budget_exceeded,
+};
 use raftmq_core::api_types::parse_enum;
 use raftmq_core::clients::ClientKind;
 use raftmq_core::consume;
-use raftmq_core::consume::Ack;
-use raftmq_core::consume::ChangeInvisible;
-use raftmq_core::consume::ClientTermination;
-use raftmq_core::consume::CommitOffset;
-use raftmq_core::consume::ForwardToDeadLetter;
-use raftmq_core::consume::GetOffset;
-use raftmq_core::consume::Position;
-use raftmq_core::consume::Pulled;
-use raftmq_core::consume::QueryOffset;
+use raftmq_core::consume::{
+    Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
+    Position, Pulled, QueryOffset,
+};
 use raftmq_core::log::Record;
-use raftmq_core::node::Node;
-use raftmq_core::node::route_topic;
-use raftmq_core::produce::EndTransaction;
-use raftmq_core::produce::Recall;
-use raftmq_core::produce::SendMessages;
-use raftmq_core::produce::Stored;
-use raftmq_core::request::AuthContext;
-use raftmq_core::request::BrokerRequest;
-use raftmq_core::request::InvalidMessage;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::RequestName;
-use raftmq_core::request::Resources;
-use raftmq_core::request::compression;
+use raftmq_core::node::{Node, route_topic};
+use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
+use raftmq_core::request::{
+    AuthContext, BrokerRequest, InvalidMessage, RequestContext, RequestError, RequestName,
+    Resources, compression,
+};
 use raftmq_core::service::Service;
 
 /// The values of `x-mq-language` that clients send although they are not in the API's `Language`

@@ -4,25 +4,18 @@
 use std::iter;
 use std::time::Duration;
 
-use raftmq_proto::names;
-use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::{names, v2};
 
-use crate::codes;
-use crate::message;
 use crate::message::duration;
+use crate::{codes, message};
 use raftmq_core::api_types;
 use raftmq_core::api_types::parse_filter;
-use raftmq_core::consume::Delivered;
-use raftmq_core::consume::Pull;
-use raftmq_core::consume::Pulled;
-use raftmq_core::consume::RESPONSE_MARGIN;
-use raftmq_core::consume::Receive;
+use raftmq_core::consume::{Delivered, Pull, Pulled, RESPONSE_MARGIN, Receive};
 use raftmq_core::log::Record;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_filter::Filter;
 use raftmq_state::RENEWAL_MS;
 use raftmq_state::command::message_group_hash;

@@ -3,8 +3,7 @@
 
 use raftmq_proto::v2;
 use raftmq_proto::v2::LiteSubscriptionAction as Action;
-use raftmq_proto::v2::offset_option::OffsetType;
-use raftmq_proto::v2::offset_option::Policy;
+use raftmq_proto::v2::offset_option::{OffsetType, Policy};
 
 use raftmq_core::api_types::parse_enum;
 use raftmq_core::consume::SubscribeLite;

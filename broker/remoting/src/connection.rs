@@ -13,47 +13,25 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::read_frame;
 use raftmq_proto::remoting::route::address_at;
+use raftmq_proto::remoting::{Frame, read_frame};
 use raftmq_proto::signature::SignedRequest;
-use raftmq_transport::Connection;
-use raftmq_transport::TRANSFER_TIMEOUT;
-use tokio::io::AsyncBufReadExt;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
-use tokio::io::BufWriter;
-use tokio::io::ReadHalf;
-use tokio::io::WriteHalf;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
+use raftmq_transport::{Connection, TRANSFER_TIMEOUT};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, BufWriter, ReadHalf, WriteHalf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin;
-use crate::codes;
 use crate::codes::RemotingError;
-use crate::consume;
-use crate::members;
-use crate::ordering::RequestSequencer;
-use crate::ordering::Ticket;
+use crate::ordering::{RequestSequencer, Ticket};
 use crate::permissions::request_name;
-use crate::pop;
-use crate::produce;
-use crate::route;
-use crate::session::REQUEST_TIMEOUT;
-use crate::session::Session;
-use raftmq_core::admission::memory::RequestPermit;
-use raftmq_core::admission::memory::ResponsePermit;
-use raftmq_core::admission::memory::response_budget_exceeded;
+use crate::session::{REQUEST_TIMEOUT, Session};
+use crate::{admin, codes, consume, members, pop, produce, route};
+use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
 use raftmq_core::clients::QueuedNotification;
 use raftmq_core::config::Config;
 use raftmq_core::peers::request_stream::STREAMED_BYTES_MAX;
-use raftmq_core::request::AuthContext;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::Resources;
+use raftmq_core::request::{AuthContext, RequestContext, RequestError, Resources};
 use raftmq_core::service::Service;
 
 /// The maximum number of in-flight requests per connection, excluding sends. Further requests wait
@@ -711,17 +689,13 @@ fn has_small_response(code: i32) -> bool {
 mod tests {
     use raftmq_proto::raftmq as wire;
     use raftmq_proto::remoting::properties;
-    use raftmq_proto::remoting::record::BatchMessage;
-    use raftmq_proto::remoting::record::Record;
-    use raftmq_proto::remoting::record::encode_batch;
+    use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
 
     use super::*;
-    use raftmq_core::clients::ClientKind;
     use raftmq_core::clients::notification::Notification;
-    use raftmq_core::clients::test_profile;
+    use raftmq_core::clients::{ClientKind, test_profile};
     use raftmq_core::node::Node;
-    use raftmq_core::node::test_util::single_node_fixture;
-    use raftmq_core::node::test_util::single_node_fixture_with;
+    use raftmq_core::node::test_util::{single_node_fixture, single_node_fixture_with};
 
     fn session(node: &Node) -> Session {
         let address = SocketAddr::from(([127, 0, 0, 1], 1));

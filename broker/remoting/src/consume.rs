@@ -3,41 +3,28 @@
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::FilterType;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::record;
 use raftmq_proto::remoting::route::parse_broker_name;
-use raftmq_proto::route::BROKER_NAME_COUNT;
-use raftmq_proto::route::RemotingQueue;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_proto::remoting::{Frame, record};
+use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::codes;
-use crate::codes::RemotingError;
-use crate::codes::bad_request;
-use crate::message;
+use crate::codes::{RemotingError, bad_request};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
 use crate::session::Session;
+use crate::{codes, message};
 use raftmq_core::clients::TopicFilter;
-use raftmq_core::consume::CommitOffset;
-use raftmq_core::consume::GetOffset;
-use raftmq_core::consume::LockQueues;
-use raftmq_core::consume::Position;
-use raftmq_core::consume::Pull;
-use raftmq_core::consume::Pulled;
-use raftmq_core::consume::QueryOffset;
-use raftmq_core::consume::QueuedMessage;
-use raftmq_core::consume::SendBack;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::Resources;
+use raftmq_core::consume::{
+    CommitOffset, GetOffset, LockQueues, Position, Pull, Pulled, QueryOffset, QueuedMessage,
+    SendBack,
+};
+use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_core::service::members::GetGroupFilter;
 use raftmq_filter::Filter;
 

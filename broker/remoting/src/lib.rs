@@ -38,8 +38,7 @@ mod produce;
 mod route;
 mod session;
 
-use raftmq_transport::Connection;
-use raftmq_transport::Listener;
+use raftmq_transport::{Connection, Listener};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;

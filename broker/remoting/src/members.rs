@@ -4,40 +4,25 @@
 //! RocketMQ implements these in `ClientManageProcessor`, `ConsumerManageProcessor` and
 //! `Broker2Client`.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
-use raftmq_proto::limits::LABEL_BYTES_MAX;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::record;
+use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
+use raftmq_proto::remoting::{Frame, record};
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::admin;
-use crate::codes;
-use crate::codes::RemotingError;
-use crate::codes::bad_request;
-use crate::consume::SQL;
-use crate::consume::parse_filter;
-use crate::message;
+use crate::codes::{RemotingError, bad_request};
+use crate::consume::{SQL, parse_filter};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
 use crate::session::Session;
-use raftmq_core::clients::ClientKind;
-use raftmq_core::clients::ConsumeFrom;
-use raftmq_core::clients::Member;
-use raftmq_core::clients::Profile;
-use raftmq_core::clients::TopicFilter;
-use raftmq_core::clients::notification::ClientQuery;
-use raftmq_core::clients::notification::Notification;
+use crate::{admin, codes, message};
+use raftmq_core::clients::notification::{ClientQuery, Notification};
+use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::Record;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::Resources;
-use raftmq_core::request::has_control_chars;
+use raftmq_core::request::{RequestContext, RequestError, Resources, has_control_chars};
 use raftmq_core::service::members::ListMembers;
 
 /// The maximum number of consumer groups, producer groups, or subscriptions per group in a

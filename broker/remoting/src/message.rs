@@ -9,22 +9,15 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use raftmq_proto::limits::MESSAGE_GROUP_BYTES_MAX;
-use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::limits::TIME_MS_MAX;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::limits::{MESSAGE_GROUP_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX};
 use raftmq_proto::raftmq::Encoding;
-use raftmq_proto::remoting::properties;
-use raftmq_proto::remoting::record;
+use raftmq_proto::remoting::{properties, record};
+use raftmq_proto::{names, raftmq as wire};
 
-use raftmq_core::consume::DELAY_LEVELS;
-use raftmq_core::consume::QueuedMessage;
-use raftmq_core::log::Record;
-use raftmq_core::log::clock;
+use raftmq_core::consume::{DELAY_LEVELS, QueuedMessage};
+use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
-use raftmq_core::produce::message::SHARDING_KEY;
-use raftmq_core::produce::message::message_type;
+use raftmq_core::produce::message::{SHARDING_KEY, message_type};
 use raftmq_core::request::compression;
 
 /// The system flag for a compressed body (`MessageSysFlag.COMPRESSED_FLAG`).

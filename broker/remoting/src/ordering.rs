@@ -9,9 +9,7 @@
 //!
 //! Each of these requests is assigned to a slot, and waits for the previous request in that slot.
 
-use std::hash::DefaultHasher;
-use std::hash::Hash;
-use std::hash::Hasher;
+use std::hash::{DefaultHasher, Hash, Hasher};
 
 use raftmq_proto::remoting::Frame;
 use tokio::sync::oneshot;

@@ -13,37 +13,23 @@ use std::time::Duration;
 
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::BROKER_NAME_COUNT;
-use raftmq_proto::route::broker_group_of;
+use raftmq_proto::route::{BROKER_NAME_COUNT, broker_group_of};
 use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::Instant;
-use tonic::Request;
-use tonic::Status;
 use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
 
-use crate::codes;
-use crate::codes::RemotingError;
-use crate::codes::bad_request;
-use crate::consume::LONG_POLL_GRACE;
-use crate::consume::LONG_POLL_MAX;
-use crate::consume::SQL;
-use crate::consume::parse_filter;
-use crate::consume::to_record;
-use crate::members;
-use crate::message;
+use crate::codes::{RemotingError, bad_request};
+use crate::consume::{LONG_POLL_GRACE, LONG_POLL_MAX, SQL, parse_filter, to_record};
 use crate::session::Session;
-use raftmq_core::consume::Ack;
-use raftmq_core::consume::ChangeInvisible;
-use raftmq_core::consume::Delivered;
-use raftmq_core::consume::Receive;
+use crate::{codes, members, message};
+use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Receive};
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::Resources;
-use raftmq_core::request::handle;
+use raftmq_core::request::{RequestContext, Resources, handle};
 
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;

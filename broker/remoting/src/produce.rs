@@ -9,42 +9,27 @@ use std::iter::Peekable;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;
-use raftmq_proto::limits::KEYS_MAX;
-use raftmq_proto::limits::MESSAGES_MAX;
+use raftmq_proto::limits::{KEYS_MAX, MESSAGES_MAX};
 use raftmq_proto::names;
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::record;
 use raftmq_proto::remoting::record::BatchMessage;
 use raftmq_proto::remoting::route::broker_name;
+use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::signature::ACCESS_KEY;
 
-use crate::codes;
-use crate::codes::RemotingError;
-use crate::codes::bad_request;
-use crate::consume;
-use crate::members;
-use crate::message;
+use crate::codes::{RemotingError, bad_request};
 use crate::permissions::request_name;
 use crate::physical_offset::PhysicalOffset;
 use crate::session::Session;
-use raftmq_core::admission::memory::MESSAGE_OVERHEAD_BYTES;
-use raftmq_core::admission::memory::response_budget_exceeded;
-use raftmq_core::clients::notification::Notification;
-use raftmq_core::clients::notification::Recipient;
-use raftmq_core::log::Record;
-use raftmq_core::log::clock;
-use raftmq_core::produce::EndTransaction;
-use raftmq_core::produce::Recall;
-use raftmq_core::produce::SendMessages;
-use raftmq_core::produce::Stored;
-use raftmq_core::request::AuthContext;
-use raftmq_core::request::InvalidMessage;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::Resources;
-use raftmq_core::request::compression;
+use crate::{codes, consume, members, message};
+use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
+use raftmq_core::clients::notification::{Notification, Recipient};
+use raftmq_core::log::{Record, clock};
+use raftmq_core::produce::{EndTransaction, Recall, SendMessages, Stored};
+use raftmq_core::request::{
+    AuthContext, InvalidMessage, RequestContext, RequestError, Resources, compression,
+};
 use raftmq_state::NO_OFFSET;
 
 /// The `commitOrRollback` value for a commit (`MessageSysFlag.TRANSACTION_COMMIT_TYPE`).

@@ -1,8 +1,7 @@
 //! Route requests from clients that use a broker's address as their name server address.
 
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::route;
+use raftmq_proto::remoting::{Frame, route};
 
 use crate::codes;
 use crate::codes::RemotingError;

@@ -8,9 +8,7 @@ use std::time::Duration;
 
 use raftmq_core::clients::QueuedNotification;
 use raftmq_core::clients::notification::ClientQueryResponse;
-use raftmq_core::request::AuthContext;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::Resources;
+use raftmq_core::request::{AuthContext, RequestContext, Resources};
 use raftmq_core::service::Service;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::remoting::Frame;

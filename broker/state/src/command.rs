@@ -36,13 +36,9 @@
 //! An index entry locates a record by log index, offset in the entry body and length.
 
 use std::collections::BTreeMap;
-use std::hash::Hash;
-use std::hash::Hasher;
+use std::hash::{Hash, Hasher};
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 

@@ -19,18 +19,14 @@
 //! This module is purely in-memory. `apply` validates commands and writes the state store, and the
 //! leader's dispatchers choose which consumer receives which message.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::ops::Bound;
-use std::ops::Range;
-use std::ops::RangeBounds;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 
-use crate::delivery::Delivery;
-use crate::delivery::Inflight;
+use crate::delivery::{Delivery, Inflight};
 use crate::lite::is_lite;
 
 /// The lead time with which the leader renews a live client's delivery before it expires, so that

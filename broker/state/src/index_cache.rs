@@ -4,8 +4,7 @@
 //! The cache does not serve queues from which individual messages were removed, because only the
 //! state store records which messages remain.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
 use crate::Topic;
@@ -56,8 +55,7 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::Queue;
-    use crate::State;
+    use crate::{Queue, State};
 
     #[test]
     fn cache_serves_the_newest_entries_of_contiguous_queues() {

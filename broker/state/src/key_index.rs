@@ -10,14 +10,8 @@ use std::ops::ControlFlow;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
-use crate::DEDUP_WINDOW_MS;
-use crate::IndexEntry;
-use crate::NO_OFFSET;
-use crate::command;
-use crate::decode;
-use crate::keys;
 use crate::keys::BUCKET_MS;
-use crate::table;
+use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, command, decode, keys, table};
 
 /// A row of the message ID table, which serves both deduplication and lookups by ID.
 #[derive(Clone, Copy, Debug)]

@@ -41,69 +41,36 @@ mod splits;
 mod view;
 
 use std::any::Any;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::ops::Bound;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use prost::Message;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::route;
+use raftmq_proto::{raftmq as wire, route};
 use raftmq_raft_store::state::StateStore;
 
 use self::acl::AccessControl;
-pub use self::apply::Applier;
-pub use self::apply::ApplyError;
-pub use self::apply::CommandReply;
-pub use self::apply::FiredTimers;
-pub use self::apply::PinHint;
-pub use self::apply::Popped;
-pub use self::apply::RELEASE_BATCH_MAX;
-pub use self::apply::Sent;
-pub use self::apply::TransactionCheck;
-pub use self::apply::TrimBudget;
-pub use self::apply::TrimCandidate;
-pub use self::apply::WakeFn;
-pub use self::apply::has_expired_messages;
-pub use self::apply::prefetch_candidates;
-pub use self::apply::trim_candidates;
-pub use self::apply::trim_candidates_by_index;
-pub use self::consumer_state::ConsumerState;
-pub use self::consumer_state::ConsumerStates;
-pub use self::consumer_state::QueueCursor;
-pub use self::consumer_state::RENEWAL_LEAD_MS;
+pub use self::apply::{
+    Applier, ApplyError, CommandReply, FiredTimers, PinHint, Popped, RELEASE_BATCH_MAX, Sent,
+    TransactionCheck, TrimBudget, TrimCandidate, WakeFn, has_expired_messages, prefetch_candidates,
+    trim_candidates, trim_candidates_by_index,
+};
+pub use self::consumer_state::{ConsumerState, ConsumerStates, QueueCursor, RENEWAL_LEAD_MS};
 pub use self::counter::MessageCounter;
-pub use self::delivery::Delivery;
-pub use self::delivery::Inflight;
-pub use self::delivery::PopContext;
-pub use self::delivery::RENEWAL_MS;
+pub use self::delivery::{Delivery, Inflight, PopContext, RENEWAL_MS};
 pub use self::index_cache::TailIndexCache;
 pub use self::keys::IndexEntry;
 use self::keys::table;
-pub use self::lite::EMPTY_LITE_TOPIC_TTL_MS;
-pub use self::lite::FIRST_LITE_QUEUE_ID;
-pub use self::lite::LITE_SUBSCRIPTIONS_DEFAULT;
-pub use self::lite::LiteTopic;
-pub use self::lite::LiteTopics;
-pub use self::lite::is_lite;
-pub use self::lite::lite_subscriptions_max;
-pub use self::lite::lite_topics_max;
+pub use self::lite::{
+    EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LITE_SUBSCRIPTIONS_DEFAULT, LiteTopic,
+    LiteTopics, is_lite, lite_subscriptions_max, lite_topics_max,
+};
 use self::metadata::MetadataCatalog;
-pub use self::pop_reader::Candidate;
-pub use self::pop_reader::CursorSnapshot;
-pub use self::pop_reader::DeliveryStatus;
-pub use self::pop_reader::PopReader;
-pub use self::shared::LONG_READS;
-pub use self::shared::SharedState;
-pub use self::shared::StateGuard;
+pub use self::pop_reader::{Candidate, CursorSnapshot, DeliveryStatus, PopReader};
+pub use self::shared::{LONG_READS, SharedState, StateGuard};
 pub use self::splits::Splits;
-pub use self::view::ConsumerStateView;
-pub use self::view::LiteView;
-pub use self::view::QueueCursorView;
-pub use self::view::QueueView;
-pub use self::view::View;
+pub use self::view::{ConsumerStateView, LiteView, QueueCursorView, QueueView, View};
 
 /// The time for which the broker deduplicates sends by message ID. It affects the result of a send,
 /// so it must be equal on all replicas.

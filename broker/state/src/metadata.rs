@@ -17,19 +17,16 @@
 //! The `apply` module resolves conflicting commands, and a background task sends changes to other
 //! broker groups.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 pub use raftmq_proto::raftmq::metadata_entry::Kind;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::State;
-use crate::Topic;
 use crate::keys::table;
+use crate::{State, Topic};
 
 /// The maximum number of deleted names to retain, about 1 MB in total.
 const TOMBSTONES_MAX: usize = 10_000;

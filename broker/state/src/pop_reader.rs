@@ -8,11 +8,7 @@ use std::iter;
 
 use raftmq_proto::raftmq as wire;
 
-use crate::ConsumerState;
-use crate::Delivery;
-use crate::IndexEntry;
-use crate::QueueCursor;
-use crate::SharedState;
+use crate::{ConsumerState, Delivery, IndexEntry, QueueCursor, SharedState};
 
 /// The maximum number of candidates to copy per lock acquisition.
 const CANDIDATES_MAX: usize = 256;

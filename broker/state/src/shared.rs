@@ -4,25 +4,19 @@
 //! therefore iterate over large collections in short steps (`StateGuard::step`), release the lock
 //! between steps, and read the state store without the lock.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::ops::Deref;
-use std::ops::DerefMut;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Deref, DerefMut};
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftmq_env::sync::RwLock;
-use raftmq_env::sync::RwLockReadGuard;
-use raftmq_env::sync::RwLockWriteGuard;
+use raftmq_env::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raftmq_env::time;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 
-use crate::State;
-use crate::Topic;
+use crate::{State, Topic};
 
 /// The minimum hold time that is recorded in the histogram. Shorter holds are too frequent.
 const RECORD_THRESHOLD: Duration = Duration::from_millis(1);

@@ -8,8 +8,7 @@ use std::iter;
 
 use raftmq_proto::raftmq as wire;
 
-use crate::ConsumerState;
-use crate::Topic;
+use crate::{ConsumerState, Topic};
 
 /// The linear hashing layout that maps message groups to the queues of a topic.
 #[derive(Clone, Copy)]

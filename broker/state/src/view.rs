@@ -7,11 +7,8 @@ use std::collections::BTreeMap;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
-use crate::Queue;
-use crate::State;
-use crate::keys;
-use crate::keys::IndexEntry;
-use crate::keys::table;
+use crate::keys::{IndexEntry, table};
+use crate::{Queue, State, keys};
 
 /// A read-only view of both the in-memory state and the state store.
 #[derive(Clone, Copy)]

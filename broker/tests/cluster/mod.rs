@@ -6,27 +6,18 @@
 
 #![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use metrics_exporter_prometheus::PrometheusBuilder;
-use metrics_exporter_prometheus::PrometheusHandle;
-use raftmq_broker::Broker;
-use raftmq_broker::Config;
-use raftmq_broker::Member;
-use raftmq_broker::StartError;
-use raftmq_broker::Tls;
-use raftmq_proto::raftmq as wire;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use raftmq_broker::{Broker, Config, Member, StartError, Tls};
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use raftmq_proto::{raftmq as wire, v2};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 

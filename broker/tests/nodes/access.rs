@@ -1,33 +1,22 @@
 //! Tests of authentication and authorization, and of how fast policy changes reach every node.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftmq_broker::Config;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::relay_client::RelayClient;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::signature::Credentials;
-use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use serde_json::Value;
-use serde_json::json;
+use raftmq_proto::{raftmq as wire, v2};
+use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tonic::Code as Grpc;
-use tonic::Request;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code as Grpc, Request};
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
 
 fn credentials(name: &str) -> Credentials {
     Credentials { access_key: name.to_owned(), secret_key: format!("secret-of-{name}") }

@@ -2,20 +2,14 @@
 
 use std::time::Duration;
 
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::{Code, MessageType};
+use raftmq_proto::{raftmq as wire, v2};
 use tonic::Code as Grpc;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
 
 const WAIT: Duration = Duration::from_millis(300);
 

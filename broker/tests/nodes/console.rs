@@ -1,20 +1,16 @@
 //! Tests of the HTTP JSON API: its operations, and its access control with and without
 //! authentication.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use raftmq_proto::signature::Credentials;
-use serde_json::Value;
-use serde_json::json;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
+use crate::cluster::{Cluster, TEST_TIMEOUT};
 
 /// The status code, headers and JSON body of an HTTP response.
 struct HttpResponse(u16, String, Value);

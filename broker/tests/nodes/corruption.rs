@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmq_broker::FlushMode;
@@ -11,15 +10,11 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::v2::Code;
 use raftmq_raft_store::commit_log::inspect;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Survivor;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Survivor, Target};
 use raftmq_state::Applier;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::code;
-use crate::cluster::message;
+use crate::cluster::{Cluster, code, message};
 
 const BODY_BYTES: usize = 10_000;
 

@@ -1,30 +1,19 @@
 //! Tests of message lookup by ID, key and time, and of the message history that is read from the
 //! log.
 
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::history_event::Kind;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::TransactionResolution;
+use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
+use raftmq_proto::{raftmq as wire, v2};
 use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Send;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
 use crate::replica::Replica;
 
 const WAIT: Duration = Duration::from_millis(300);

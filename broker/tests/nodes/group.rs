@@ -3,25 +3,18 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use raftmq_broker::Config;
-use raftmq_broker::FatalError;
+use raftmq_broker::{Config, FatalError};
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
-use raftmq_state::command::FEATURE_LEVEL;
-use raftmq_state::command::TEST_FEATURE_LEVEL;
+use raftmq_proto::v2::{Code, MessageType};
+use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpListener;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::code;
-use crate::cluster::message;
+use crate::cluster::{Cluster, code, message};
 
 const WAIT: Duration = Duration::from_secs(5);
 

@@ -4,28 +4,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
-use raftmq_proto::v2;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::pull_message_response::Content;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use raftmq_proto::{raftmq as wire, v2};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::request;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_oversized_field_is_rejected_with_its_specific_code() {

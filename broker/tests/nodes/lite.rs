@@ -2,25 +2,17 @@
 //! scale.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
-use raftmq_proto::v2::ClientType;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::LiteSubscriptionAction as Action;
-use raftmq_proto::v2::MessageType;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::v2::telemetry_command::Command;
+use raftmq_proto::v2::{ClientType, Code, LiteSubscriptionAction as Action, MessageType};
+use raftmq_proto::{raftmq as wire, v2};
 use tonic::transport::Channel;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, resource};
 
 const TOPIC: &str = "sessions";
 const GROUP: &str = "g";

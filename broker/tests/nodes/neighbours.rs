@@ -1,26 +1,18 @@
 //! Noisy-neighbour tests: one consumer, message group or client must not keep messages from
 //! another.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::receive_message_response::Content;
+use raftmq_proto::v2::{Code, MessageType};
+use raftmq_proto::{raftmq as wire, v2};
 use tonic::transport::Channel;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::request;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 
 type Client = MessagingServiceClient<Channel>;
 

@@ -2,26 +2,16 @@
 //! and `QueryOffset`. No official client has a consumer that uses them, so the tests call them
 //! directly.
 
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::FilterType;
-use raftmq_proto::v2::QueryOffsetPolicy;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::pull_message_response::Content;
+use raftmq_proto::v2::{Code, FilterType, QueryOffsetPolicy};
+use raftmq_proto::{raftmq as wire, v2};
 use tonic::transport::Channel;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::request;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 
 const TOPIC: &str = "orders";
 const GROUP: &str = "readers";

@@ -1,27 +1,17 @@
 //! Tests of the remoting protocol with hand-written frames, for cases that the official clients
 //! cannot be made to produce.
 
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::properties;
-use raftmq_proto::remoting::read_frame;
-use raftmq_proto::remoting::record::BatchMessage;
-use raftmq_proto::remoting::record::Record;
-use raftmq_proto::remoting::record::encode_batch;
-use raftmq_proto::v2;
+use raftmq_proto::remoting::record::{BatchMessage, Record, encode_batch};
+use raftmq_proto::remoting::{Frame, codes, properties, read_frame};
+use raftmq_proto::{raftmq as wire, v2};
 use serde_json::json;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
+use crate::cluster::{Cluster, TEST_TIMEOUT};
 
 /// The bit in the `sysFlag` of a pull that enables long polling.
 const FLAG_SUSPEND: i64 = 2;

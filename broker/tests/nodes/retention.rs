@@ -4,28 +4,18 @@
 //! outlive the segment that first stored them. The nodes here retain only a few segments, so
 //! retention has to relocate these messages.
 
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::history_event::Kind;
-use raftmq_proto::v2;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::TransactionResolution;
+use raftmq_proto::v2::{Code, MessageType, TransactionResolution};
+use raftmq_proto::{raftmq as wire, v2};
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, resource};
 use crate::corruption::segments;
-use crate::find::history;
-use crate::find::nack;
+use crate::find::{history, nack};
 
 /// The maximum tolerated delay of a delivery or a deletion. It is generous because tests share few
 /// cores.

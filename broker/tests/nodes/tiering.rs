@@ -2,25 +2,18 @@
 //! object store.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmq_broker::Config;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::history_event::Kind;
-use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::pull_message_response::Content;
+use raftmq_proto::{raftmq as wire, v2};
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::code;
-use crate::cluster::message;
-use crate::cluster::request;
-use crate::cluster::resource;
+use crate::cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 use crate::corruption::accept_losses;
 
 const MESSAGES: usize = 60;

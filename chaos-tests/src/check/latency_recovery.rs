@@ -76,10 +76,8 @@ fn p90(sends: &[(u64, u64)]) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Checker;
-    use super::super::Verdict;
     use super::super::fixture::History;
-    use super::super::run;
+    use super::super::{Checker, Verdict, run};
     use super::*;
 
     /// Returns the verdict for sequential sends around a 1 s fault. Each send takes 5 ms, except

@@ -27,9 +27,8 @@ pub(crate) use self::run::binary_version;
 pub use self::run::{directory, prepare, run};
 use crate::check::{Checker, Expectations};
 use crate::cluster::ClusterSize;
-pub use crate::fault::Options;
-pub use crate::fault::Requirement;
 use crate::fault::Step;
+pub use crate::fault::{Options, Requirement};
 use crate::load::Workload;
 
 /// A fault plan combined with workloads. The seed is chosen when the drill runs.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use crate::check::Expectations;
-use crate::fault::Fault;
-use crate::fault::Step;
+use crate::fault::{Fault, Step};
 use crate::load::{Admin, Queue, Workload};
 
 /// Broker options that keep the log so short that a follower needs a snapshot after several seconds

@@ -15,8 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Drill;
 use crate::check::{self, Finding, Verdict, Violation};
-use crate::fault::Options;
-use crate::fault::Testbed;
+use crate::fault::{Options, Testbed};
 use crate::history::{Action, Recorder};
 use crate::load::{self, Context, Failures, Workload};
 use crate::report::{FaultSummary, Run};

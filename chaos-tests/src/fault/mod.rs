@@ -33,10 +33,7 @@ pub use self::network::{LinkFault, PartitionKind};
 pub use self::poison::Port;
 pub use self::process::Target;
 pub use self::snapshot::Interruption;
-pub use self::testbed::Options;
-pub use self::testbed::Requirement;
-pub use self::testbed::Step;
-pub use self::testbed::Testbed;
+pub use self::testbed::{Options, Requirement, Step, Testbed};
 
 /// The observed effect of a fault.
 struct Effect {

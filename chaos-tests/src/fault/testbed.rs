@@ -9,10 +9,8 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use super::Effect;
-use super::Fault;
-use crate::cluster::Cluster;
-use crate::cluster::ClusterSize;
+use super::{Effect, Fault};
+use crate::cluster::{Cluster, ClusterSize};
 use crate::disk::shim::Shim;
 use crate::disk::volume::Volume;
 use crate::driver::Client;

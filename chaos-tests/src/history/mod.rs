@@ -24,8 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::external::ExternalOperation;
 pub use self::recorder::{PendingOperation, Recorder, monotonic_ns};
-pub(crate) use self::request::RequestError;
-pub(crate) use self::request::record;
+pub(crate) use self::request::{RequestError, record};
 
 /// One event of a history, stored as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -2,16 +2,12 @@
 //! `unknown`.
 
 use parking_lot::Mutex;
-use raftmq_client::Outcome;
-use raftmq_client::RpcError;
-use raftmq_client::SendError;
+use raftmq_client::{Outcome, RpcError, SendError};
 use raftmq_proto::v2::Code;
 
-use super::Action;
-use super::Phase;
 use super::external::ExternalOperation;
-use super::recorder::Recorder;
-use super::recorder::monotonic_ns;
+use super::recorder::{Recorder, monotonic_ns};
+use super::{Action, Phase};
 
 /// Awaits `request` and records it in `sink`.
 ///

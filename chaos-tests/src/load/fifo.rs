@@ -20,8 +20,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
 use super::dead_letters::consume_dead_letters;
-use super::member::Delivery;
-use super::member::Member;
+use super::member::{Delivery, Member};
 use super::sender::Sender;
 use super::{Context, Workload};
 use crate::history::MessageKind;

@@ -12,8 +12,7 @@ use raftmq_proto::v2::{ClientType, LiteSubscriptionAction, SystemProperties};
 use super::Context;
 use super::sender::RETRY_BACKOFF;
 use crate::history;
-use crate::history::Action;
-use crate::history::RequestError;
+use crate::history::{Action, RequestError};
 
 /// The invisible duration of received messages. It is the minimum that brokers accept, so that
 /// abandoned messages are redelivered soon.

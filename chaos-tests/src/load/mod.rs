@@ -58,9 +58,7 @@ pub use self::redelivery::Redelivery;
 pub use self::retried::Retried;
 pub use self::transactions::Transactions;
 use crate::history;
-use crate::history::Action;
-use crate::history::Recorder;
-use crate::history::RequestError;
+use crate::history::{Action, Recorder, RequestError};
 
 /// The shared context of all workload tasks in a run.
 #[derive(Clone)]

@@ -9,9 +9,8 @@
 
 use std::time::Duration;
 
-use raftmq_client::PullOptions;
-use raftmq_client::RpcError;
 use raftmq_client::direct::DirectConsumer;
+use raftmq_client::{PullOptions, RpcError};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::ClientType;
 use rand::{Rng, SeedableRng};
@@ -24,8 +23,7 @@ use super::member::LONG_POLL_TIMEOUT;
 use super::queue::send_all;
 use super::sender::RETRY_BACKOFF;
 use super::{Context, Queue, Workload};
-use crate::history::Action;
-use crate::history::Delivery;
+use crate::history::{Action, Delivery};
 
 /// The time after which a timed-out request can no longer take effect. Longer than any broker
 /// pause.

@@ -13,8 +13,7 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::task::JoinSet;
 
-use super::member::Delivery;
-use super::member::Member;
+use super::member::{Delivery, Member};
 use super::queue::{RECEIVERS, send_all};
 use super::{Context, Queue, Workload};
 

@@ -1,11 +1,9 @@
 //! Producers that send one request at a time and record each request in the history.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
-use raftmq_client::direct::DirectProducer;
-use raftmq_client::direct::TransactionCheck;
+use raftmq_client::direct::{DirectProducer, TransactionCheck};
 use raftmq_client::{OutgoingMessage, Producer, ProducerOptions, RpcError, SendReceipt};
 use raftmq_proto::v2::SendResultEntry;
 use tokio::sync::mpsc;

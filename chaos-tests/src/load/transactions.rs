@@ -9,8 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_client::direct::Transaction;
-use raftmq_client::direct::TransactionCheck;
+use raftmq_client::direct::{Transaction, TransactionCheck};
 use raftmq_proto::v2::MessageType;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;

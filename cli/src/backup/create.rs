@@ -3,27 +3,20 @@
 
 use std::time::Duration;
 
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_proto::raftmq::BackupSource;
-use raftmq_proto::raftmq::BeginBackupRequest;
-use raftmq_proto::raftmq::NoteBackupRequest;
-use raftmq_proto::raftmq::ReadLogRequest;
-use raftmq_proto::raftmq::ReadSnapshotFileRequest;
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    BackupSource, BeginBackupRequest, NoteBackupRequest, ReadLogRequest, ReadSnapshotFileRequest,
+};
 use raftmq_raft_store::commit_log::format;
 use raftmq_raft_store::commit_log::format::Frame;
-use tonic::Status;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use super::manifest;
-use super::manifest::LogPart;
-use super::manifest::Manifest;
-use super::manifest::SnapshotFile;
+use super::manifest::{LogPart, Manifest, SnapshotFile};
 use super::meter::TransferMeter;
 use super::store::BackupStore;
-use crate::exit::Exit;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::parse;
 
 /// The target size of one log part, which is buffered in memory.

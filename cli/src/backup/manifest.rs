@@ -1,16 +1,11 @@
 //! The backup manifest: a checksummed JSON file that lists a backup's snapshot files and log parts.
 
-use raftmq_raft_store::commit_log::format::Frame;
-use raftmq_raft_store::commit_log::format::FrameKind;
+use raftmq_raft_store::commit_log::format::{Frame, FrameKind};
 use raftmq_state::command;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::store::BackupStore;
-use super::store::Content;
-use super::store::md5;
-use crate::exit::Exit;
-use crate::exit::Failure;
+use super::store::{BackupStore, Content, md5};
+use crate::exit::{Exit, Failure};
 use crate::output;
 
 /// The manifest format version. Increment it for any change that older versions cannot read.

@@ -1,8 +1,7 @@
 //! The progress bar and the rate limit of a backup transfer.
 
 use std::pin::pin;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::store::BackupStore;
 use crate::output;

@@ -10,19 +10,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmq_proto::raftmq::LossRecord;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Report;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Report, Target};
 use raftmq_state::Applier;
 use serde::Serialize;
 
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::exit::{Exit, Failure};
+use crate::output::{OutputArgs, Table};
 use crate::progress::Progress;
-use crate::stop;
+use crate::{output, stop};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The maximum number of ranges in text output. JSON output lists all of them.

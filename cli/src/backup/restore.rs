@@ -9,21 +9,15 @@
 use std::path::Path;
 
 use raftmq_raft_store::commit_log::format;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Report;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Report, Target};
 
-use super::manifest;
-use super::manifest::LogPart;
-use super::manifest::Manifest;
+use super::manifest::{LogPart, Manifest};
 use super::meter::TransferMeter;
-use super::recovery;
 use super::recovery::MissingView;
 use super::store::BackupStore;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output;
-use crate::parse;
+use super::{manifest, recovery};
+use crate::exit::{Exit, Failure};
+use crate::{output, parse};
 
 /// The snapshot and the log parts that reproduce a broker group at a point in time.
 #[derive(Debug)]

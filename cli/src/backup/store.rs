@@ -9,16 +9,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::join_all;
-use md5::Digest as _;
-use md5::Md5;
+use md5::{Digest as _, Md5};
 use raftmq_proto::raftmq::StoredObject;
-use raftmq_raft_store::objects::ObjectStore;
-use raftmq_raft_store::objects::object_name;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_raft_store::objects::{ObjectStore, object_name};
+use serde::{Deserialize, Serialize};
 
-use crate::exit::Exit;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 
 const MANIFEST_SUFFIX: &str = ".json";
 /// The number of tiered storage objects that are checked concurrently.
@@ -193,8 +189,7 @@ pub fn md5(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-    use std::time::SystemTime;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
 

@@ -6,18 +6,14 @@
 use std::fs::File;
 use std::io;
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
-use std::time::Duration;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::load::duration_from_seconds;
-use super::load::histogram;
-use super::load::record;
+use super::load::{duration_from_seconds, histogram, record};
 use super::random_body;
 use super::report::Percentiles;
 use crate::exit::Failure;

@@ -5,29 +5,21 @@
 //! broker on the same machine.
 
 use std::pin::Pin;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use clap::Args;
-use futures::Stream;
-use futures::StreamExt;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::raftmq::RouteTopic;
+use futures::{Stream, StreamExt};
+use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route;
-use raftmq_proto::v2::messaging_service_server::MessagingService;
-use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
+use raftmq_proto::v2::messaging_service_server::{MessagingService, MessagingServiceServer};
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
 use raftmq_proto::v2::*;
 use raftmq_transport::Listener;
-use tonic::Request;
-use tonic::Response;
-use tonic::Streaming;
+use tonic::{Request, Response, Streaming};
 
 use crate::exit::Failure;
-use crate::output;
-use crate::stop;
+use crate::{output, stop};
 
 const QUEUE_COUNT: u32 = 8;
 /// The maximum message body size of official RocketMQ servers.

@@ -11,34 +11,19 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{BufMut, Bytes, BytesMut};
 use clap::Args;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use raftmq_client::Consumer;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::ReceiveOptions;
+use raftmq_client::{Consumer, OutgoingMessage, Producer, ReceiveOptions};
 use serde::Serialize;
 
-use super::EndpointArgs;
-use super::LoadArgs;
-use super::close;
-use super::consumers;
-use super::error_label;
-use super::load::histogram;
-use super::load::record;
-use super::random_body;
-use super::report::Percentiles;
-use super::report::Throughput;
+use super::load::{histogram, record};
+use super::report::{Percentiles, Throughput};
+use super::{EndpointArgs, LoadArgs, close, consumers, error_label, random_body};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

@@ -1,31 +1,19 @@
 //! `raftmq bench receive`: drains a topic and measures receive and acknowledgement performance.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::join_all;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
-use raftmq_client::Consumer;
-use raftmq_client::ReceiveOptions;
-use raftmq_client::RpcError;
+use raftmq_client::{Consumer, ReceiveOptions, RpcError};
 use serde::Serialize;
 
-use super::EndpointArgs;
-use super::close;
-use super::consumers;
-use super::error_label;
-use super::load::LoadStats;
-use super::load::cpu_time;
-use super::load::duration_from_seconds;
-use super::load::histogram;
-use super::load::record;
-use super::report::Percentiles;
-use super::report::Throughput;
+use super::load::{LoadStats, cpu_time, duration_from_seconds, histogram, record};
+use super::report::{Percentiles, Throughput};
+use super::{EndpointArgs, close, consumers, error_label};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

@@ -118,8 +118,7 @@ impl Throughput {
 
 #[cfg(test)]
 mod tests {
-    use super::super::load::histogram;
-    use super::super::load::record;
+    use super::super::load::{histogram, record};
     use super::*;
 
     #[test]

@@ -13,52 +13,32 @@
 use std::future::poll_fn;
 use std::iter;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-use std::time::Instant;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::ValueEnum;
-use futures::StreamExt;
-use futures::TryStreamExt;
+use clap::{Args, ValueEnum};
 use futures::future::try_join_all;
-use futures::stream;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_client::Consumer;
-use raftmq_client::ConsumerOptions;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
-use raftmq_client::ReceiveOptions;
+use futures::{StreamExt, TryStreamExt, stream};
+use raftmq_client::{
+    Admin, AdminError, Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions,
+    ReceiveOptions,
+};
 use raftmq_proto::limits::MESSAGES_MAX;
-use raftmq_proto::raftmq::CreateGroupRequest;
-use raftmq_proto::raftmq::CreateTopicRequest;
-use raftmq_proto::raftmq::TriggerSnapshotRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::v2::MessageQueue;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::PullMessageRequest;
-use raftmq_proto::v2::Resource;
+use raftmq_proto::raftmq::{CreateGroupRequest, CreateTopicRequest, TriggerSnapshotRequest};
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
+use raftmq_proto::v2::{MessageQueue, MessageType, PullMessageRequest, Resource};
 use serde::Serialize;
-use tokio::io::AsyncReadExt;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tonic::Request;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
-use super::EndpointArgs;
-use super::LoadArgs;
-use super::consumers;
-use super::random_body;
-use super::send;
+use super::{EndpointArgs, LoadArgs, consumers, random_body, send};
 use crate::commands::AdminArgs;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;

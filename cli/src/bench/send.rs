@@ -1,31 +1,18 @@
 //! `raftmq bench send`: measures send throughput and latency over gRPC or the remoting protocol.
 
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use raftmq_client::MessageId;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::remoting;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::{MessageId, OutgoingMessage, Producer, remoting};
 use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::record::BatchMessage;
-use raftmq_proto::remoting::record::encode_batch;
+use raftmq_proto::remoting::record::{BatchMessage, encode_batch};
 use serde::Serialize;
 
-use super::EndpointArgs;
-use super::LoadArgs;
-use super::close;
-use super::error_label;
-use super::load::LoadStats;
-use super::load::duration_from_seconds;
-use super::random_body;
-use super::report::Percentiles;
-use super::report::Throughput;
+use super::load::{LoadStats, duration_from_seconds};
+use super::report::{Percentiles, Throughput};
+use super::{EndpointArgs, LoadArgs, close, error_label, random_body};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::parse::now_ms;

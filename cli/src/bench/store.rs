@@ -11,22 +11,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::RaftConfig;
-use raftmq_raft_store::RaftGroup;
-use raftmq_raft_store::Reply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::commit_log::format::BODY_BYTES_MAX;
-use raftmq_raft_store::state::Batch;
-use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
+use raftmq_raft_store::{FlushMode, Leadership, RaftConfig, RaftGroup, Reply};
 use serde::Serialize;
 
 use super::load::LoadPlan;
 use super::random_body;
-use super::report::Percentiles;
-use super::report::Throughput;
+use super::report::{Percentiles, Throughput};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

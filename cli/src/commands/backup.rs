@@ -3,29 +3,18 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use raftmq_proto::names;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Report;
+use raftmq_raft_store::offline::{Recovery, Report};
 use serde::Serialize;
 
 use super::AdminArgs;
-use crate::backup;
-use crate::backup::BackupStore;
-use crate::backup::RestorePlan;
-use crate::backup::TransferMeter;
-use crate::backup::manifest;
 use crate::backup::manifest::Manifest;
-use crate::backup::recovery::MissingView;
-use crate::backup::recovery::ScratchDir;
-use crate::backup::recovery::until_interrupted;
+use crate::backup::recovery::{MissingView, ScratchDir, until_interrupted};
+use crate::backup::{BackupStore, RestorePlan, TransferMeter, manifest};
 use crate::exit::Failure;
-use crate::output;
-use crate::output::COMMON_OPTIONS;
-use crate::output::OutputArgs;
-use crate::output::Table;
-use crate::parse;
+use crate::output::{COMMON_OPTIONS, OutputArgs, Table};
+use crate::{backup, output, parse};
 
 const AFTER_HELP: &str = "\
 Examples:

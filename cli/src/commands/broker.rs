@@ -3,19 +3,12 @@
 use std::sync::Arc;
 
 use clap::Args;
-use raftmq_broker::Broker;
-use raftmq_broker::FatalError;
+use raftmq_broker::{Broker, FatalError};
 
-use crate::config::BrokerSettings;
-use crate::config::ConfigArgs;
-use crate::config::EnvArgIds;
-use crate::config::RuntimeSettings;
-use crate::config::broker_to_file;
+use crate::config::{BrokerSettings, ConfigArgs, EnvArgIds, RuntimeSettings, broker_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::output;
-use crate::recorder;
-use crate::stop;
+use crate::{output, recorder, stop};
 
 const AFTER_HELP: &str = "\
 For a three-node broker group, give each machine a different node_id, client_advertise and data_dir:

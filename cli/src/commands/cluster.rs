@@ -5,42 +5,27 @@ mod drain_group;
 mod losses;
 mod recover;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::time::Duration;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
-use clap::Args;
-use clap::Subcommand;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_proto::names;
-use raftmq_proto::raftmq::AddNodeRequest;
-use raftmq_proto::raftmq::ClusterStatusRequest;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::ListGroupsRequest;
-use raftmq_proto::raftmq::ListTopicsRequest;
-use raftmq_proto::raftmq::MemberStatus;
-use raftmq_proto::raftmq::RemoveNodeRequest;
-use raftmq_proto::raftmq::TransferLeaderCommand;
-use raftmq_proto::raftmq::TriggerSnapshotRequest;
+use clap::{Args, Subcommand};
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::route;
+use raftmq_proto::raftmq::{
+    AddNodeRequest, ClusterStatusRequest, ClusterStatusResponse, ListGroupsRequest,
+    ListTopicsRequest, MemberStatus, RemoveNodeRequest, TransferLeaderCommand,
+    TriggerSnapshotRequest,
+};
+use raftmq_proto::{names, route};
 use serde::Serialize;
 use serde_json::json;
 
 use super::AdminArgs;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
-use crate::parse;
+use crate::exit::{Exit, Failure};
+use crate::output::{OutputArgs, Table};
 use crate::progress::Progress;
-use crate::status::has_quorum;
-use crate::status::leader;
-use crate::status::status_of_all_groups;
-use crate::status::statuses;
+use crate::status::{has_quorum, leader, status_of_all_groups, statuses};
+use crate::{output, parse};
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -705,8 +690,7 @@ fn feature_level_text(broker_group: &BrokerGroupView) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::by_broker_group;
-    use crate::status::no_leader_text;
+    use crate::status::{by_broker_group, no_leader_text};
     use raftmq_proto::raftmq::NodeStatusResponse;
 
     fn member(node_id: u64, applied_index: u64, state_hash: u64) -> MemberStatus {

@@ -3,25 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use futures::future::join_all;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::ChangeSettingRequest;
-use raftmq_proto::raftmq::ClusterStatusRequest;
-use raftmq_proto::raftmq::ListSettingsRequest;
-use raftmq_proto::raftmq::ListSettingsResponse;
-use raftmq_proto::raftmq::MemberStatus;
-use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::setting::Source;
+use raftmq_proto::raftmq::{
+    ChangeSettingRequest, ClusterStatusRequest, ListSettingsRequest, ListSettingsResponse,
+    MemberStatus, Setting,
+};
 use serde::Serialize;
 
 use super::AdminArgs;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::exit::{Exit, Failure};
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

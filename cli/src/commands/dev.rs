@@ -1,27 +1,18 @@
 //! `raftmq dev`: runs a name server and a broker group in a single process.
 
-use std::fs;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
-use clap::ArgAction;
-use clap::Args;
-use futures::future::join_all;
-use futures::future::select_all;
-use futures::future::try_join_all;
-use raftmq_broker::Broker;
-use raftmq_broker::Config;
-use raftmq_broker::Member;
+use clap::{ArgAction, Args};
+use futures::future::{join_all, select_all, try_join_all};
+use raftmq_broker::{Broker, Config, Member};
 use raftmq_namesrv::NameServer;
 
 use crate::config::RuntimeSettings;
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::output;
-use crate::recorder;
-use crate::stop;
+use crate::{output, recorder, stop};
 
 const HOST: &str = "127.0.0.1";
 

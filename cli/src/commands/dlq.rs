@@ -6,21 +6,16 @@ mod sweep;
 
 use std::collections::BTreeMap;
 
-use clap::Args;
-use clap::Subcommand;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_proto::raftmq::DeadLetterQueueStatus;
-use raftmq_proto::raftmq::DeadLettersRequest;
-use raftmq_proto::raftmq::ListDeadLettersRequest;
+use clap::{Args, Subcommand};
+use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{DeadLetterQueueStatus, DeadLettersRequest, ListDeadLettersRequest};
 use serde::Serialize;
 
 use super::AdminArgs;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -4,12 +4,9 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::AdminArgs;
-use super::EndpointArgs;
-use crate::diagnose::Collector;
-use crate::diagnose::Finding;
-use crate::diagnose::health;
+use super::{AdminArgs, EndpointArgs};
 use crate::diagnose::health::SkippedCheck;
+use crate::diagnose::{Collector, Finding, health};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

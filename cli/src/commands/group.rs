@@ -6,28 +6,20 @@ mod reset;
 
 use std::collections::BTreeMap;
 
-use clap::ArgGroup;
-use clap::Args;
-use clap::Subcommand;
-use raftmq_proto::raftmq::Backoff;
-use raftmq_proto::raftmq::ConsumerGroup;
-use raftmq_proto::raftmq::DeleteGroupRequest;
-use raftmq_proto::raftmq::ListGroupsRequest;
-use raftmq_proto::raftmq::Start;
-use raftmq_proto::raftmq::UpdateGroupRequest;
+use clap::{ArgGroup, Args, Subcommand};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::raftmq::{
+    Backoff, ConsumerGroup, DeleteGroupRequest, ListGroupsRequest, Start, UpdateGroupRequest,
+};
 use serde::Serialize;
 use serde_json::json;
 
 use self::create::BackoffView;
-use super::AdminArgs;
-use super::ReadArgs;
-use super::messages_per_second;
+use super::{AdminArgs, ReadArgs, messages_per_second};
 use crate::exit::Failure;
 use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -2,18 +2,15 @@
 //! needs for mutual TLS and authentication.
 
 use std::fmt::Display;
-use std::fs;
 use std::fs::OpenOptions;
-use std::io;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Args;
 use raftmq_proto::names;
-use raftmq_transport::Authority;
-use raftmq_transport::IssuedCertificate;
+use raftmq_transport::{Authority, IssuedCertificate};
 use serde::Serialize;
 
 use super::user::generate_secret_key;

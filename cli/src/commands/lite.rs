@@ -1,21 +1,17 @@
 //! `raftmq lite`: lists lite topics, the named queues within a topic of type lite.
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::ListLiteTopicsRequest;
-use raftmq_proto::raftmq::ListLiteTopicsResponse;
-use raftmq_proto::raftmq::LiteTopic;
-use raftmq_proto::raftmq::LiteTopicGroup;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    ListLiteTopicsRequest, ListLiteTopicsResponse, LiteTopic, LiteTopicGroup,
+};
 use serde::Serialize;
 
-use super::AdminArgs;
-use super::ReadArgs;
+use super::{AdminArgs, ReadArgs};
 use crate::exit::Failure;
 use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -1,22 +1,17 @@
 //! `raftmq log`: inspects and verifies the commit log of a stopped node.
 
-use std::fs;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::inspect;
 use raftmq_raft_store::commit_log::inspect::InspectedEntry;
 use serde::Serialize;
 
-use crate::exit::Exit;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output;
-use crate::output::Format;
-use crate::output::OutputArgs;
+use crate::output::{Format, OutputArgs};
 use crate::progress::LogProgress;
 
 const AFTER_HELP: &str = "\

@@ -8,8 +8,7 @@ mod recall;
 mod receive;
 mod send;
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use crate::exit::Failure;
 use crate::output::OutputArgs;

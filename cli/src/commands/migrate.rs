@@ -4,12 +4,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, RemotingError};
 
-use crate::copy::migrate::Migration;
-use crate::copy::migrate::PendingMessages;
-use crate::copy::migrate::Report;
+use crate::copy::migrate::{Migration, PendingMessages, Report};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 use crate::stop;

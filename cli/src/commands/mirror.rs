@@ -1,19 +1,16 @@
 //! `raftmq mirror`: keeps the messages, topics, consumer groups and offsets of two RaftMQ clusters
 //! in sync.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftmq_client::remoting::Cluster;
 use serde_json::json;
 
-use crate::copy::mirror::Mirror;
-use crate::copy::mirror::Report;
+use crate::copy::mirror::{Mirror, Report};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
-use crate::parse;
-use crate::stop;
+use crate::{parse, stop};
 
 const AFTER_HELP: &str = "\
 Examples:

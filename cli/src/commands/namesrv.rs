@@ -1,17 +1,12 @@
 //! `raftmq namesrv`: runs a name server.
 
 use clap::Args;
-use raftmq_namesrv::NameServer;
-use raftmq_namesrv::StartError;
+use raftmq_namesrv::{NameServer, StartError};
 
-use crate::config::ConfigArgs;
-use crate::config::NamesrvSettings;
-use crate::config::namesrv_to_file;
+use crate::config::{ConfigArgs, NamesrvSettings, namesrv_to_file};
 use crate::descriptors::raise_limit;
 use crate::exit::Failure;
-use crate::output;
-use crate::recorder;
-use crate::stop;
+use crate::{output, recorder, stop};
 
 const AFTER_HELP: &str = "\
 Every setting is available as a flag, an environment variable and a config file key (with _ for -):

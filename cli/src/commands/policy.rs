@@ -1,21 +1,13 @@
 //! `raftmq policy`: manages the access control policies of users.
 
-use clap::Args;
-use clap::Subcommand;
-use clap::ValueEnum;
-use raftmq_proto::raftmq::ListUsersRequest;
-use raftmq_proto::raftmq::Policy;
-use raftmq_proto::raftmq::UpdatePoliciesRequest;
-use raftmq_proto::raftmq::User;
+use clap::{Args, Subcommand, ValueEnum};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{ListUsersRequest, Policy, UpdatePoliciesRequest, User};
 use serde::Serialize;
 
-use super::AdminArgs;
-use super::ReadArgs;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use super::{AdminArgs, ReadArgs};
+use crate::exit::{Exit, Failure};
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

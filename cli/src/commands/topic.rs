@@ -1,36 +1,24 @@
 //! `raftmq topic`: creates, updates, lists, describes, deletes and restores topics.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use clap::ArgGroup;
-use clap::Args;
-use clap::Subcommand;
-use clap::ValueEnum;
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::CreateTopicRequest;
-use raftmq_proto::raftmq::DeleteTopicRequest;
-use raftmq_proto::raftmq::DescribeTopicRequest;
-use raftmq_proto::raftmq::DescribeTopicResponse;
-use raftmq_proto::raftmq::ListTopicsRequest;
-use raftmq_proto::raftmq::Topic;
-use raftmq_proto::raftmq::UndeleteTopicRequest;
-use raftmq_proto::raftmq::UpdateTopicRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
+    ListTopicsRequest, Topic, UndeleteTopicRequest, UpdateTopicRequest,
+};
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
 use serde_json::json;
 
-use super::AdminArgs;
-use super::ReadArgs;
-use super::messages_per_second;
+use super::{AdminArgs, ReadArgs, messages_per_second};
 use crate::exit::Failure;
-use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
-use crate::parse;
+use crate::output::{OutputArgs, Table};
+use crate::{output, parse};
 
 const AFTER_HELP: &str = "\
 Examples:

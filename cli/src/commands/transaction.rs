@@ -1,18 +1,14 @@
 //! `raftmq transaction`: lists pending transactions.
 
-use clap::Args;
-use clap::Subcommand;
-use raftmq_proto::raftmq::ListTransactionsRequest;
-use raftmq_proto::raftmq::ListTransactionsResponse;
-use raftmq_proto::raftmq::Transaction;
+use clap::{Args, Subcommand};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{ListTransactionsRequest, ListTransactionsResponse, Transaction};
 use serde::Serialize;
 
 use super::AdminArgs;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 const AFTER_HELP: &str = "\
 Examples:

@@ -1,26 +1,20 @@
 //! `raftmq user`: manages the users that clients and admin commands authenticate as.
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::CreateUserRequest;
-use raftmq_proto::raftmq::DeleteUserRequest;
-use raftmq_proto::raftmq::ListUsersRequest;
-use raftmq_proto::raftmq::Secret;
-use raftmq_proto::raftmq::UpdateUserRequest;
-use raftmq_proto::raftmq::User;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    CreateUserRequest, DeleteUserRequest, ListUsersRequest, Secret, UpdateUserRequest, User,
+};
 use rand::Rng;
 use rand::distr::Alphanumeric;
 use serde::Serialize;
 use serde_json::json;
 
-use super::AdminArgs;
-use super::ReadArgs;
+use super::{AdminArgs, ReadArgs};
 use crate::config::SecretString;
 use crate::exit::Failure;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 
 /// The length of a generated secret key, in characters.
 const SECRET_KEY_LEN: usize = 32;

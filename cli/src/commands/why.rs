@@ -1,18 +1,10 @@
 //! `raftmq why`: finds the most likely cause of a symptom and suggests the next command to run.
 
-use clap::Args;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::AdminArgs;
-use super::DEFAULT_ENDPOINT;
-use super::EndpointArgs;
-use crate::diagnose::Collector;
-use crate::diagnose::Finding;
-use crate::diagnose::lag;
-use crate::diagnose::liveness;
-use crate::diagnose::not_writable;
-use crate::diagnose::slow;
+use super::{AdminArgs, DEFAULT_ENDPOINT, EndpointArgs};
+use crate::diagnose::{Collector, Finding, lag, liveness, not_writable, slow};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

@@ -5,31 +5,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use raftmq_broker::Config;
-use raftmq_broker::FlushMode;
-use raftmq_broker::Member;
-use raftmq_broker::Timing;
-use raftmq_broker::broker_settings;
-use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
-use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
+use raftmq_broker::{Config, FlushMode, Member, Timing, broker_settings};
+use raftmq_proto::limits::{SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
 use raftmq_proto::names;
 use raftmq_proto::signature::Credentials;
-use raftmq_state::command::FEATURE_LEVEL;
-use raftmq_state::command::TEST_FEATURE_LEVEL;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
+use serde::{Deserialize, Serialize};
 
-use super::PlaintextMode;
-use super::SecretString;
-use super::SettingValue;
-use super::TlsMode;
-use super::bind_address;
-use super::declare_settings;
-use super::host;
-use super::is_wildcard;
-use super::tls;
-use super::to_toml;
-use super::without_blanks;
+use super::{
+    PlaintextMode, SecretString, SettingValue, TlsMode, bind_address, declare_settings, host,
+    is_wildcard, tls, to_toml, without_blanks,
+};
 use crate::exit::Failure;
 
 /// The valid range of the first remoting port. The broker also uses ports from two below it to six

@@ -4,15 +4,10 @@ use std::path::PathBuf;
 
 use raftmq_namesrv::Config;
 
-use super::PlaintextMode;
-use super::TlsMode;
-use super::bind_address;
-use super::declare_settings;
-use super::host;
-use super::is_wildcard;
-use super::tls;
-use super::to_toml;
-use super::without_blanks;
+use super::{
+    PlaintextMode, TlsMode, bind_address, declare_settings, host, is_wildcard, tls, to_toml,
+    without_blanks,
+};
 use crate::exit::Failure;
 
 declare_settings! {

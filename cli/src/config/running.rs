@@ -11,24 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use clap::ArgMatches;
-use clap::Args;
-use clap::Command;
-use clap::FromArgMatches;
 use clap::parser::ValueSource;
-use raftmq_broker::Config;
-use raftmq_broker::Settings;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use raftmq_broker::{Config, Settings};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::ListSettingsResponse;
-use raftmq_proto::raftmq::Setting;
 use raftmq_proto::raftmq::setting::Source;
+use raftmq_proto::raftmq::{ListSettingsResponse, Setting};
 use serde_json::Value;
 
-use super::BrokerSettings;
-use super::ConfigArgs;
-use super::Fields;
-use super::fields;
-use super::format_value;
+use super::{BrokerSettings, ConfigArgs, Fields, fields, format_value};
 use crate::logging;
 
 /// The ids of the arguments whose values come from environment variables. Flatten it before the

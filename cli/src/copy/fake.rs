@@ -1,12 +1,9 @@
 //! A fake remoting server for the unit tests of `migrate` and `mirror`.
 
 use raftmq_client::remoting::Cluster;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::read_frame;
+use raftmq_proto::remoting::{Frame, codes, read_frame};
 use serde_json::json;
-use tokio::io::AsyncWriteExt;
-use tokio::io::BufReader;
+use tokio::io::{AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 /// Starts one server that acts as the name server and as the brokers `a` and `b`, and returns a

@@ -1,18 +1,13 @@
 //! Lists the topics and consumer groups of a cluster, and creates them in another cluster.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use serde::Deserialize;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// RocketMQ's system topics, which are not copied.
 const SYSTEM_TOPICS: [&str; 8] = [

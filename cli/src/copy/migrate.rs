@@ -7,18 +7,15 @@ mod queue;
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::future::join_all;
-use futures::future::try_join_all;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::RemotingError;
+use futures::future::{join_all, try_join_all};
+use raftmq_client::remoting::{Cluster, RemotingError};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 pub use self::pending::PendingMessages;
 use self::queue::MigratedQueue;
-use super::check_distinct;
-use super::metadata;
 use super::queue::QueueCopier;
+use super::{check_distinct, metadata};
 use crate::exit::Failure;
 
 /// The migration progress of one topic.

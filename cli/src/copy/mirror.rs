@@ -6,22 +6,16 @@
 mod groups;
 mod pair;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures::future::join_all;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use self::pair::Lag;
-use self::pair::QueuePair;
-use super::check_distinct;
-use super::metadata;
+use self::pair::{Lag, QueuePair};
+use super::{check_distinct, metadata};
 use crate::exit::Failure;
 
 /// The mirroring progress of one topic.

@@ -1,10 +1,7 @@
 //! Reads the bounds of a queue, and reads and commits consumer offsets.
 
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_proto::remoting::{Frame, codes};
 
 /// Returns the offset of the oldest message that a queue retains.
 pub async fn start(cluster: &Cluster, topic: &str, queue: &Queue) -> Result<i64, RemotingError> {

@@ -4,25 +4,16 @@
 //! to resume after a restart, to translate consumer offsets, and to avoid copying a copy back.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_client::remoting;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::names::COPY_BORN_MS;
-use raftmq_proto::names::COPY_OF;
-use raftmq_proto::names::TOOLS_GROUP;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use raftmq_proto::remoting::properties;
-use raftmq_proto::remoting::record;
-use raftmq_proto::remoting::record::BatchMessage;
-use raftmq_proto::remoting::record::Record;
+use raftmq_proto::names::{COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
+use raftmq_proto::remoting::record::{BatchMessage, Record};
+use raftmq_proto::remoting::{Frame, codes, properties, record};
 
 /// The maximum number of messages that servers return for one pull.
 pub const PULL_MAX: i64 = 32;

@@ -6,15 +6,11 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, RemotingError};
 use raftmq_proto::names;
 
 use super::offsets;
-use super::queue::Batch;
-use super::queue::Cursor;
-use super::queue::PullMode;
-use super::queue::QueueCopier;
+use super::queue::{Batch, Cursor, PullMode, QueueCopier};
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source.

@@ -3,38 +3,23 @@
 mod client_ports;
 
 use std::collections::BTreeSet;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures::future::join;
-use futures::future::join_all;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_client::RpcError;
-use raftmq_client::probe;
-use raftmq_client::remoting;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::DescribeGroupRequest;
-use raftmq_proto::raftmq::DescribeTopicRequest;
-use raftmq_proto::raftmq::ListSettingsRequest;
-use raftmq_proto::raftmq::ListUsersRequest;
-use raftmq_proto::raftmq::RouteMember;
+use futures::future::{join, join_all};
+use raftmq_client::{Admin, AdminError, RpcError, probe, remoting};
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    ClusterStatusResponse, DescribeGroupRequest, DescribeTopicRequest, ListSettingsRequest,
+    ListUsersRequest, RouteMember,
+};
 use raftmq_proto::remoting::route::address_at;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 
-use super::health;
-use super::health::AdvertisedAddress;
-use super::health::SkippedCheck;
-use super::lag;
-use super::liveness::Endpoint;
-use super::liveness::Topology;
-use super::not_writable;
-use super::not_writable::Sender;
-use super::not_writable::TopicSample;
-use super::slow;
-use crate::exit::Exit;
-use crate::exit::Failure;
+use super::health::{AdvertisedAddress, SkippedCheck};
+use super::liveness::{Endpoint, Topology};
+use super::not_writable::{Sender, TopicSample};
+use super::{health, lag, not_writable, slow};
+use crate::exit::{Exit, Failure};
 use crate::parse::now_ms;
 use crate::status;
 use crate::status::LagView;

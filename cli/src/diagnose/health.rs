@@ -1,26 +1,16 @@
 //! Checks the health of a whole cluster, as clients on this machine see it.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raftmq_proto::names;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::MemberStatus;
-use raftmq_proto::raftmq::NodeStatusResponse;
-use raftmq_proto::raftmq::RouteTopic;
-use raftmq_proto::route::broker_group_of;
-use raftmq_proto::route::is_ordered;
+use raftmq_proto::raftmq::{ClusterStatusResponse, MemberStatus, NodeStatusResponse, RouteTopic};
+use raftmq_proto::route::{broker_group_of, is_ordered};
 use raftmq_transport::is_loopback;
 use serde::Serialize;
 
-use super::Finding;
-use super::host;
-use super::liveness::Endpoint;
-use super::liveness::Topology;
-use super::liveness::down_finding;
-use crate::exit;
-use crate::output;
-use crate::status;
+use super::liveness::{Endpoint, Topology, down_finding};
+use super::{Finding, host};
+use crate::{exit, output, status};
 
 /// The largest acceptable clock skew. Clocks synchronized with NTP differ by far less.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;

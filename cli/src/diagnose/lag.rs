@@ -4,18 +4,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmq_proto::names::shell_quote;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::DescribeGroupResponse;
-use raftmq_proto::raftmq::ExpiredMessages;
-use raftmq_proto::raftmq::GroupClient;
-use raftmq_proto::raftmq::QueueProgress;
+use raftmq_proto::raftmq::{
+    ClusterStatusResponse, DescribeGroupResponse, ExpiredMessages, GroupClient, QueueProgress,
+};
 
-use super::Finding;
-use super::is_at_rate_limit;
-use super::per_second;
-use crate::output;
-use crate::status;
+use super::{Finding, is_at_rate_limit, per_second};
 use crate::status::LagView;
+use crate::{output, status};
 
 /// In-flight messages younger than this are not a sign of a slow consumer.
 const RECENT_MS: u64 = 5_000;
@@ -293,8 +288,7 @@ fn busiest_client(clients: &[GroupClient]) -> Option<(&GroupClient, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::ConsumerGroup;
-    use raftmq_proto::raftmq::TopicFilters;
+    use raftmq_proto::raftmq::{ConsumerGroup, TopicFilters};
 
     use super::*;
 

@@ -1,11 +1,9 @@
 //! Detects broker groups that are entirely down. Only name servers remember such a group, so every
 //! other observation may appear healthy.
 
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::GroupRoute;
+use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute};
 
-use super::Finding;
-use super::doctor_command;
+use super::{Finding, doctor_command};
 
 /// The broker groups of a cluster, as name servers and admin ports report them.
 #[derive(Debug, Default)]

@@ -2,20 +2,13 @@
 
 use std::time::Duration;
 
-use raftmq_client::AdminError;
-use raftmq_client::RpcError;
+use raftmq_client::{AdminError, RpcError};
 use raftmq_proto::names;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::DescribeTopicResponse;
-use raftmq_proto::raftmq::User;
+use raftmq_proto::raftmq::{ClusterStatusResponse, DescribeTopicResponse, User};
 use raftmq_proto::route::is_ordered;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::MessageType;
+use raftmq_proto::v2::{Code, MessageType};
 
-use super::Finding;
-use super::doctor_command;
-use super::is_at_rate_limit;
-use super::per_second;
+use super::{Finding, doctor_command, is_at_rate_limit, per_second};
 use crate::status;
 
 /// Two samples of a topic, with the status of its broker group and routes.
@@ -230,11 +223,7 @@ fn unreachable_endpoints(observations: &Observations) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::raftmq::MemberStatus;
-    use raftmq_proto::raftmq::NodeStatusResponse;
-    use raftmq_proto::raftmq::Policy;
-    use raftmq_proto::raftmq::QueueRange;
-    use raftmq_proto::raftmq::Topic;
+    use raftmq_proto::raftmq::{MemberStatus, NodeStatusResponse, Policy, QueueRange, Topic};
 
     use super::*;
 

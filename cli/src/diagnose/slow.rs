@@ -6,13 +6,10 @@
 use std::time::Duration;
 
 use raftmq_proto::names;
-use raftmq_proto::raftmq::ClusterStatusResponse;
-use raftmq_proto::raftmq::NodeStatusResponse;
+use raftmq_proto::raftmq::{ClusterStatusResponse, NodeStatusResponse};
 
-use super::Finding;
-use super::host;
-use crate::output;
-use crate::status;
+use super::{Finding, host};
+use crate::{output, status};
 
 /// The disk wait at which a disk counts as slow. A good disk flushes in a few milliseconds.
 const SLOW_DISK_WAIT_MS: u64 = 50;

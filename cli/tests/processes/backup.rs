@@ -1,19 +1,11 @@
 //! Tests that create a new broker group from a backup, or from the last surviving node of a group.
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
-use crate::cluster::Cluster;
-use crate::cluster::OutputExt;
-use crate::cluster::client;
-use crate::cluster::eventually;
-use crate::cluster::spawn;
-use crate::recover::check_recovered;
-use crate::recover::messages;
+use crate::cluster::{Cluster, OutputExt, client, eventually, spawn};
+use crate::recover::{check_recovered, messages};
 
 #[test]
 fn backup_under_load_restores_every_message_and_offset() {

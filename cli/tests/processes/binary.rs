@@ -1,53 +1,33 @@
 //! Black-box tests of the `raftmq` binary: output, exit codes and signals.
 
 use std::fs::File;
-use std::io::BufRead;
-use std::io::BufReader;
-use std::io::ErrorKind;
-use std::io::Read;
-use std::io::Write;
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Command;
-use std::process::ExitStatus;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use raftmq_chaos_tests::eventually_blocking;
-use raftmq_chaos_tests::launch::listen_args;
-use raftmq_chaos_tests::launch::unique_host;
+use raftmq_chaos_tests::launch::{listen_args, unique_host};
 use raftmq_chaos_tests::process::Process;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
+use raftmq_client::{OutgoingMessage, Producer, ProducerOptions};
 use raftmq_proto::Codec;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes::GET_BROKER_CLUSTER_INFO;
-use raftmq_proto::remoting::codes::SEND_MESSAGE;
-use raftmq_proto::remoting::codes::SERVICE_NOT_AVAILABLE;
-use raftmq_proto::remoting::codes::SUCCESS;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::HeartbeatRequest;
-use raftmq_proto::v2::HeartbeatResponse;
-use rustix::process::Resource;
-use rustix::process::Rlimit;
-use rustix::process::getrlimit;
-use rustix::process::setrlimit;
+use raftmq_proto::remoting::codes::{
+    GET_BROKER_CLUSTER_INFO, SEND_MESSAGE, SERVICE_NOT_AVAILABLE, SUCCESS,
+};
+use raftmq_proto::v2::{Code, HeartbeatRequest, HeartbeatResponse};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Endpoint;
 
 use crate::cluster;
-use crate::cluster::Cluster;
-use crate::cluster::OutputExt;
-use crate::cluster::PORT;
-use crate::cluster::command;
+use crate::cluster::{Cluster, OutputExt, PORT, command};
 use crate::fake::FakeServer;
 
 #[test]

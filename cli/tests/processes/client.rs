@@ -2,16 +2,10 @@
 
 use std::time::Duration;
 
-use raftmq_client::Admin;
-use raftmq_client::Consumer;
-use raftmq_client::ConsumerOptions;
-use raftmq_client::Outcome;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
-use raftmq_client::PullOptions;
-use raftmq_client::ReceiveOptions;
-use raftmq_client::RpcError;
+use raftmq_client::{
+    Admin, Consumer, ConsumerOptions, Outcome, OutgoingMessage, Producer, ProducerOptions,
+    PullOptions, ReceiveOptions, RpcError,
+};
 use raftmq_proto::raftmq::ListTopicsRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Code;

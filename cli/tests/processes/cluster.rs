@@ -1,20 +1,14 @@
 //! A test harness that runs brokers and name servers as child processes and queries them with the
 //! CLI.
 
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::PathBuf;
-use std::process::Child;
-use std::process::Command;
-use std::process::Output;
-use std::process::Stdio;
+use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use raftmq_chaos_tests::eventually_blocking;
-use raftmq_chaos_tests::launch;
-use raftmq_chaos_tests::process::Logs;
-use raftmq_chaos_tests::process::Process;
+use raftmq_chaos_tests::process::{Logs, Process};
+use raftmq_chaos_tests::{eventually_blocking, launch};
 use serde_json::Value;
 
 /// The timeout for every wait. A node with a new address waits 10 s for its predecessor to return,

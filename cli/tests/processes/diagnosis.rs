@@ -13,10 +13,7 @@ use serde_json::Value;
 use tonic::Request;
 use tonic::transport::Channel;
 
-use crate::cluster::Cluster;
-use crate::cluster::client;
-use crate::cluster::command;
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, client, command, eventually};
 
 #[test]
 fn the_doctor_finds_a_follower_that_is_down() {

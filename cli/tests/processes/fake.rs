@@ -1,33 +1,26 @@
 //! An in-memory gRPC `MessagingService` whose routes and response codes are controlled by the test.
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
-use futures::StreamExt;
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use raftmq_proto::route::endpoints;
-use raftmq_proto::v2::messaging_service_server::MessagingService;
-use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
+use raftmq_proto::v2::messaging_service_server::{MessagingService, MessagingServiceServer};
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::v2::telemetry_command::Command;
 use raftmq_proto::v2::*;
 use raftmq_transport::Listener;
 use tokio::net::TcpStream;
-use tokio::runtime::Builder;
-use tokio::runtime::Runtime;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-use tonic::Request;
-use tonic::Response;
-use tonic::Streaming;
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{oneshot, watch};
 use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Streaming};
 
 /// A handle to a running fake server.
 pub struct FakeServer {

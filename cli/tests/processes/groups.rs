@@ -5,11 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::cluster::OutputExt;
-use crate::cluster::client;
-use crate::cluster::command;
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, OutputExt, client, command, eventually};
 
 /// A name server and two single-node broker groups that register with it. Initially only group `a`
 /// is running.

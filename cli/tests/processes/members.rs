@@ -2,19 +2,12 @@
 //! new addresses, and killed during these changes.
 
 use std::process::Command;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use raftmq_client::Route;
-use raftmq_client::probe;
+use raftmq_client::{Route, probe};
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::cluster::Node;
-use crate::cluster::OutputExt;
-use crate::cluster::command;
-use crate::cluster::eventually;
-use crate::cluster::spawn;
+use crate::cluster::{Cluster, Node, OutputExt, command, eventually, spawn};
 
 #[test]
 fn second_process_with_the_id_of_a_live_node_exits() {

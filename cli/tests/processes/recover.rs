@@ -8,13 +8,9 @@ use std::process::Command;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::cluster::Cluster;
-use crate::cluster::OutputExt;
-use crate::cluster::client;
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, OutputExt, client, eventually};
 
 /// Broker options under which a few MiB of messages trigger retention.
 const SMALL_LOG: [&str; 3] =

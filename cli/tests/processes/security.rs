@@ -1,15 +1,12 @@
 //! Tests of enabling TLS without downtime, reloading certificates without a restart, the audit log,
 //! and keeping secrets out of logs.
 
-use std::io::Read;
-use std::io::Write;
-use std::net::IpAddr;
-use std::net::TcpStream;
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpStream};
 use std::os::unix::fs::MetadataExt;
 
 use raftmq_chaos_tests::launch;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::{Frame, codes};
 use raftmq_proto::signature::Credentials;
 use raftmq_proto::v2;
 use raftmq_proto::v2::Code;
@@ -18,11 +15,7 @@ use raftmq_transport::ConnectionInfo;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::cluster::Cluster;
-use crate::cluster::OutputExt;
-use crate::cluster::PORT;
-use crate::cluster::command;
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, OutputExt, PORT, command, eventually};
 
 /// Creates or renews the certificate `node`, which all nodes share in these tests.
 fn init_security(directory: &str) {

@@ -3,21 +3,14 @@
 use std::io;
 use std::ops::Range;
 use std::panic::panic_any;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use rocksdb::DB;
-use rocksdb::DBCompressionType;
-use rocksdb::FlushOptions;
-use rocksdb::IteratorMode;
-use rocksdb::LogLevel;
-use rocksdb::Options;
-use rocksdb::ReadOptions;
-use rocksdb::WriteBatch;
-use rocksdb::WriteOptions;
 use rocksdb::checkpoint::Checkpoint;
-use rustix::process::Resource;
-use rustix::process::getrlimit;
+use rocksdb::{
+    DB, DBCompressionType, FlushOptions, IteratorMode, LogLevel, Options, ReadOptions, WriteBatch,
+    WriteOptions,
+};
+use rustix::process::{Resource, getrlimit};
 
 use crate::CorruptStateStore;
 

@@ -2,8 +2,7 @@
 
 mod kv_store;
 
-pub use self::kv_store::KvBatch;
-pub use self::kv_store::KvStore;
+pub use self::kv_store::{KvBatch, KvStore};
 
 /// Files and directories.
 pub mod fs {
@@ -38,17 +37,13 @@ pub mod fs {
 
 /// Locks.
 pub mod sync {
-    pub use parking_lot::Mutex;
-    pub use parking_lot::RwLock;
-    pub use parking_lot::RwLockReadGuard;
-    pub use parking_lot::RwLockWriteGuard;
+    pub use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 }
 
 /// Clocks.
 pub mod time {
-    use std::time::Duration;
     pub use std::time::Instant;
-    use std::time::SystemTime;
+    use std::time::{Duration, SystemTime};
 
     use rustix::time::ClockId;
 
@@ -78,16 +73,13 @@ pub mod time {
 
 /// Tasks and threads.
 pub mod task {
-    use std::io;
-    use std::iter;
-    use std::sync::LazyLock;
-    use std::sync::mpsc;
+    use std::sync::{LazyLock, mpsc};
     use std::time::Duration;
+    use std::{io, iter};
 
     #[allow(deprecated, reason = "the replacement would add a crate dependency")]
     pub use openraft::impls::TokioRuntime as Runtime;
-    use rocksdb::perf::PerfStatsLevel;
-    use rocksdb::perf::set_perf_stats;
+    use rocksdb::perf::{PerfStatsLevel, set_perf_stats};
     pub use tokio::runtime::Handle;
     pub use tokio::spawn;
     pub use tokio::task::spawn_blocking;
@@ -323,8 +315,7 @@ pub mod net {
     pub use raftmq_transport::earliest_certificate_expiry;
     pub use std::net::TcpListener as Listener;
     pub use tokio::net::TcpStream as Stream;
-    pub use tonic::transport::Channel;
-    pub use tonic::transport::Endpoint;
+    pub use tonic::transport::{Channel, Endpoint};
 
     use raftmq_transport::Limits;
 

@@ -12,22 +12,15 @@
 //! calls. Flushes, directory operations and reads can be given a latency, which blocks the calling
 //! simulated thread. The disk can also be given a capacity.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Component;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 
-use super::Process;
-use super::draw;
-use super::thread;
-use super::trace;
+use super::{Process, draw, thread, trace};
 
 /// The error message of an injected flush failure.
 pub const FAILED_FLUSH: &str = "simulated failure of a flush";

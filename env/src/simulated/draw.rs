@@ -1,9 +1,8 @@
 //! The seeded random number generator of a simulation run.
 
 use parking_lot::Mutex;
-use rand::Rng;
-use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 static RNG: SimRng = SimRng(Mutex::new(None));
 

@@ -13,17 +13,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-use super::Process;
-use super::draw;
-use super::fs;
 use super::sync::Mutex;
-use super::task;
+use super::{Process, draw, fs, task};
 
 const CURRENT: &str = "CURRENT";
 /// On average, one in this many writes triggers a flush.

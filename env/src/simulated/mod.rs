@@ -28,7 +28,6 @@ pub mod trace;
 
 pub use self::disk::Disk;
 pub use self::draw::draw;
-pub use self::kv_store::KvBatch;
-pub use self::kv_store::KvStore;
+pub use self::kv_store::{KvBatch, KvStore};
 pub use self::per_node::PerNode;
 pub use self::process::Process;

@@ -5,44 +5,31 @@
 //! the stream until the link is restored or the caller times out, and a host without power does not
 //! respond at all.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::Weak;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncWrite;
-use tokio::io::ReadBuf;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 use tonic::server::NamedService;
-pub use tonic::transport::Channel;
-pub use tonic::transport::Endpoint;
 use tonic::transport::Uri;
 use tonic::transport::server::Connected;
+pub use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Process;
-use super::draw;
-use super::process::Descriptor;
-use super::process::InProcess;
+use super::process::{Descriptor, InProcess};
 use super::task::Handle;
-use super::trace;
+use super::{Process, draw, trace};
 
 /// The maximum number of bytes in flight in one direction of a connection. The sender blocks beyond
 /// it.

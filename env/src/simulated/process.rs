@@ -2,30 +2,20 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use std::{fmt, io};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Disk;
-use super::net;
 use super::task::Handle;
-use super::thread;
-use super::thread::Pool;
-use super::thread::Threaded;
-use super::trace;
+use super::thread::{Pool, Threaded};
+use super::{Disk, net, thread, trace};
 
 /// The directory under which all disks are mounted.
 const ROOT: &str = "/sim";

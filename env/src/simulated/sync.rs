@@ -3,9 +3,7 @@
 
 use super::thread;
 
-pub use parking_lot::MutexGuard;
-pub use parking_lot::RwLockReadGuard;
-pub use parking_lot::RwLockWriteGuard;
+pub use parking_lot::{MutexGuard, RwLockReadGuard, RwLockWriteGuard};
 
 /// A simulated `parking_lot::Mutex`.
 #[derive(Debug, Default)]

@@ -1,21 +1,18 @@
 //! Simulated tasks and threads, all of which run as tasks on the simulation's single runtime.
 
 use std::future::Future;
-use std::io;
-use std::iter;
 use std::time::Duration;
+use std::{io, iter};
 
-use openraft::AsyncRuntime;
-use openraft::OptionalSend;
 #[allow(deprecated, reason = "the replacement would add a crate dependency")]
 use openraft::impls::TokioRuntime;
+use openraft::{AsyncRuntime, OptionalSend};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::Process;
 use super::process::InProcess;
-use super::thread;
 use super::thread::Pool;
+use super::{Process, thread};
 
 /// Spawns `future` in the current process.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>

@@ -8,13 +8,10 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use generator::Generator;
-use generator::Gn;
+use generator::{Generator, Gn};
 use parking_lot::Mutex;
 use tokio::time::Sleep;
 

@@ -4,8 +4,7 @@
 use std::fmt;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::BufWriter;
-use std::io::Write as _;
+use std::io::{BufWriter, Write as _};
 
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64_with_seed;

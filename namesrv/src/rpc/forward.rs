@@ -6,33 +6,22 @@
 use std::error::Error as _;
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use prost::Message;
-use raftmq_proto::v2::Code;
-use raftmq_proto::v2::Status;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
-use raftmq_transport::BytesByOwner;
-use raftmq_transport::ConnectionInfo;
-use tokio_stream::Stream;
-use tokio_stream::StreamExt;
-use tonic::Request;
-use tonic::Response;
-use tonic::Streaming;
-use tonic::metadata::KeyRef;
-use tonic::metadata::MetadataMap;
-use tonic::transport::Channel;
-use tonic::transport::Endpoint;
+use raftmq_proto::v2::{Code, Status};
+use raftmq_transport::{BytesByOwner, ConnectionInfo};
+use tokio_stream::{Stream, StreamExt};
+use tonic::metadata::{KeyRef, MetadataMap};
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Response, Streaming};
 
-use crate::response_budget::BUDGET_EXHAUSTED;
-use crate::response_budget::ResponseBudget;
-use crate::response_budget::ResponsePermit;
-use crate::response_budget::reserve_next;
+use crate::response_budget::{BUDGET_EXHAUSTED, ResponseBudget, ResponsePermit, reserve_next};
 use crate::route_table::NoRoute;
 
 /// The maximum number of in-flight unary requests. Each opens a separate connection.

@@ -10,29 +10,23 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 
 use parking_lot::Mutex;
-use raftmq_proto::header;
-use raftmq_proto::names;
 use raftmq_proto::raftmq::RouteMember;
 use raftmq_proto::route::Shape;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::messaging_service_server::MessagingService;
 use raftmq_proto::v2::*;
+use raftmq_proto::{header, names};
 use raftmq_transport::RequestPermit;
-use tokio_stream::Stream;
-use tokio_stream::StreamExt;
-use tonic::Request;
-use tonic::Response;
-use tonic::Streaming;
+use tokio_stream::{Stream, StreamExt};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
+use tonic::{Request, Response, Streaming};
 
 use crate::metrics;
-use crate::route_table::NoRoute;
-use crate::route_table::RouteTable;
+use crate::route_table::{NoRoute, RouteTable};
 
 use super::SharedTable;
 use super::forward::Forwarder;

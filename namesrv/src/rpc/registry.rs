@@ -3,31 +3,17 @@
 
 use std::time::Duration;
 
-use raftmq_proto::raftmq::ListClusterRequest;
-use raftmq_proto::raftmq::ListClusterResponse;
-use raftmq_proto::raftmq::ListRoutesRequest;
-use raftmq_proto::raftmq::ListRoutesResponse;
-use raftmq_proto::raftmq::ListedRoute;
-use raftmq_proto::raftmq::RegisterRequest;
-use raftmq_proto::raftmq::RegisterResponse;
 use raftmq_proto::raftmq::name_server_server::NameServer;
-use raftmq_transport::ConnectionInfo;
-use raftmq_transport::NODE_NAME;
-use raftmq_transport::RejectionLogLimiter;
-use raftmq_transport::Role;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-use tracing::debug;
-use tracing::info;
-use tracing::warn;
+use raftmq_proto::raftmq::{
+    ListClusterRequest, ListClusterResponse, ListRoutesRequest, ListRoutesResponse, ListedRoute,
+    RegisterRequest, RegisterResponse,
+};
+use raftmq_transport::{ConnectionInfo, NODE_NAME, RejectionLogLimiter, Role};
+use tonic::{Request, Response, Status};
+use tracing::{debug, info, warn};
 
 use crate::metrics;
-use crate::route_table::Accepted;
-use crate::route_table::RegisterError;
-use crate::route_table::Registration;
-use crate::route_table::RouteSnapshot;
-use crate::route_table::RouteTable;
+use crate::route_table::{Accepted, RegisterError, Registration, RouteSnapshot, RouteTable};
 
 use super::SharedTable;
 

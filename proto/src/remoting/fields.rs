@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fmt::Display;
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 /// The initial buffer capacity in bytes, which is enough for a typical send request.
 const INITIAL_BYTES: usize = 256;

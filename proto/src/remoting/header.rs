@@ -18,22 +18,11 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
-use serde::Serializer;
-use serde::de::DeserializeSeed;
-use serde::de::MapAccess;
-use serde::de::Visitor;
+use bytes::{Buf, BufMut, Bytes};
+use serde::de::{DeserializeSeed, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::FIELDS_MAX;
-use super::Fields;
-use super::Frame;
-use super::FrameError;
-use super::SerializeType;
+use super::{FIELDS_MAX, Fields, Frame, FrameError, SerializeType};
 
 /// The initial buffer capacity in bytes, which is enough for the header of a typical send or its
 /// response.

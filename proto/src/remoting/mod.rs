@@ -29,10 +29,7 @@ mod stream;
 
 use std::fmt::Display;
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 pub use self::fields::Fields;
 pub use self::stream::read_frame;

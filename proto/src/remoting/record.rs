@@ -1,13 +1,9 @@
 //! The binary message formats of the remoting protocol: the records that consumers receive, and the
 //! body of a batch send (`MessageDecoder` in RocketMQ).
 
-use std::net::IpAddr;
-use std::net::Ipv4Addr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use bytes::Buf;
-use bytes::BufMut;
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 
 /// The magic number of a record with a 1-byte topic length (`MessageDecoder.MESSAGE_MAGIC_CODE`).
 const MAGIC: i32 = -626_843_481;

@@ -10,10 +10,8 @@ use std::cmp::Reverse;
 
 use serde_json::json;
 
-use crate::raftmq::GroupRoute;
-use crate::raftmq::RouteMember;
-use crate::route::BROKER_NAME_COUNT;
-use crate::route::queue_count_for_broker;
+use crate::raftmq::{GroupRoute, RouteMember};
+use crate::route::{BROKER_NAME_COUNT, queue_count_for_broker};
 
 /// The read permission of a queue (`PermName.PERM_READ` in RocketMQ).
 const READ: u32 = 4;

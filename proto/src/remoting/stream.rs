@@ -3,11 +3,9 @@
 use std::io;
 
 use bytes::BytesMut;
-use tokio::io::AsyncRead;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::FRAME_BYTES_MAX;
-use super::Frame;
+use super::{FRAME_BYTES_MAX, Frame};
 
 /// The maximum buffer size that is allocated for a frame before its bytes arrive.
 const PREALLOCATED_BYTES_MAX: usize = 64 << 10;

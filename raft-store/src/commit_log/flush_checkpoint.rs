@@ -10,15 +10,12 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::segment;
 use crate::files::with_path;
 use raftmq_env::fs;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
-use raftmq_env::fs::OpenOptions;
+use raftmq_env::fs::{File, FileExt, OpenOptions};
 
 const FILE_NAME: &str = "synced";
 

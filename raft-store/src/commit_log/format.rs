@@ -40,9 +40,7 @@
 //! bytes: number of points (8), last log index (8), file offset of the footer (8), CRC32C of all
 //! preceding footer bytes (4), magic `RMFT` (4).
 
-use bytes::BufMut;
-use bytes::Bytes;
-use bytes::BytesMut;
+use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::VERSION;
 

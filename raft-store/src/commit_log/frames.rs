@@ -2,15 +2,11 @@
 
 use std::io;
 
-use bytes::Buf;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::format;
-use super::format::FRAME_HEADER_BYTES;
-use super::format::Frame;
-use super::format::FrameError;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
+use super::format::{FRAME_HEADER_BYTES, Frame, FrameError};
+use raftmq_env::fs::{File, FileExt};
 
 /// The size of one file read, unless a frame is larger or less data remains.
 pub(super) const READ_BYTES: u64 = 1 << 20;

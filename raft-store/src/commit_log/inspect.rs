@@ -3,26 +3,17 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::Identity;
-use super::OpenError;
-use super::format;
-use super::format::FRAME_HEADER_BYTES;
-use super::format::Frame;
-use super::format::FrameError;
-use super::format::FrameKind;
-use super::format::HeaderError;
-use super::format::SEGMENT_HEADER_BYTES;
-use super::format::SegmentHeader;
-use super::frames::FrameReader;
-use super::frames::NextFrameError;
+use super::format::{
+    FRAME_HEADER_BYTES, Frame, FrameError, FrameKind, HeaderError, SEGMENT_HEADER_BYTES,
+    SegmentHeader,
+};
+use super::frames::{FrameReader, NextFrameError};
 use super::meta::Meta;
-use super::recovery;
-use super::segment;
+use super::{Identity, OpenError, format, recovery, segment};
 use raftmq_env::fs::File;
 
 const META_LOST: &str =

@@ -26,13 +26,7 @@ use std::io;
 use std::io::Write;
 use std::path::Path;
 
-use super::DataLoss;
-use super::Identity;
-use super::LogConfig;
-use super::LogPosition;
-use super::OpenError;
-use super::VoteRecord;
-use super::segment;
+use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, VoteRecord, segment};
 use crate::files::with_path;
 use raftmq_env::fs;
 use raftmq_env::fs::File;

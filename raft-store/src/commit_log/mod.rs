@@ -30,41 +30,31 @@ mod staged;
 mod view;
 mod writer;
 
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use lru::LruCache;
-use raftmq_env::sync::Mutex;
-use raftmq_env::sync::RwLock;
-use tokio::sync::Semaphore;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use raftmq_env::sync::{Mutex, RwLock};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use self::flush_checkpoint::CheckpointFile;
 use self::flush_latency::FlushLatency;
 use self::format::SegmentHeader;
 use self::meta::Meta;
-pub(crate) use self::recovery::CORRUPT_COPY_EXTENSION;
-pub(crate) use self::recovery::adopt;
+pub(crate) use self::recovery::{CORRUPT_COPY_EXTENSION, adopt};
 pub use self::segment::ReadError;
 use self::segment::Segment;
 pub(crate) use self::staged::StagedSegment;
 use self::view::View;
-use self::writer::Change;
-use self::writer::Operation;
-use self::writer::Writer;
+use self::writer::{Change, Operation, Writer};
 use crate::VERSION;
-use crate::files::retry_on_disk_full;
-use crate::files::with_path;
+use crate::files::{retry_on_disk_full, with_path};
 use raftmq_env::time::Instant;
 
 /// Appends wait above this backlog, which bounds memory and blocks a leader whose disk hangs.

@@ -6,16 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::CommitLog;
-use super::LogPosition;
-use super::Shared;
-use super::format;
-use super::format::Frame;
-use super::format::FrameError;
-use super::recovery;
-use super::segment;
-use super::segment::ReadError;
-use super::segment::Segment;
+use super::format::{Frame, FrameError};
+use super::segment::{ReadError, Segment};
+use super::{CommitLog, LogPosition, Shared, format, recovery, segment};
 
 /// A segment and the index range that it should cover.
 type SegmentWithRange = (Range<u64>, Arc<Segment>);

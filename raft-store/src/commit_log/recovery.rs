@@ -11,33 +11,20 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::DataLoss;
-use super::Identity;
-use super::LogConfig;
-use super::LogPosition;
-use super::OpenError;
 use super::flush_checkpoint::FlushCheckpoint;
-use super::format;
-use super::format::FrameError;
-use super::format::HeaderError;
-use super::format::SEGMENT_HEADER_BYTES;
-use super::format::SegmentHeader;
+use super::format::{FrameError, HeaderError, SEGMENT_HEADER_BYTES, SegmentHeader};
 use super::frames::NextFrameError;
 use super::meta::Meta;
-use super::segment;
-use super::segment::Extent;
-use super::segment::Segment;
+use super::segment::{Extent, Segment};
+use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, format, segment};
 use crate::files::with_path;
 use raftmq_env::fs;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
-use raftmq_env::fs::OpenOptions;
+use raftmq_env::fs::{File, FileExt, OpenOptions};
 
 /// The chunk size for rewriting the unsynced end of the active segment.
 const REWRITE_CHUNK_BYTES: u64 = 1 << 20;

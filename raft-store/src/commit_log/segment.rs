@@ -5,26 +5,18 @@
 //! a deleted file stays readable through an existing [`Segment`].
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::format;
-use super::format::Footer;
-use super::format::Frame;
-use super::format::FrameError;
-use super::format::FrameKind;
-use super::format::INDEX_INTERVAL_BYTES;
-use super::format::IndexPoint;
-use super::format::SEGMENT_HEADER_BYTES;
-use super::format::SegmentHeader;
-use super::frames::FrameReader;
-use super::frames::NextFrameError;
+use super::format::{
+    Footer, Frame, FrameError, FrameKind, INDEX_INTERVAL_BYTES, IndexPoint, SEGMENT_HEADER_BYTES,
+    SegmentHeader,
+};
+use super::frames::{FrameReader, NextFrameError};
 use raftmq_env::fs;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
-use raftmq_env::fs::OpenOptions;
+use raftmq_env::fs::{File, FileExt, OpenOptions};
 use raftmq_env::sync::RwLock;
 
 /// The error number that Linux returns for a bad sector.

@@ -1,14 +1,12 @@
 //! Segment files that a repair or an offline recovery writes outside the live log.
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raftmq_env::fs::FileExt;
 
-use super::format::Frame;
-use super::format::SegmentHeader;
+use super::format::{Frame, SegmentHeader};
 use super::segment::Segment;
 
 /// A segment file that is being written. It has no footer until it is finished.

@@ -1,7 +1,6 @@
 //! The in-memory state of the log that readers see: the segment list and the newest entries.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 

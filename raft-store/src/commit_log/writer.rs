@@ -10,25 +10,17 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::FlushMode;
-use super::LogPosition;
-use super::Shared;
-use super::VoteRecord;
-use super::flush_checkpoint::CheckpointFile;
-use super::flush_checkpoint::FlushCheckpoint;
-use super::format;
+use super::flush_checkpoint::{CheckpointFile, FlushCheckpoint};
 use super::meta::Meta;
-use super::segment;
 use super::segment::Segment;
-use crate::files::remove_file_if_exists;
-use crate::files::with_path;
+use super::{FlushMode, LogPosition, Shared, VoteRecord, format, segment};
+use crate::files::{remove_file_if_exists, with_path};
 use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::task::Worker;

@@ -7,8 +7,7 @@
 //! Only the leader is in contact with all members, so its heartbeats list the unreachable members
 //! and the draining node.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +15,7 @@ use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 use tonic::metadata::MetadataMap;
 
-use crate::types::Membership;
-use crate::types::Node;
-use crate::types::NodeId;
+use crate::types::{Membership, Node, NodeId};
 
 /// The time in which a stopping node is expected to exit and its peers to notice.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(15);

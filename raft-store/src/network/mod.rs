@@ -17,47 +17,28 @@ mod target_identity;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
-use std::task::Context;
-use std::task::Poll;
-use std::task::ready;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::StreamExt;
 use futures::stream::Fuse;
-use openraft::EntryPayload;
-use openraft::OptionalSend;
-use openraft::RaftNetworkFactory;
+use futures::{Stream, StreamExt};
 use openraft::alias::SnapshotOf;
-use openraft::base::BoxFuture;
-use openraft::base::BoxStream;
-use openraft::errors::NetworkError;
-use openraft::errors::RPCError;
-use openraft::errors::ReplicationClosed;
-use openraft::errors::StreamingError;
-use openraft::errors::Unreachable;
+use openraft::base::{BoxFuture, BoxStream};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::network::v2::RaftNetworkV2;
-use openraft::raft::AppendEntriesRequest;
-use openraft::raft::AppendEntriesResponse;
-use openraft::raft::SnapshotResponse;
-use openraft::raft::StreamAppendError;
-use openraft::raft::StreamAppendResult;
-use openraft::raft::TransferLeaderRequest;
-use openraft::raft::TransferLeaderResponse;
-use openraft::raft::VoteRequest;
-use openraft::raft::VoteResponse;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
+    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory};
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::peer_client::PeerClient;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio::time::Sleep;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, Sleep};
 use tonic::service::interceptor::InterceptedService;
 
 pub(crate) use self::address_book::AddressBook;
@@ -65,14 +46,9 @@ pub(crate) use self::target_identity::TargetIdentity;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
-use crate::types::LogId;
-use crate::types::Node;
-use crate::types::NodeId;
-use crate::types::TypeConfig;
-use crate::types::Vote;
+use crate::types::{LogId, Node, NodeId, TypeConfig, Vote};
 use raftmq_env::net;
-use raftmq_env::net::Channel;
-use raftmq_env::net::Endpoint;
+use raftmq_env::net::{Channel, Endpoint};
 
 /// The maximum size of a peer message. An append has about 1 MiB of frames, unless a single entry
 /// is larger.

@@ -1,7 +1,6 @@
 //! Probes other nodes outside of Raft, to learn whether they are reachable and what they store.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;

@@ -1,8 +1,7 @@
 //! Offers a snapshot to a follower.
 
 use openraft::alias::SnapshotOf;
-use openraft::errors::StreamingError;
-use openraft::errors::Unreachable;
+use openraft::errors::{StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 use raftmq_env::task;
 use raftmq_proto::checksum::Checksummed as _;
@@ -12,8 +11,7 @@ use tonic::Code;
 use super::Connection;
 use crate::snapshot::SnapshotFiles;
 use crate::types;
-use crate::types::TypeConfig;
-use crate::types::Vote;
+use crate::types::{TypeConfig, Vote};
 
 impl Connection {
     /// Offers `snapshot`, and waits until the follower has fetched and installed it. The snapshot's

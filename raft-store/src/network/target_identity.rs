@@ -8,12 +8,9 @@
 //! This is not authentication; `raftmq_env::net` authenticates peers if TLS is configured.
 
 use crate::types::NodeId;
-use tonic::Request;
-use tonic::Status;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataMap;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
+use tonic::{Request, Status};
 
 const TARGET_HEADER: &str = "raftmq-to";
 

@@ -6,13 +6,9 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::RaftHandle;
-use crate::node::server::snapshot::ChunkStream;
-use crate::node::server::snapshot::guarded_stream;
-use crate::node::server::snapshot::spawn_stream;
+use crate::node::server::snapshot::{ChunkStream, guarded_stream, spawn_stream};
 use crate::segments;
-use crate::segments::CHUNK_BYTES;
-use crate::segments::FetchError;
-use crate::segments::Sources;
+use crate::segments::{CHUNK_BYTES, FetchError, Sources};
 use crate::state::manifest::State;
 
 impl RaftHandle {

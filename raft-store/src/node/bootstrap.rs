@@ -15,40 +15,27 @@
 //! Two groups cannot form: a node belongs to one group, and a group needs a quorum of the initial
 //! members.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::Instant as _;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, ServerState};
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
-use super::Leadership;
-use super::Member;
-use super::Metrics;
-use super::membership::CAUGHT_UP_LAG_MAX;
-use super::membership::JoinError;
-use super::start;
-use crate::commit_log::FlushMode;
-use crate::commit_log::Identity;
-use crate::commit_log::LogPosition;
+use super::membership::{CAUGHT_UP_LAG_MAX, JoinError};
+use super::{Leadership, Member, Metrics, start};
+use crate::commit_log::{FlushMode, Identity, LogPosition};
 use crate::group_id::new_group_id;
-use crate::network::TargetIdentity;
-use crate::network::peer_client;
-use crate::network::probe::fetch_statuses;
-use crate::network::probe::is_empty_node;
-use crate::network::probe::node_from_status;
+use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
+use crate::network::{TargetIdentity, peer_client};
 use crate::start_clock::StartClock;
 use crate::types;
-use crate::types::Node;
-use crate::types::NodeId;
+use crate::types::{Node, NodeId};
 use raftmq_env::time::Instant;
 use tonic::Status;
 

@@ -14,18 +14,13 @@ use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Member;
-use crate::commit_log::LogPosition;
-use crate::commit_log::format;
+use crate::commit_log::{LogPosition, format};
 use crate::files::is_disk_full;
-use crate::segments::Peers;
-use crate::segments::Segments;
-use crate::snapshot::Incoming;
-use crate::snapshot::SnapshotDirectory;
-use crate::snapshot::SnapshotFiles;
+use crate::segments::{Peers, Segments};
+use crate::snapshot::{Incoming, SnapshotDirectory, SnapshotFiles};
 use crate::types;
 use crate::types::Vote;
 

@@ -8,21 +8,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use openraft::{ReadPolicy, ServerState};
+use tokio::sync::{oneshot, watch};
 
-use super::Member;
-use super::RaftHandle;
-use super::match_index;
+use super::{Member, RaftHandle, match_index};
 use crate::network::address_book::STOP_TIMEOUT;
 use crate::network::probe::fetch_verified_status;
 use crate::types;
-use crate::types::NodeId;
-use crate::types::TypeConfig;
+use crate::types::{NodeId, TypeConfig};
 
 /// The delay between successive candidates for a dead leader, which avoids split votes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(80);

@@ -6,42 +6,28 @@
 //! A node that lost its disk returns with its old node id and a new volume id. It has forgotten its
 //! votes and entries, so it rejoins as a learner (Raft thesis §3.8, §4.2.1).
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ChangeMembers;
-use openraft::ServerState;
-use openraft::errors::ChangeMembershipError;
-use openraft::errors::ClientWriteError;
-use openraft::errors::RaftError;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
+use openraft::{ChangeMembers, ServerState};
 use prost::Message;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
 
-use super::Member;
-use super::Metrics;
-use super::RaftHandle;
-use super::leadership;
-use super::match_index;
+use super::{Member, Metrics, RaftHandle, leadership, match_index};
 use crate::commit_log::Identity;
-use crate::feature_level;
-use crate::network::probe::STATUS_TIMEOUT;
-use crate::network::probe::accepts_connections;
-use crate::network::probe::fetch_status;
-use crate::network::probe::fetch_verified_status;
-use crate::network::probe::is_empty_node;
-use crate::network::probe::node_from_status;
-use crate::network::probe::request_status;
+use crate::network::probe::{
+    STATUS_TIMEOUT, accepts_connections, fetch_status, fetch_verified_status, is_empty_node,
+    node_from_status, request_status,
+};
 use crate::node::recovery::startup_log_server::volume_from_error;
-use crate::types;
-use crate::types::Node;
-use crate::types::NodeId;
+use crate::types::{Node, NodeId};
+use crate::{feature_level, types};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The maximum lag at which a node counts as caught up.

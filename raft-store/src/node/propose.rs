@@ -7,11 +7,8 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
 use super::RaftHandle;
-use crate::commit_log::format::BODY_BYTES_MAX;
-use crate::commit_log::format::FRAME_HEADER_BYTES;
-use crate::types::Body;
-use crate::types::Reply;
-use crate::types::TypeConfig;
+use crate::commit_log::format::{BODY_BYTES_MAX, FRAME_HEADER_BYTES};
+use crate::types::{Body, Reply, TypeConfig};
 
 /// An error from proposing an entry.
 #[derive(Clone, Debug, thiserror::Error)]

@@ -10,10 +10,8 @@ use tokio::sync::Semaphore;
 
 use super::RaftHandle;
 use crate::commit_log::ReadError;
-use crate::commit_log::format::FRAME_HEADER_BYTES;
-use crate::commit_log::format::Frame;
-use crate::segments::Frames;
-use crate::segments::Sources;
+use crate::commit_log::format::{FRAME_HEADER_BYTES, Frame};
+use crate::segments::{Frames, Sources};
 use crate::state::StateStore;
 
 /// The timeout of an object store read. The request continues, so a retry can use its result.

@@ -5,19 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
-use raftmq_env::fs;
-use raftmq_env::task;
 use raftmq_env::time::Instant;
+use raftmq_env::{fs, task};
 
-use super::Member;
-use super::Metrics;
-use super::RaftHandle;
-use super::match_index;
-use crate::ballast;
+use super::{Member, Metrics, RaftHandle, match_index};
 use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
-use crate::types;
 use crate::types::TypeConfig;
+use crate::{ballast, types};
 
 /// The maximum wait for a snapshot in one retention round.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);

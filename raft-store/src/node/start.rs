@@ -4,44 +4,28 @@
 //! from another group is replaced by the last local snapshot or a peer's snapshot, and the log is
 //! replayed from there.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::StartError;
-use super::install;
-use crate::ballast;
-use crate::commit_log::CommitLog;
-use crate::commit_log::FlushMode;
-use crate::commit_log::Identity;
-use crate::commit_log::LogConfig;
-use crate::commit_log::LogPosition;
-use crate::commit_log::VoteRecord;
-use crate::commit_log::format;
+use super::{StartError, install};
+use crate::commit_log::{
+    CommitLog, FlushMode, Identity, LogConfig, LogPosition, VoteRecord, format,
+};
 use crate::config::RaftConfig;
-use crate::files;
 use crate::group_id::group_hash;
 use crate::log_store::LogStore;
 use crate::network::probe::fetch_status;
 use crate::node::recovery::rebuild;
 use crate::node::recovery::startup_log_server::StartupLogServer;
-use crate::offline;
-use crate::segments::CHUNK_BYTES;
-use crate::segments::FetchError;
-use crate::segments::Segments;
-use crate::segments::Sources;
-use crate::segments::Throttle;
 use crate::segments::tiered::TieredStorage;
-use crate::snapshot::Incoming;
-use crate::snapshot::SnapshotDirectory;
-use crate::state;
+use crate::segments::{CHUNK_BYTES, FetchError, Segments, Sources, Throttle};
+use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::group_file;
 use crate::state_machine::SharedState;
-use crate::types;
+use crate::{ballast, files, offline, state, types};
 use raftmq_env::fs;
 
 /// The interval between attempts to start on a full disk.

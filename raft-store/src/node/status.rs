@@ -5,8 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use raftmq_proto::raftmq as wire;
 
-use super::Member;
-use super::RaftHandle;
+use super::{Member, RaftHandle};
 use crate::feature_level;
 use crate::types::NodeId;
 

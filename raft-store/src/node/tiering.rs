@@ -8,11 +8,8 @@ use raftmq_proto::raftmq::StoredObject;
 use super::RaftHandle;
 use crate::segments;
 use crate::segments::Sources;
-use crate::segments::tiered::NOT_CONFIGURED;
-use crate::segments::tiered::OBJECT_BYTES;
-use crate::segments::tiered::Operation;
-use crate::state::manifest::SegmentRecord;
-use crate::state::manifest::State;
+use crate::segments::tiered::{NOT_CONFIGURED, OBJECT_BYTES, Operation};
+use crate::state::manifest::{SegmentRecord, State};
 
 impl RaftHandle {
     /// Returns the most recent object store failure, or an error message if remote segments exist

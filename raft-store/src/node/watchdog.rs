@@ -10,11 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
-use raftmq_env::fs;
-use raftmq_env::task;
+use raftmq_env::{fs, task};
 
-use super::Member;
-use super::leadership;
+use super::{Member, leadership};
 use crate::ballast;
 use crate::network::probe::request_status;
 use crate::types::NodeId;

@@ -3,27 +3,19 @@
 use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use raftmq_env::fs;
 
-use crate::commit_log::CORRUPT_COPY_EXTENSION;
-use crate::commit_log::LogPosition;
-use crate::commit_log::StagedSegment;
-use crate::commit_log::format;
-use crate::commit_log::format::Frame;
-use crate::commit_log::format::FrameKind;
-use crate::commit_log::format::SegmentHeader;
-use crate::commit_log::inspect;
-use crate::commit_log::segment;
+use crate::commit_log::format::{Frame, FrameKind, SegmentHeader};
+use crate::commit_log::{
+    CORRUPT_COPY_EXTENSION, LogPosition, StagedSegment, format, inspect, segment,
+};
 use crate::objects::ObjectStore;
-use crate::segments::Frames;
-use crate::segments::Throttle;
+use crate::segments::{Frames, Throttle};
 
 /// A segment file or object with consecutive frames. The first field is its first index.
 #[derive(Clone)]

@@ -16,41 +16,27 @@ mod survivor;
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
-use raftmq_env::KvStore;
-use raftmq_env::fs;
+use raftmq_env::{KvStore, fs};
 use raftmq_proto::raftmq as wire;
 
-use self::merge::LogWriter;
-use self::merge::Merge;
-use self::merge::Part;
-use self::merge::Source;
+use self::merge::{LogWriter, Merge, Part, Source};
 pub use self::survivor::Survivor;
-use crate::commit_log;
-use crate::commit_log::LogPosition;
-use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
-use crate::files;
+use crate::commit_log::{LogPosition, format};
 use crate::group_id::new_group_id;
-use crate::objects::ObjectStore;
-use crate::objects::object_name;
+use crate::objects::{ObjectStore, object_name};
 use crate::segments::Throttle;
-use crate::snapshot;
 use crate::snapshot::SnapshotDirectory;
 use crate::state::group_file;
-use crate::state::manifest::Change;
-use crate::state::manifest::SegmentRecord;
-use crate::state::manifest::State;
-use crate::state_machine::Apply;
-use crate::state_machine::Replica;
-use crate::state_machine::SharedState;
-use crate::types;
+use crate::state::manifest::{Change, SegmentRecord, State};
+use crate::state_machine::{Apply, Replica, SharedState};
 use crate::types::StoredMembership;
+use crate::{commit_log, files, snapshot, types};
 
 /// The working subdirectory of the target directory.
 const WORK_DIRECTORY: &str = "recovery";

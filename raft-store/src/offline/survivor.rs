@@ -1,24 +1,20 @@
 //! The data directory of a stopped node as a source for offline recovery.
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
 use raftmq_env::fs;
 use raftmq_proto::raftmq as wire;
 
-use crate::commit_log::LogPosition;
 use crate::commit_log::format::FrameKind;
-use crate::commit_log::inspect;
-use crate::commit_log::inspect::Corruption;
-use crate::commit_log::inspect::InspectedEntry;
-use crate::files;
+use crate::commit_log::inspect::{Corruption, InspectedEntry};
+use crate::commit_log::{LogPosition, inspect};
 use crate::group_id::group_hash;
 use crate::network::probe;
-use crate::snapshot;
 use crate::types::NodeId;
+use crate::{files, snapshot};
 
 /// A summary of a stopped node's data. It locks the directory, so the node cannot start.
 pub struct Survivor {

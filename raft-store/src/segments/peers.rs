@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::fs;
@@ -18,9 +17,7 @@ use crate::ballast::has_space_for;
 use crate::commit_log::CommitLog;
 use crate::config::RaftConfig;
 use crate::network;
-use crate::network::PEER_MESSAGE_BYTES_MAX;
-use crate::network::RaftClient;
-use crate::network::TargetIdentity;
+use crate::network::{PEER_MESSAGE_BYTES_MAX, RaftClient, TargetIdentity};
 use crate::state_machine::SharedState;
 use crate::types::NodeId;
 

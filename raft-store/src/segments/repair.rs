@@ -9,28 +9,17 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftmq_env::fs;
 use raftmq_env::sync::Mutex;
-use raftmq_env::task;
 use raftmq_env::time::Instant;
+use raftmq_env::{fs, task};
 use tokio::sync::Notify;
 
-use super::CHUNK_BYTES;
-use super::FetchError;
-use super::Frames;
-use super::Location;
-use super::Segments;
-use super::Sources;
-use super::take_consecutive;
-use crate::commit_log::ReadError;
-use crate::commit_log::StagedSegment;
-use crate::commit_log::format::Frame;
-use crate::commit_log::format::FrameError;
-use crate::commit_log::format::FrameKind;
+use super::{CHUNK_BYTES, FetchError, Frames, Location, Segments, Sources, take_consecutive};
+use crate::commit_log::format::{Frame, FrameError, FrameKind};
+use crate::commit_log::{ReadError, StagedSegment};
 use crate::files::remove_if_exists;
 use crate::state::manifest::State;
 

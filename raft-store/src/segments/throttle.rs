@@ -1,8 +1,7 @@
 //! The rate limiter shared by all bulk transfers of a node.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;

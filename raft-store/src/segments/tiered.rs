@@ -17,12 +17,10 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq::StoredObject;
 use tokio::sync::Semaphore;
 
-use super::Frames;
-use super::Throttle;
+use super::{Frames, Throttle};
 use crate::commit_log::format;
 use crate::commit_log::format::FrameKind;
-use crate::objects::ObjectStore;
-use crate::objects::object_name;
+use crate::objects::{ObjectStore, object_name};
 use crate::state::manifest::Manifest;
 use crate::state_machine::SharedState;
 
@@ -416,8 +414,7 @@ fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObje
 mod tests {
     use super::*;
     use crate::commit_log::LogPosition;
-    use crate::state::manifest::Change;
-    use crate::state::manifest::SegmentRecord;
+    use crate::state::manifest::{Change, SegmentRecord};
 
     const OBJECTS: u64 = 20;
 

@@ -10,12 +10,8 @@ use prost::Message;
 use raftmq_proto::checksum::Checksummed as _;
 use raftmq_proto::raftmq as wire;
 
-use super::STATE_DIRECTORY;
-use super::SnapshotFiles;
-use super::write_manifest;
-use crate::files::remove_file_if_exists;
-use crate::files::remove_if_exists;
-use crate::files::write_durably;
+use super::{STATE_DIRECTORY, SnapshotFiles, write_manifest};
+use crate::files::{remove_file_if_exists, remove_if_exists, write_durably};
 use raftmq_env::fs;
 use raftmq_env::fs::File;
 

@@ -11,17 +11,13 @@
 mod incoming;
 
 use std::io;
-use std::io::Read;
-use std::io::Write;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::Weak;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use openraft::RaftSnapshotBuilder;
-use openraft::alias::SnapshotMetaOf;
-use openraft::alias::SnapshotOf;
+use openraft::alias::{SnapshotMetaOf, SnapshotOf};
 use prost::Message;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::checksum::Checksummed as _;
@@ -29,21 +25,16 @@ use raftmq_proto::raftmq as wire;
 
 pub use self::incoming::Incoming;
 use self::incoming::safe_name;
-use crate::commit_log::CommitLog;
-use crate::commit_log::LogPosition;
-use crate::files::create_directory;
-use crate::files::is_disk_full;
-use crate::files::remove_file_if_exists;
-use crate::files::remove_if_exists;
-use crate::files::write_durably;
-use crate::state::StateStore;
-use crate::state::group_file;
+use crate::commit_log::{CommitLog, LogPosition};
+use crate::files::{
+    create_directory, is_disk_full, remove_file_if_exists, remove_if_exists, write_durably,
+};
+use crate::state::{StateStore, group_file};
 use crate::types;
 use crate::types::TypeConfig;
-use raftmq_env::KvStore;
-use raftmq_env::fs;
 use raftmq_env::fs::File;
 use raftmq_env::time::Instant;
+use raftmq_env::{KvStore, fs};
 
 /// When disk space is low, only readers that were active within this time pin the log.
 const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,8 +5,7 @@
 //! without opening RocksDB. A state store without the file matches any group.
 
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raftmq_env::fs;
 

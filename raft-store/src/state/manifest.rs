@@ -19,8 +19,7 @@ use raftmq_proto::raftmq as wire;
 pub use raftmq_proto::raftmq::SegmentRecord;
 pub use raftmq_proto::raftmq::segment_record::State;
 
-use crate::state::Batch;
-use crate::state::StateStore;
+use crate::state::{Batch, StateStore};
 
 /// The key of a row is this prefix and the index after its last entry.
 const ROW: [u8; 2] = [0, 2];

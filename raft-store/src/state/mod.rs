@@ -12,29 +12,20 @@ pub mod manifest;
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use self::manifest::Change;
-use self::manifest::Manifest;
+use self::manifest::{Change, Manifest};
 use crate::commit_log::LogPosition;
-use crate::files::is_disk_full;
-use crate::files::remove_if_exists;
-use crate::files::retry_on_disk_full;
+use crate::files::{is_disk_full, remove_if_exists, retry_on_disk_full};
 use crate::types;
 use crate::types::StoredMembership;
-use raftmq_env::KvBatch;
-use raftmq_env::KvStore;
-use raftmq_env::fs;
-use raftmq_env::sync::RwLock;
-use raftmq_env::sync::RwLockReadGuard;
+use raftmq_env::sync::{RwLock, RwLockReadGuard};
+use raftmq_env::{KvBatch, KvStore, fs};
 
 const APPLIED_KEY: &[u8] = &[0, 0];
 const MEMBERSHIP_KEY: &[u8] = &[0, 1];
@@ -392,8 +383,7 @@ pub(crate) fn discard(directory: &Path) -> io::Result<()> {
 
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
-    use std::panic::AssertUnwindSafe;
-    use std::panic::catch_unwind;
+    use std::panic::{AssertUnwindSafe, catch_unwind};
 
     use raftmq_env::CorruptStateStore;
 

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 
 use crate::commit_log::LogPosition;
-use crate::state::Batch;
-use crate::state::StateStore;
+use crate::state::{Batch, StateStore};
 use crate::types::Reply;
 
 /// The broker's state machine, called for each committed entry in log order on every replica.

@@ -1,8 +1,7 @@
 //! A FIFO cache of entries read from segment files, because adjacent records are usually read next.
 //! The newest entries are cached separately, in `commit_log::view`.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 use raftmq_env::sync::Mutex;

@@ -11,44 +11,24 @@ mod entry_cache;
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::Path;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::OnceLock;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
-use futures::Stream;
-use futures::StreamExt;
-use openraft::EntryPayload;
-use openraft::OptionalSend;
-use openraft::alias::SnapshotMetaOf;
-use openraft::alias::SnapshotOf;
-use openraft::storage::EntryResponder;
-use openraft::storage::RaftStateMachine;
+use futures::{Stream, StreamExt};
+use openraft::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend};
 
 pub use self::apply::Apply;
 use self::entry_cache::EntryCache;
-use crate::commit_log::CommitLog;
-use crate::commit_log::LogPosition;
 use crate::commit_log::format::FRAME_HEADER_BYTES;
-use crate::feature_level;
-use crate::files;
-use crate::snapshot::SnapshotBuilder;
-use crate::snapshot::SnapshotDirectory;
-use crate::snapshot::SnapshotFiles;
-use crate::state::Applied;
-use crate::state::Batch;
-use crate::state::StateStore;
-use crate::state::group_file;
-use crate::types;
-use crate::types::Body;
-use crate::types::Entry;
-use crate::types::LogId;
-use crate::types::Membership;
-use crate::types::Node;
-use crate::types::NodeId;
-use crate::types::Reply;
-use crate::types::StoredMembership;
-use crate::types::TypeConfig;
+use crate::commit_log::{CommitLog, LogPosition};
+use crate::snapshot::{SnapshotBuilder, SnapshotDirectory, SnapshotFiles};
+use crate::state::{Applied, Batch, StateStore, group_file};
+use crate::types::{
+    Body, Entry, LogId, Membership, Node, NodeId, Reply, StoredMembership, TypeConfig,
+};
+use crate::{feature_level, files, types};
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
 

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::AddNodeProgress;
-use raftmq_raft_store::ChangeError;
-use raftmq_raft_store::MemberInfo;
+use raftmq_raft_store::{AddNodeProgress, ChangeError, MemberInfo};
 use tonic::Status;
 
 use super::run_blocking;

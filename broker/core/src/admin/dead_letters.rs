@@ -4,31 +4,20 @@
 //! flood the log. One page may need several commands. Retrying a page is safe, because processed
 //! messages are no longer in the dead-letter queue.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::group_not_found;
-use super::propose;
-use super::read_if_present;
-use super::run_blocking;
-use super::validate_limit;
-use crate::api_types;
+use super::{group_not_found, propose, read_if_present, run_blocking, validate_limit};
 use crate::consume::lite_topics;
 use crate::node::Node;
-use crate::produce;
 use crate::request::HandleError;
+use crate::{api_types, produce};
 use raftmq_filter::Filter;
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::IndexEntry;
-use raftmq_state::Queue;
-use raftmq_state::Topic;
-use raftmq_state::command::CHANGES_MAX;
-use raftmq_state::command::Command;
+use raftmq_state::command::{CHANGES_MAX, Command};
+use raftmq_state::{CommandReply, IndexEntry, Queue, Topic};
 
 /// The default number of dead letters to scan for one page.
 const PAGE_DEFAULT: u32 = 100;
@@ -316,8 +305,7 @@ impl Page {
 mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
+    use raftmq_state::command::{NewMessage, Send};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn large_page_is_split_across_log_entries() {

@@ -22,17 +22,15 @@ use tokio::time::Instant;
 use tonic::Status;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::propose;
-use super::run_blocking;
+use super::{propose, run_blocking};
 use crate::gauges::Lag;
 use crate::node::Node;
 use crate::node::cluster_view::TopicMoveGuard;
 use crate::tasks::metadata_sync;
 use raftmq_state as state;
-use raftmq_state::MOVING;
-use raftmq_state::Topic;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::Kind;
+use raftmq_state::{MOVING, Topic};
 
 /// The maximum number of topics that one request tries to move.
 const MOVE_BATCH_MAX: usize = 64;
@@ -307,11 +305,8 @@ mod tests {
     use crate::log::clock;
     use crate::node::test_util::single_node_fixture;
     use crate::service::peer_routes;
-    use raftmq_state::ApplyError;
-    use raftmq_state::CommandReply;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
-    use raftmq_state::command::Visibility;
+    use raftmq_state::command::{NewMessage, Send, Visibility};
+    use raftmq_state::{ApplyError, CommandReply};
 
     fn fifo_topic(name: &str) -> Command {
         Command::CreateTopic(wire::CreateTopic {

@@ -15,25 +15,19 @@ use raftmq_proto::raftmq::group_state;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use tonic::Status;
 
-use super::check_lost;
-use super::check_response_size;
-use super::lite;
-use super::read_if_present;
-use super::run_blocking;
-use super::topic_not_found;
-use super::validate_limit;
+use super::{
+    check_lost, check_response_size, lite, read_if_present, run_blocking, topic_not_found,
+    validate_limit,
+};
 use crate::api_types;
 use crate::consume::QueuedMessage;
 use crate::log::Record;
 use crate::log::history::QueuePosition;
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::Delivery;
-use raftmq_state::IndexEntry;
-use raftmq_state::Queue;
 use raftmq_state::command::key_hash;
-use raftmq_state::key_index;
 use raftmq_state::key_index::DedupEntry;
+use raftmq_state::{Delivery, IndexEntry, Queue, key_index};
 
 const COUNT_MAX: u32 = 100;
 /// The maximum number of messages to scan for one key in each hour of the key index.

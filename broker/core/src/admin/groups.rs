@@ -1,23 +1,15 @@
 //! Manages consumer groups and reports their progress.
 
 use raftmq_proto::limits::LITE_TOPICS_MAX;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::start::Kind;
+use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::group_not_found;
-use super::log_time_ms;
-use super::propose_metadata_change;
-use super::run_blocking;
-use super::validate_limit;
+use super::{group_not_found, log_time_ms, propose_metadata_change, run_blocking, validate_limit};
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::LITE_SUBSCRIPTIONS_DEFAULT;
-use raftmq_state::Queue;
-use raftmq_state::QueueCursor;
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, LITE_SUBSCRIPTIONS_DEFAULT, Queue, QueueCursor};
 
 /// The default maximum number of delivery attempts.
 pub(crate) const ATTEMPTS_DEFAULT: u32 = 17;

@@ -3,8 +3,7 @@
 //! The broker writes no separate trace while messages flow. A query therefore scans the log from
 //! the entry that enqueued the message to the last applied entry, subject to size and time limits.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
@@ -13,19 +12,12 @@ use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::find;
-use super::run_blocking;
-use super::topic_not_found;
-use crate::log::history::History;
-use crate::log::history::Names;
-use crate::log::history::QueuePosition;
+use super::{find, run_blocking, topic_not_found};
+use crate::log::history::{History, Names, QueuePosition};
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::IndexEntry;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::SEND;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, SEND, Visibility};
+use raftmq_state::{IndexEntry, command};
 
 /// The maximum number of log entries to scan for one history.
 const ENTRIES_MAX: u64 = 2_000_000;
@@ -250,9 +242,9 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::node::test_util::occupy_blocking_thread;
-    use crate::node::test_util::single_node_fixture;
-    use crate::node::test_util::with_one_blocking_thread;
+    use crate::node::test_util::{
+        occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
+    };
 
     /// Otherwise cancelling and retrying a request would start ever more concurrent scans.
     #[test]

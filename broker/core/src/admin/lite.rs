@@ -4,13 +4,9 @@ use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::topic_not_found;
-use super::validate_limit;
+use super::{topic_not_found, validate_limit};
 use crate::node::Node;
-use raftmq_state::LiteTopic;
-use raftmq_state::Queue;
-use raftmq_state::State;
-use raftmq_state::Topic;
+use raftmq_state::{LiteTopic, Queue, State, Topic};
 
 const PAGE_DEFAULT: u32 = 100;
 const PAGE_MAX: u32 = 1000;

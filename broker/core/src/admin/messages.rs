@@ -5,19 +5,15 @@ use std::collections::VecDeque;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::check_lost;
-use super::check_response_size;
-use super::lite;
-use super::read_if_present;
-use super::run_blocking;
-use super::topic_not_found;
-use super::validate_limit;
+use super::{
+    check_lost, check_response_size, lite, read_if_present, run_blocking, topic_not_found,
+    validate_limit,
+};
 use crate::api_types;
 use crate::consume::QueuedMessage;
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::IndexEntry;
-use raftmq_state::Queue;
+use raftmq_state::{IndexEntry, Queue};
 
 const PEEK_MAX: u32 = 100;
 

@@ -28,15 +28,12 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use tonic::Status;
 
-use crate::log::Record;
-use crate::log::clock;
+use crate::log::{Record, clock};
 use crate::node::Node;
 use crate::request::RequestError;
 use crate::tasks::metadata_sync::new_id;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::IndexEntry;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply, IndexEntry};
 
 /// The maximum total size of the messages in one response.
 const MESSAGE_BYTES_MAX: usize = 60 << 20;

@@ -5,18 +5,12 @@ use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use tonic::Status;
 
-use super::group_not_found;
-use super::lite;
-use super::propose;
-use super::run_blocking;
-use super::topic_not_found;
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
+use super::{group_not_found, lite, propose, run_blocking, topic_not_found};
+use crate::clients::notification::{Notification, Recipient};
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::Queue;
-use raftmq_state::QueueCursor;
 use raftmq_state::command::Command;
+use raftmq_state::{Queue, QueueCursor};
 
 /// A consumer group's position in one queue before the reset.
 struct Cursor {

@@ -1,26 +1,18 @@
 //! Creates, updates, deletes, restores and describes topics.
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::route;
 use raftmq_proto::route::QUEUES_DEFAULT;
-use tonic::Code;
-use tonic::Status;
+use raftmq_proto::{names, raftmq as wire, route};
+use tonic::{Code, Status};
 
-use super::propose;
-use super::propose_metadata_change;
-use super::run_blocking;
-use super::topic_not_found;
-use super::validate_limit;
+use super::{propose, propose_metadata_change, run_blocking, topic_not_found, validate_limit};
 use crate::node::Node;
 use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
 use crate::peers::request_with_timeout;
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::Topic;
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, Topic};
 
 const QUEUES_MAX: u32 = 1024;
 /// The highest allowed lite topic limit. This many lite topics use 2 GB of memory on every node.

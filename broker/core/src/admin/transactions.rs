@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::log_time_ms;
-use super::run_blocking;
-use super::topic_not_found;
-use super::validate_limit;
+use super::{log_time_ms, run_blocking, topic_not_found, validate_limit};
 use crate::node::Node;
 use raftmq_state as state;
 

@@ -2,19 +2,14 @@
 
 use std::sync::Arc;
 
-use raftmq_proto::limits::POLICIES_MAX;
-use raftmq_proto::limits::SECRET_KEY_BYTES_MAX;
-use raftmq_proto::limits::SECRET_KEY_BYTES_MIN;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_MIN};
+use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::propose_metadata_change;
 use crate::node::Node;
 use raftmq_state::ApplyError;
-use raftmq_state::acl::AccessControl;
-use raftmq_state::acl::validate_policy;
-use raftmq_state::acl::validate_resource;
+use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
 use raftmq_state::command::Command;
 
 pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wire::User, Status> {

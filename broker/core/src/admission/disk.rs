@@ -18,9 +18,7 @@
 //! `tasks::disk` checks the disks, and `tasks::retention` frees space.
 
 use std::fmt;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::AtomicI64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use raftmq_env::sync::RwLock;
 use raftmq_proto::raftmq as wire;

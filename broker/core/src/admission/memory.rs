@@ -9,18 +9,14 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
-use raftmq_transport::BytesByOwner;
-use raftmq_transport::MemoryUsage;
-use raftmq_transport::RequestBudget;
 pub use raftmq_transport::RequestPermit;
+use raftmq_transport::{BytesByOwner, MemoryUsage, RequestBudget};
 
-use crate::error::Limit;
-use crate::error::RequestError;
+use crate::error::{Limit, RequestError};
 
 /// The budget for all requests that are being received, queued or handled.
 const REQUEST_BYTES_MAX: usize = 256 << 20;

@@ -1,16 +1,11 @@
 //! Consumer group queries on the client registry: members, consumption mode, filters and membership
 //! changes.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::ClientRegistry;
-use super::ConsumeFrom;
-use super::Member;
-use super::Profile;
-use super::TopicFilter;
 use super::index::Client;
+use super::{ClientRegistry, ConsumeFrom, Member, Profile, TopicFilter};
 
 /// The debounce interval for filter changes, because many members may report their subscriptions at
 /// once.

@@ -5,9 +5,7 @@
 //! and a host uses no more bytes than it leaves free for other hosts. Dead clients are evicted to
 //! free capacity. If that is not enough, the new client is rejected.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -17,14 +15,8 @@ use raftmq_transport::BytesByOwner;
 use tokio::sync::mpsc;
 
 use super::notify::QueuedNotification;
-use super::profile::ClientKind;
-use super::profile::ConnectionLabels;
-use super::profile::Member;
-use super::profile::Profile;
-use super::profile::TopicFilter;
-use super::sources::HEARTBEAT_TTL;
-use super::sources::HeartbeatSource;
-use super::sources::HeartbeatSources;
+use super::profile::{ClientKind, ConnectionLabels, Member, Profile, TopicFilter};
+use super::sources::{HEARTBEAT_TTL, HeartbeatSource, HeartbeatSources};
 
 /// The maximum number of registered clients. An entry takes a few hundred bytes.
 const CLIENTS_MAX: usize = 100_000;

@@ -18,9 +18,7 @@ mod notify;
 mod profile;
 mod sources;
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -28,30 +26,19 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use tokio::sync::oneshot;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
-use self::index::Client;
-use self::index::ClientIndex;
-use self::index::has_capacity;
-use self::index::host;
-use self::index::index_entry_bytes;
+use self::index::{Client, ClientIndex, has_capacity, host, index_entry_bytes};
 use self::notification::ClientQueryResponse;
 pub(crate) use self::notify::CLIENT_QUERY_TIMEOUT;
 pub use self::notify::QueuedNotification;
-pub use self::profile::ClientKind;
 use self::profile::ConnectionLabels;
-pub use self::profile::ConsumeFrom;
-pub use self::profile::Member;
-pub use self::profile::Profile;
-pub use self::profile::TopicFilter;
 #[cfg(any(test, feature = "test-util"))]
 pub use self::profile::test_profile;
-use self::sources::HeartbeatSource;
-use self::sources::HeartbeatSources;
+pub use self::profile::{ClientKind, ConsumeFrom, Member, Profile, TopicFilter};
+use self::sources::{HeartbeatSource, HeartbeatSources};
 use crate::admission::memory::MemoryBudget;
-use crate::error::Limit;
-use crate::error::RequestError;
+use crate::error::{Limit, RequestError};
 use crate::log::clock;
 
 /// The idle time after which a client is evicted from the registry.
@@ -511,8 +498,7 @@ mod tests {
 
     use super::index::PROFILE_BYTES_MAX;
     use super::*;
-    use crate::clients::notification::Notification;
-    use crate::clients::notification::Recipient;
+    use crate::clients::notification::{Notification, Recipient};
 
     #[test]
     fn client_id_belongs_to_its_user_while_the_client_is_alive() {

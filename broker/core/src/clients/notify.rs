@@ -5,16 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-use super::ClientRegistry;
-use super::Profile;
+use super::{ClientRegistry, Profile};
 use crate::admission::memory::ResponsePermit;
-use crate::clients::notification::ClientQuery;
-use crate::clients::notification::ClientQueryResponse;
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
+use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
 
 /// The timeout for a client's response to a query. Admin tools time out after 5 s.
 pub(crate) const CLIENT_QUERY_TIMEOUT: Duration = Duration::from_secs(4);

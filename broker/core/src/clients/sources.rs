@@ -94,9 +94,7 @@ fn producer_group_hash(name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ClientKind;
-    use super::super::ClientRegistry;
-    use super::super::test_profile;
+    use super::super::{ClientKind, ClientRegistry, test_profile};
     use super::*;
 
     #[test]

@@ -6,22 +6,14 @@
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::log::clock;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::handle;
-use raftmq_state::CommandReply;
-use raftmq_state::RELEASE_BATCH_MAX;
-use raftmq_state::command;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, RELEASE_BATCH_MAX, command};
 
 /// A request to acknowledge deliveries. Each one succeeds or fails independently.
 #[derive(Debug, Serialize, Deserialize)]

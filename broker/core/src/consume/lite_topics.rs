@@ -7,34 +7,24 @@
 //! The dispatcher selects the messages for each subscriber, and `state::apply` makes the
 //! authoritative quota checks.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
+use crate::clients::notification::{Notification, Recipient};
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::InvalidMessage;
-use crate::request::Limit;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::validate_label;
+use crate::request::{
+    BrokerRequest, HandleError, InvalidMessage, Limit, RequestContext, RequestError, Resources,
+    validate_label,
+};
 use raftmq_state as state;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::State;
-use raftmq_state::command::CHANGES_MAX;
-use raftmq_state::command::Command;
+use raftmq_state::command::{CHANGES_MAX, Command};
+use raftmq_state::{ApplyError, CommandReply, State};
 
 /// The number of idle lite topics per parent at which a sweep stops searching.
 const EXPIRED_MAX: usize = 10_000;

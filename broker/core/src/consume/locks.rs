@@ -4,15 +4,10 @@ use std::time::Duration;
 
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq as wire;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 

@@ -26,38 +26,26 @@ mod send_back;
 use std::time::Duration;
 
 use raftmq_raft_store::commit_log::ReadError;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-pub use self::ack::Ack;
-pub use self::ack::ChangeInvisible;
-pub use self::ack::ClientTermination;
-pub use self::ack::ForwardToDeadLetter;
+pub use self::ack::{Ack, ChangeInvisible, ClientTermination, ForwardToDeadLetter};
 pub use self::lite_topics::SubscribeLite;
 pub use self::locks::LockQueues;
-pub use self::offsets::CommitOffset;
-pub use self::offsets::GetOffset;
-pub use self::offsets::Position;
-pub use self::offsets::QueryOffset;
 pub(crate) use self::offsets::flush_buffered_commits;
-pub use self::pull::Pull;
-pub use self::pull::Pulled;
+pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
-pub use self::receive::Delivered;
-pub use self::receive::Receive;
-pub use self::receive::confirm_deliveries;
+pub use self::pull::{Pull, Pulled};
 #[cfg(test)]
 pub(crate) use self::receive::tests::fill;
 #[cfg(test)]
 pub(crate) use self::receive::tests::recreate_topic;
-pub use self::send_back::DELAY_LEVELS;
-pub use self::send_back::SendBack;
+pub use self::receive::{Delivered, Receive, confirm_deliveries};
 pub(crate) use self::send_back::ensure_internal_topic;
+pub use self::send_back::{DELAY_LEVELS, SendBack};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::RequestContext;
-use crate::request::RequestError;
+use crate::request::{RequestContext, RequestError};
 use raftmq_state::IndexEntry;
 
 /// The time that a long-polling request reserves before its deadline for the response to reach the

@@ -4,22 +4,16 @@ use futures::future::join_all;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::Queue;
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, Queue};
 
 /// A queue that was resolved from its topic name and queue id.
 pub(super) struct ResolvedQueue {

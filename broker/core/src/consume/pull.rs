@@ -10,36 +10,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_raft_store::{Leadership, ProposeError};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::QueuedMessage;
-use super::long_poll_timeout;
-use super::map_read_error;
-use super::offsets;
 use super::offsets::ResolvedQueue;
 use super::receive::THROTTLE_PAUSE_MIN;
+use super::{QueuedMessage, long_poll_timeout, map_read_error, offsets};
 use crate::admission::memory::ResponsePermit;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::evaluate_all;
-use crate::dispatch::is_quick;
+use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
 use crate::log::Record;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_filter::Filter;
 use raftmq_state as state;
-use raftmq_state::IndexEntry;
-use raftmq_state::Queue;
-use raftmq_state::Topic;
+use raftmq_state::{IndexEntry, Queue, Topic};
 
 /// The maximum interval between polls of a waiting pull. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -468,18 +455,12 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::clients::ClientKind;
-    use crate::clients::ConsumeFrom;
-    use crate::clients::Member;
-    use crate::clients::test_profile;
-    use crate::consume::GetOffset;
-    use crate::consume::flush_buffered_commits;
-    use crate::consume::receive::tests::fill;
-    use crate::consume::receive::tests::recreate_topic;
+    use crate::clients::{ClientKind, ConsumeFrom, Member, test_profile};
+    use crate::consume::receive::tests::{fill, recreate_topic};
+    use crate::consume::{GetOffset, flush_buffered_commits};
     use crate::log::clock;
     use crate::node::test_util::single_node_fixture;
-    use raftmq_state::command::Command;
-    use raftmq_state::command::NewMessage;
+    use raftmq_state::command::{Command, NewMessage};
 
     impl Pull {
         /// Returns a pull by group `g` from the first queue of topic `t`.

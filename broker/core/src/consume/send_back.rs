@@ -7,27 +7,16 @@
 
 use std::time::Duration;
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::MessageType;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_proto::{names, raftmq as wire};
+use serde::{Deserialize, Serialize};
 
 use super::ack::count_dead_letter;
-use crate::log::Record;
-use crate::log::clock;
+use crate::log::{Record, clock};
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Visibility;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
+use raftmq_state::command::{Command, NewMessage, Visibility};
+use raftmq_state::{ApplyError, CommandReply, command};
 
 /// The delays that remoting clients select by level, starting at level 1. These are the defaults of
 /// RocketMQ's `messageDelayLevel`.

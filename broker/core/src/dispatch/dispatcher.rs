@@ -10,29 +10,22 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Context;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use tokio::sync::Notify;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::index_cache::IndexCache;
 use super::lite::LiteSelector;
 use super::queues::QueueSelector;
-use super::selection::IndexEntries;
-use super::selection::PendingPop;
-use super::selection::SelectOutcome;
-use super::selection::SelectQuery;
+use super::selection::{IndexEntries, PendingPop, SelectOutcome, SelectQuery};
 use crate::error::RequestError;
 use crate::log::proposer::Slot;
-use raftmq_state::CommandReply;
-use raftmq_state::SharedState;
+use raftmq_state::{CommandReply, SharedState};
 
 /// The number of confirmed deliveries that cleanup checks per batch. Batches are small because
 /// receive requests need the same lock.

@@ -3,8 +3,7 @@
 //! SQL92 conditions can be slow, so they are evaluated in time-limited rounds on a blocking thread,
 //! never during selection.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;

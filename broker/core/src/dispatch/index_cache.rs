@@ -6,17 +6,14 @@
 //! messages the caller reads more entries than it needs, and the dispatcher keeps the rest as
 //! read-ahead for later requests.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
 use raftmq_raft_store::state::StateStore;
 
 use raftmq_filter::Filter;
 use raftmq_state as state;
-use raftmq_state::Candidate;
-use raftmq_state::IndexEntry;
-use raftmq_state::PopReader;
+use raftmq_state::{Candidate, IndexEntry, PopReader};
 
 /// The maximum number of index entries that one selection scans, so that a rarely matching filter
 /// yields to other requests.

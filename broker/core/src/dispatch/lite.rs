@@ -15,11 +15,8 @@
 //!
 //! Lock order: the member table first, then the state.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
-use std::collections::HashSet;
-use std::ops::Bound;
-use std::ops::Range;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,21 +24,13 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::Notify;
 
-use super::index_cache::CacheMiss;
-use super::index_cache::new_candidates;
-use super::selection::SelectOutcome;
-use super::selection::SelectQuery;
-use super::selection::Selection;
+use super::index_cache::{CacheMiss, new_candidates};
+use super::selection::{SelectOutcome, SelectQuery, Selection};
 use crate::log::proposer::Slot;
 use raftmq_env::sync::Mutex;
-use raftmq_state::Candidate;
-use raftmq_state::ConsumerState;
-use raftmq_state::Delivery;
-use raftmq_state::DeliveryStatus;
-use raftmq_state::PopReader;
-use raftmq_state::QueueCursor;
-use raftmq_state::SharedState;
-use raftmq_state::Topic;
+use raftmq_state::{
+    Candidate, ConsumerState, Delivery, DeliveryStatus, PopReader, QueueCursor, SharedState, Topic,
+};
 
 /// The interval between full scans of a client's subscriptions. Between scans, events on its lite
 /// topics wake the client.
@@ -446,12 +435,9 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::dispatch::FilterResults;
-    use crate::dispatch::IndexCache;
+    use crate::dispatch::{FilterResults, IndexCache};
     use raftmq_filter::Filter;
-    use raftmq_state::ConsumerStates;
-    use raftmq_state::LiteTopics;
-    use raftmq_state::Queue;
+    use raftmq_state::{ConsumerStates, LiteTopics, Queue};
 
     #[test]
     fn ready_lite_topics_are_polled_round_robin() {

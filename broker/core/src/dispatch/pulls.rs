@@ -2,8 +2,7 @@
 //!
 //! `consume::pull` reads the messages. Pop receives wait in their dispatcher instead.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use raftmq_env::sync::Mutex;

@@ -1,26 +1,20 @@
 //! The dispatchers of the current leader term, and the budgets that they share.
 
-use std::collections::HashMap;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dispatcher::Dispatcher;
 use super::filter_eval::SLOW_EVALUATIONS_MAX;
-use crate::error::Limit;
-use crate::error::RequestError;
+use crate::error::{Limit, RequestError};
 use raftmq_filter::SHORT_BYTES_MAX;
-use raftmq_state::Delivery;
-use raftmq_state::Inflight;
-use raftmq_state::SharedState;
+use raftmq_state::{Delivery, Inflight, SharedState};
 
 /// The maximum number of read-ahead index entries across all dispatchers, at about 100 bytes each.
 const READ_AHEAD_MAX: usize = 131_072;

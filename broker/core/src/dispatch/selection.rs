@@ -1,24 +1,16 @@
 //! The types that both selection algorithms share: the query, the selected messages, and the pop
 //! that is submitted for them.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use raftmq_proto::raftmq as wire;
 
-use super::filter_eval::FilterResults;
-use super::filter_eval::PendingFilter;
-use super::filter_eval::ROUND_BYTES_MAX;
-use super::filter_eval::ROUND_MESSAGES_MAX;
-use super::index_cache::CacheMiss;
-use super::index_cache::IndexCache;
-use crate::log::proposer::Slot;
-use crate::log::proposer::Submitted;
+use super::filter_eval::{FilterResults, PendingFilter, ROUND_BYTES_MAX, ROUND_MESSAGES_MAX};
+use super::index_cache::{CacheMiss, IndexCache};
+use crate::log::proposer::{Slot, Submitted};
 use raftmq_filter::Filter;
-use raftmq_state::IndexEntry;
-use raftmq_state::PopReader;
-use raftmq_state::SharedState;
 use raftmq_state::command::Command;
+use raftmq_state::{IndexEntry, PopReader, SharedState};
 
 /// The size in bytes at which no more messages are added to a response. Clients buffer the whole
 /// response, and some accept little more than 4 MiB.

@@ -1,12 +1,10 @@
 //! Consumer lag gauges.
 
 use crate::log::clock::now_ms;
-use crate::metrics::MetricsPage;
-use crate::metrics::SERIES_MAX;
+use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::Queue;
-use raftmq_state::QueueCursor;
+use raftmq_state::{Queue, QueueCursor};
 
 /// The maximum number of lagging queues per group and topic that are inspected for the time lag.
 /// With more queues, as with many lite topics, only the first ones count.

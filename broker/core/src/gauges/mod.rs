@@ -16,8 +16,7 @@ pub use self::lag::Lag;
 pub use self::timers::TimerCache;
 use crate::admission::disk;
 use crate::log::clock::now_ms;
-use crate::metrics::MetricsPage;
-use crate::metrics::SERIES_MAX;
+use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 
 /// Renders all series that the global recorder does not hold, in the Prometheus text format. Blocks

@@ -6,8 +6,7 @@ use std::time::Duration;
 use raftmq_env::time::Instant;
 
 use crate::log::clock::now_ms;
-use crate::metrics::MetricsPage;
-use crate::metrics::SERIES_MAX;
+use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
 use raftmq_state as state;
 

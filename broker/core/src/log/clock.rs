@@ -13,12 +13,10 @@
 //! A new leader continues from the last timestamp in its log, so time never goes backwards across
 //! leader changes. The clocks of followers do not affect the state.
 
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
-use raftmq_env::PerNode;
 use raftmq_env::sync::Mutex;
-use raftmq_env::time;
+use raftmq_env::{PerNode, time};
 
 /// Limits the slew towards the wall clock to this fraction (1/n) of the elapsed time.
 const SLEW_DIVISOR: i64 = 200;

@@ -12,12 +12,8 @@ use std::collections::BTreeMap;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
 
-use raftmq_state::Delivery;
-use raftmq_state::IndexEntry;
-use raftmq_state::PopContext;
-use raftmq_state::SharedState;
-use raftmq_state::command;
 use raftmq_state::command::Command;
+use raftmq_state::{Delivery, IndexEntry, PopContext, SharedState, command};
 
 /// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]

@@ -14,29 +14,19 @@
 //!   unless a single command exceeds these limits.
 //! - Entry timestamps never decrease within a term.
 
-use std::collections::BTreeMap;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::Poll;
 
 use futures::future::join_all;
-use raftmq_raft_store::ProposeError;
-use raftmq_raft_store::RaftHandle;
-use raftmq_raft_store::Reply;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
+use raftmq_raft_store::{ProposeError, RaftHandle, Reply};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::log::clock;
-use raftmq_state::CommandReply;
-use raftmq_state::SharedState;
-use raftmq_state::command;
-use raftmq_state::command::COMMANDS_MAX;
-use raftmq_state::command::Command;
-use raftmq_state::command::EncodedCommand;
+use raftmq_state::command::{COMMANDS_MAX, Command, EncodedCommand};
+use raftmq_state::{CommandReply, SharedState, command};
 
 /// The maximum total size of the commands in one entry.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -460,10 +450,8 @@ mod tests {
     use raftmq_proto::raftmq as wire;
 
     use super::*;
-    use crate::node::test_util::single_node_fixture;
-    use crate::node::test_util::single_node_fixture_with;
-    use raftmq_state::command::FEATURE_LEVEL;
-    use raftmq_state::command::TEST_FEATURE_LEVEL;
+    use crate::node::test_util::{single_node_fixture, single_node_fixture_with};
+    use raftmq_state::command::{FEATURE_LEVEL, TEST_FEATURE_LEVEL};
 
     #[tokio::test]
     async fn oversized_command_is_rejected() {

@@ -3,14 +3,10 @@
 use std::ops::Deref;
 
 use bytes::Bytes;
-use prost::DecodeError;
-use prost::Message;
+use prost::{DecodeError, Message};
 use raftmq_proto::raftmq as wire;
-use serde::Deserialize;
-use serde::Deserializer;
-use serde::Serialize;
-use serde::Serializer;
 use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The size from which a record shares its body with its encoding instead of keeping two copies.
 const LARGE_BYTES: usize = 64 << 10;

@@ -6,15 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmq_env::sync::RwLock;
 
 use super::SERIES_MAX;
 use super::page::MetricsPage;
-use raftmq_state::SharedState;
-use raftmq_state::State;
+use raftmq_state::{SharedState, State};
 
 /// The upper bounds in bytes of the size histogram buckets, matching RocketMQ.
 const SIZE_BUCKETS: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
@@ -160,8 +158,7 @@ mod tests {
     use raftmq_proto::raftmq::TopicRecord;
 
     use super::*;
-    use raftmq_state::LiteTopics;
-    use raftmq_state::Topic;
+    use raftmq_state::{LiteTopics, Topic};
 
     /// Renders the counters against a state that has a single topic, `t`, with ID 1.
     fn page(counters: &Counters) -> String {

@@ -9,8 +9,7 @@ mod counters;
 mod page;
 pub mod throughput;
 
-pub(crate) use self::counters::Counters;
-pub(crate) use self::counters::SeriesKey;
+pub(crate) use self::counters::{Counters, SeriesKey};
 pub(crate) use self::page::MetricsPage;
 
 /// The maximum number of per-topic, per-group or per-client series in one metric. More would make

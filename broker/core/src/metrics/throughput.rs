@@ -1,15 +1,12 @@
 //! Throughput statistics: the messages that this node stores and delivers while it is the leader.
 
-use std::collections::BTreeMap;
-use std::collections::VecDeque;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The windows over which rates are averaged.
 const PERIODS: [Duration; 3] =

@@ -3,14 +3,10 @@
 use std::sync::Arc;
 
 use raftmq_env::task;
-use raftmq_raft_store::RaftConfig;
-use raftmq_raft_store::RaftGroup;
-use raftmq_raft_store::StartError;
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_state::Applier;
-use raftmq_state::SharedState;
-use raftmq_state::WakeFn;
+use raftmq_raft_store::{RaftConfig, RaftGroup, StartError};
+use raftmq_state::{Applier, SharedState, WakeFn};
 use tokio_util::sync::CancellationToken;
 
 use super::Node;

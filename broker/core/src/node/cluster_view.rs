@@ -14,9 +14,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Node;
-use crate::peers::PEER_MESSAGE_BYTES_MAX;
-use crate::peers::Peer;
-use crate::peers::request_with_timeout;
+use crate::peers::{PEER_MESSAGE_BYTES_MAX, Peer, request_with_timeout};
 
 /// The timeout for a request to a name server.
 pub(crate) const NAME_SERVER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -299,21 +297,16 @@ mod tests {
     use std::collections::VecDeque;
 
     use raftmq_proto::raftmq::admin_server::AdminServer;
-    use raftmq_proto::raftmq::name_server_server::NameServer;
-    use raftmq_proto::raftmq::name_server_server::NameServerServer;
+    use raftmq_proto::raftmq::name_server_server::{NameServer, NameServerServer};
     use raftmq_proto::route::BROKER_GROUP_HEADER;
     use raftmq_transport::Listener;
-    use tonic::Code;
-    use tonic::Request;
-    use tonic::Response;
-    use tonic::Status;
     use tonic::transport::Server;
+    use tonic::{Code, Request, Response, Status};
 
     use super::*;
     use crate::config::Config;
     use crate::node::test_util::single_node_fixture;
-    use crate::service::admin_api::AdminOrigin;
-    use crate::service::admin_api::AdminService;
+    use crate::service::admin_api::{AdminOrigin, AdminService};
     use raftmq_state::command::Command;
 
     /// A mock name server that responds to each request with the next list of broker groups.

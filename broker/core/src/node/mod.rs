@@ -14,8 +14,7 @@ mod notify;
 pub mod test_util;
 
 pub use self::assemble::assemble;
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,18 +23,12 @@ use bytes::Bytes;
 use metrics::Label;
 use raftmq_env::sync::Mutex;
 use raftmq_env::task;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::RouteMember;
-use raftmq_proto::raftmq::RouteTopic;
+use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route::auto_created_topic;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
-use raftmq_raft_store::RaftHandle;
-use raftmq_raft_store::RecordLocation;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::{Leadership, ProposeError, RaftHandle, RecordLocation};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -47,20 +40,16 @@ use crate::admission::rate::RateLimiter;
 use crate::clients::ClientRegistry;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
-use crate::dispatch::pulls::PullCommitBuffer;
-use crate::dispatch::pulls::WaitingPulls;
-use crate::error::HandleError;
-use crate::error::RequestError;
+use crate::dispatch::pulls::{PullCommitBuffer, WaitingPulls};
+use crate::error::{HandleError, RequestError};
 use crate::log::Record;
 use crate::log::proposer::Proposer;
 use crate::metrics::Counters;
 use crate::metrics::throughput::Throughput;
 use crate::peers::PeerPool;
 use raftmq_state as state;
-use raftmq_state::IndexEntry;
-use raftmq_state::SharedState;
-use raftmq_state::State;
 use raftmq_state::acl::AccessControl;
+use raftmq_state::{IndexEntry, SharedState, State};
 
 /// The maximum number of placeholder retry topics in a route, which make consumer groups without
 /// retries visible to RocketMQ's tools. Name servers store a limited number of topics in total, and
@@ -420,9 +409,9 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::node::test_util::occupy_blocking_thread;
-    use crate::node::test_util::single_node_fixture;
-    use crate::node::test_util::with_one_blocking_thread;
+    use crate::node::test_util::{
+        occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
+    };
     use raftmq_state::command::Command;
 
     #[tokio::test(flavor = "multi_thread")]

@@ -8,12 +8,8 @@ use raftmq_raft_store::MemberInfo;
 
 use super::Node;
 use crate::clients::CLIENT_QUERY_TIMEOUT;
-use crate::clients::notification::ClientQuery;
-use crate::clients::notification::ClientQueryResponse;
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
-use crate::peers::Peer;
-use crate::peers::request_with_timeout;
+use crate::clients::notification::{ClientQuery, ClientQueryResponse, Notification, Recipient};
+use crate::peers::{Peer, request_with_timeout};
 
 /// The timeout for a peer to pass a notification to one of its clients.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -114,9 +110,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::*;
-    use crate::clients::ClientKind;
-    use crate::clients::Profile;
-    use crate::clients::test_profile;
+    use crate::clients::{ClientKind, Profile, test_profile};
     use crate::node::test_util::single_node_fixture_with;
     use raftmq_state::command::Command;
 

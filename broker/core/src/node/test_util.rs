@@ -8,8 +8,7 @@ use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::state_machine::Apply;
 use tokio_util::sync::CancellationToken;
 
-use super::Node;
-use super::assemble;
+use super::{Node, assemble};
 use crate::config::Config;
 
 /// Builds a single-node broker group without listeners, for tests. The node becomes the leader

@@ -9,21 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_env::net;
-use raftmq_env::net::Channel;
-use raftmq_env::net::Endpoint;
+use raftmq_env::net::{Channel, Endpoint};
 use raftmq_env::sync::Mutex;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
 use raftmq_proto::raftmq::peer_client::PeerClient;
 use raftmq_proto::raftmq::relay_client::RelayClient;
 use raftmq_raft_store::RaftHandle;
-use tonic::Code;
-use tonic::Request;
-use tonic::Status;
-use tonic::metadata::Ascii;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
+use tonic::{Code, Request, Status};
 
 use self::request_stream::PeerRequestStream;
 use crate::admission::memory::UNREAD_BYTES_MAX;

@@ -11,10 +11,8 @@ use raftmq_raft_store::state::StateStore;
 
 use crate::log::Record;
 use crate::node::Node;
-use raftmq_state::command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Visibility;
-use raftmq_state::key_index;
+use raftmq_state::command::{NewMessage, Visibility};
+use raftmq_state::{command, key_index};
 
 /// A guard that reserves message ids, so that concurrent copies cannot use them.
 pub(super) struct IdClaim<'a> {
@@ -100,8 +98,7 @@ mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture;
     use crate::produce::SendMessages;
-    use crate::request::BrokerRequest;
-    use crate::request::RequestContext;
+    use crate::request::{BrokerRequest, RequestContext};
     use raftmq_state::command::Command;
 
     #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,6 @@ mod send;
 pub(crate) mod transaction;
 
 pub use self::recall::Recall;
-pub use self::send::SendMessages;
-pub use self::send::Stored;
 pub(crate) use self::send::choose_queue;
+pub use self::send::{SendMessages, Stored};
 pub use self::transaction::EndTransaction;

@@ -1,17 +1,11 @@
 //! Recalling (cancelling) delayed messages before they are delivered.
 
 use raftmq_proto::raftmq as wire;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::handle;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 

@@ -4,55 +4,33 @@
 //! The field lengths of a gRPC request are checked before decoding (`raftmq_proto::limits`). The
 //! proposer (`log::proposer`) batches commands into log entries.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
-use raftmq_proto::limits::BODY_BYTES_MAX;
-use raftmq_proto::limits::KEYS_MAX;
-use raftmq_proto::limits::MESSAGE_ID_BYTES_MAX;
-use raftmq_proto::limits::PROPERTY_BYTES_MAX;
-use raftmq_proto::limits::TIME_MS_MAX;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::limits::{
+    BODY_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
+};
 use raftmq_proto::raftmq::MessageType;
-use raftmq_proto::route;
 use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::{names, raftmq as wire, route};
 use raftmq_raft_store::ProposeError;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::copies;
-use super::message;
+use super::{copies, message};
 use crate::consume::lite_topics;
-use crate::log::Record;
-use crate::log::clock;
+use crate::log::{Record, clock};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::InvalidLabel;
-use crate::request::InvalidMessage;
-use crate::request::Limit;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::handle;
-use crate::request::has_control_chars;
-use crate::request::validate_label;
+use crate::request::{
+    BrokerRequest, HandleError, InvalidLabel, InvalidMessage, Limit, RequestContext, RequestError,
+    Resources, handle, has_control_chars, validate_label,
+};
 use raftmq_state as state;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::Sent;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Visibility;
-use raftmq_state::key_index;
+use raftmq_state::command::{Command, NewMessage, Visibility};
+use raftmq_state::{ApplyError, CommandReply, Sent, command, key_index};
 
 /// The maximum delay before the first transaction check of a half message.
 const CHECK_AFTER_MAX: Duration = Duration::from_secs(3600);

@@ -9,21 +9,14 @@ use futures::StreamExt;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
+use crate::clients::notification::{Notification, Recipient};
 use crate::metrics::SeriesKey;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use raftmq_state::CommandReply;
-use raftmq_state::TransactionCheck;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources};
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, TransactionCheck};
 
 /// The property that holds the producer group of a remoting client's half message. Any producer in
 /// that group can resolve a transaction check.

@@ -2,24 +2,19 @@
 //! the codec because the producer used another protocol.
 
 use std::io;
-use std::io::Read;
-use std::io::Write;
+use std::io::{Read, Write};
 
 use bytes::Bytes;
 use flate2::Compression;
-use flate2::bufread::GzDecoder;
-use flate2::bufread::ZlibDecoder;
+use flate2::bufread::{GzDecoder, ZlibDecoder};
 use flate2::read::ZlibEncoder;
 use lz4_flex::frame::FrameDecoder;
-use raftmq_proto::raftmq::Encoding;
-use raftmq_proto::raftmq::Message;
-use ruzstd::decoding::BlockDecodingStrategy;
-use ruzstd::decoding::FrameDecoder as ZstdDecoder;
+use raftmq_proto::raftmq::{Encoding, Message};
+use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder as ZstdDecoder};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::error::InvalidMessage;
-use crate::error::RequestError;
+use crate::error::{InvalidMessage, RequestError};
 use crate::log::Record;
 
 /// The maximum size of a transcoded body that is sent uncompressed. It is small because one
@@ -187,16 +182,12 @@ impl Read for TruncationGuard {
 mod tests {
     use std::time::Duration;
 
-    use flate2::write::GzEncoder;
-    use flate2::write::ZlibEncoder;
+    use flate2::write::{GzEncoder, ZlibEncoder};
     use futures::FutureExt;
-    use lz4_flex::frame::BlockSize;
-    use lz4_flex::frame::FrameEncoder;
-    use lz4_flex::frame::FrameInfo;
+    use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 
     use super::*;
-    use crate::node::test_util::occupy_blocking_thread;
-    use crate::node::test_util::with_one_blocking_thread;
+    use crate::node::test_util::{occupy_blocking_thread, with_one_blocking_thread};
 
     fn zlib(length: usize) -> Message {
         let mut encoder = ZlibEncoder::new(Vec::new(), Compression::fast());

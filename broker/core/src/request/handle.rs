@@ -10,8 +10,7 @@
 
 use std::fmt::Write;
 
-use raftmq_proto::raftmq::Receipt;
-use raftmq_proto::raftmq::Timer;
+use raftmq_proto::raftmq::{Receipt, Timer};
 
 /// Encodes `receipt` as a receipt handle issued by the given broker group.
 pub fn encode(receipt: &Receipt, broker_group_id: u64) -> String {

@@ -10,8 +10,7 @@ pub mod compression;
 pub mod handle;
 
 use std::fmt;
-use std::net::IpAddr;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,13 +20,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use crate::admission::memory::ResponsePermit;
-pub(crate) use crate::error::HandleError;
-pub(crate) use crate::error::InvalidLabel;
-pub use crate::error::InvalidMessage;
-pub use crate::error::Limit;
-pub use crate::error::RequestError;
-pub use crate::error::has_control_chars;
-pub(crate) use crate::error::validate_label;
+pub(crate) use crate::error::{HandleError, InvalidLabel, validate_label};
+pub use crate::error::{InvalidMessage, Limit, RequestError, has_control_chars};
 use crate::node::Node;
 
 /// A client request that only the leader can execute.

@@ -8,24 +8,17 @@
 //! `service::permissions` defines the required permissions, and [`raftmq_state::acl`] evaluates the
 //! policies.
 
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::signature::SignedRequest;
+use raftmq_proto::{names, raftmq as wire};
 
 use super::permissions::RequiredPermission;
 use crate::clients::Profile;
 use crate::node::Node;
-use crate::request::AuthContext;
-use crate::request::RequestError;
-use crate::request::RequestName;
-use crate::request::Resources;
-use raftmq_state::acl::Action;
-use raftmq_state::acl::Resource;
-use raftmq_state::acl::is_authorized;
+use crate::request::{AuthContext, RequestError, RequestName, Resources};
+use raftmq_state::acl::{Action, Resource, is_authorized};
 
 impl Node {
     /// Verifies the signature of a request and returns the caller's identity, which is anonymous if

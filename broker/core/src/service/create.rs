@@ -8,27 +8,18 @@
 
 use std::time::Duration;
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::route;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_proto::{names, raftmq as wire, route};
+use serde::{Deserialize, Serialize};
 
 use super::Service;
 use crate::admin::groups::ATTEMPTS_DEFAULT;
 use crate::consume;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::Limit;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
+use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
 use crate::tasks::metadata_sync::new_id;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
 use raftmq_state::metadata::AUTO_CREATED_VERSION;
+use raftmq_state::{ApplyError, CommandReply};
 
 /// The topic count at which automatic creation of topics and consumer groups stops. A client that
 /// generates names must not exhaust the memory of every node or bloat the routes sent to name

@@ -13,60 +13,30 @@ use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::relay_server::Relay;
 use raftmq_raft_store::ProposeError;
-use serde::Deserialize;
-use serde::Serialize;
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-use tonic::Streaming;
+use tonic::{Request, Response, Status, Streaming};
 
-use super::REQUESTS_MAX;
 use super::create::AutoCreate;
-use super::handle_as_leader;
-use super::members::ClientListComplete;
-use super::members::GetGroupFilter;
-use super::members::ListGroupClients;
-use super::members::ListMembers;
-use super::members::RegisterClient;
-use super::throughput::GetConsumed;
-use super::throughput::GetSendLatency;
-use super::throughput::GetThroughput;
-use crate::admission::memory::RequestPermit;
-use crate::admission::memory::ResponsePermit;
-use crate::admission::memory::response_budget_exceeded;
-use crate::clients::notification::Notification;
-use crate::clients::notification::Recipient;
+use super::members::{
+    ClientListComplete, GetGroupFilter, ListGroupClients, ListMembers, RegisterClient,
+};
+use super::throughput::{GetConsumed, GetSendLatency, GetThroughput};
+use super::{REQUESTS_MAX, handle_as_leader};
+use crate::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
+use crate::clients::notification::{Notification, Recipient};
 use crate::consume;
-use crate::consume::Ack;
-use crate::consume::ChangeInvisible;
-use crate::consume::ClientTermination;
-use crate::consume::CommitOffset;
-use crate::consume::ForwardToDeadLetter;
-use crate::consume::GetOffset;
-use crate::consume::LockQueues;
-use crate::consume::Pull;
-use crate::consume::QueryOffset;
-use crate::consume::Receive;
-use crate::consume::ReportPull;
-use crate::consume::SendBack;
-use crate::consume::SubscribeLite;
+use crate::consume::{
+    Ack, ChangeInvisible, ClientTermination, CommitOffset, ForwardToDeadLetter, GetOffset,
+    LockQueues, Pull, QueryOffset, Receive, ReportPull, SendBack, SubscribeLite,
+};
 use crate::node::Node;
-use crate::peers::Peer;
-use crate::peers::request_stream::STREAM_QUEUE_CAPACITY;
-use crate::peers::request_stream::STREAMED_BYTES_MAX;
-use crate::peers::request_with_timeout;
-use crate::produce::EndTransaction;
-use crate::produce::Recall;
-use crate::produce::SendMessages;
-use crate::request::AuthContext;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
+use crate::peers::request_stream::{STREAM_QUEUE_CAPACITY, STREAMED_BYTES_MAX};
+use crate::peers::{Peer, request_with_timeout};
+use crate::produce::{EndTransaction, Recall, SendMessages};
+use crate::request::{AuthContext, BrokerRequest, HandleError, RequestContext, RequestError};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
 /// reads the rest once its memory budget allows.
@@ -487,9 +457,7 @@ mod tests {
     use tonic::transport::Server;
 
     use super::*;
-    use crate::clients::ClientKind;
-    use crate::clients::Profile;
-    use crate::clients::test_profile;
+    use crate::clients::{ClientKind, Profile, test_profile};
     use crate::log::Record;
     use crate::node::test_util::single_node_fixture;
     use raftmq_filter::Filter;

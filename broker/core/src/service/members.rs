@@ -9,31 +9,23 @@
 //!
 //! The `clients` module stores the clients.
 
-use std::collections::BTreeSet;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures::StreamExt;
 use raftmq_env::sync::Mutex;
 use raftmq_raft_store::Leadership;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Service;
-use crate::clients::ClientKind;
-use crate::clients::Profile;
-use crate::clients::TopicFilter;
+use crate::clients::{ClientKind, Profile, TopicFilter};
 use crate::consume;
 use crate::node::Node;
-use crate::request::AuthContext;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::handle;
+use crate::request::{
+    AuthContext, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
+};
 
 /// The time that a stopping node waits for a new leader in order to send its client list. If the
 /// node was the leader, its successor waits for that list.
@@ -437,13 +429,11 @@ mod tests {
     use futures::FutureExt;
     use raftmq_proto::raftmq as wire;
     use tokio::net::TcpListener;
-    use tokio::sync::mpsc;
-    use tokio::sync::watch;
+    use tokio::sync::{mpsc, watch};
 
     use super::*;
-    use crate::clients::ClientKind;
     use crate::clients::notification::Notification;
-    use crate::clients::test_profile;
+    use crate::clients::{ClientKind, test_profile};
     use crate::node::CLIENT_LIST_TIMEOUT;
     use crate::node::test_util::single_node_fixture;
 

@@ -27,11 +27,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_proto::names;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
-use tokio::sync::watch;
+use raftmq_raft_store::{Leadership, ProposeError};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 #[cfg(feature = "fuzzing")]
@@ -42,12 +39,7 @@ use self::pull::ReadLeases;
 use crate::admission::memory::response_budget_exceeded;
 use crate::log::proposer;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::Limit;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
+use crate::request::{BrokerRequest, HandleError, Limit, RequestContext, RequestError, Resources};
 use raftmq_state::metadata::Kind;
 
 /// The margin before its deadline at which a pending request fails, so that the client still gets
@@ -330,8 +322,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::consume::Pull;
-    use crate::consume::Receive;
+    use crate::consume::{Pull, Receive};
     use crate::node::test_util::single_node_fixture;
     use crate::produce::Recall;
     use raftmq_filter::Filter;

@@ -7,12 +7,10 @@ use raftmq_proto::raftmq::relay_server::RelayServer;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 
-use super::admin_api::AdminOrigin;
-use super::admin_api::AdminService;
+use super::admin_api::{AdminOrigin, AdminService};
 use super::forward::ForwardService;
 use crate::node::Node;
-use crate::peers::BrokerGroupCheck;
-use crate::peers::PEER_MESSAGE_BYTES_MAX;
+use crate::peers::{BrokerGroupCheck, PEER_MESSAGE_BYTES_MAX};
 use crate::tasks::metadata_sync::MetadataSyncService;
 
 /// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,

@@ -5,16 +5,9 @@
 //! consumer group to check are supplied where the request is handled; see [`super::access`].
 
 use crate::request::RequestName;
-use crate::request::RequestName::Code;
-use crate::request::RequestName::Method;
+use crate::request::RequestName::{Code, Method};
 use raftmq_state::acl::Action;
-use raftmq_state::acl::Action::Create;
-use raftmq_state::acl::Action::Delete;
-use raftmq_state::acl::Action::Get;
-use raftmq_state::acl::Action::List;
-use raftmq_state::acl::Action::Pub;
-use raftmq_state::acl::Action::Sub;
-use raftmq_state::acl::Action::Update;
+use raftmq_state::acl::Action::{Create, Delete, Get, List, Pub, Sub, Update};
 
 /// The permission that a request requires: any one of the listed actions on its topic, on its
 /// consumer group and on the cluster. An empty list requires nothing.

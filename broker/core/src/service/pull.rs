@@ -10,12 +10,8 @@ use raftmq_env::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Service;
-use crate::consume::Pull;
-use crate::consume::Pulled;
-use crate::consume::ReportPull;
-use crate::request::BrokerRequest;
-use crate::request::RequestContext;
-use crate::request::RequestError;
+use crate::consume::{Pull, Pulled, ReportPull};
+use crate::request::{BrokerRequest, RequestContext, RequestError};
 
 /// The duration of a read lease. Checking with the leader on every pull would cost a catching-up
 /// consumer a third of its time. Offsets carried by pulls under a lease are not committed, because
@@ -88,8 +84,7 @@ mod tests {
     use raftmq_raft_store::Leadership;
 
     use super::*;
-    use crate::consume::fill;
-    use crate::consume::recreate_topic;
+    use crate::consume::{fill, recreate_topic};
     use crate::node::Node;
     use crate::node::test_util::single_node_fixture;
     use raftmq_state::command::NewMessage;

@@ -1,17 +1,12 @@
 //! Requests for the throughput statistics of the broker group, which the leader maintains.
 
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::log::clock;
 use crate::metrics::throughput::ConsumedVolume;
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::Resources;
-use raftmq_state::MessageCounter;
-use raftmq_state::State;
+use crate::request::{BrokerRequest, HandleError, RequestContext, Resources};
+use raftmq_state::{MessageCounter, State};
 
 /// The message count since the broker group was created, and the rates over the last 10 s, 1 min
 /// and 10 min.

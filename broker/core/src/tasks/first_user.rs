@@ -9,8 +9,7 @@ use tokio_util::sync::CancellationToken;
 use crate::node::Node;
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
-use raftmq_state::metadata::AUTO_CREATED_VERSION;
-use raftmq_state::metadata::Kind;
+use raftmq_state::metadata::{AUTO_CREATED_VERSION, Kind};
 
 /// The pause after each attempt to create the user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,8 +12,7 @@
 //!
 //! The state machine resolves conflicts, and [`raftmq_state::metadata`] tracks the versions.
 
-use std::collections::BTreeMap;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -21,24 +20,17 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::ProposeError;
+use raftmq_raft_store::{Leadership, ProposeError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
+use tonic::{Request, Response, Status};
 
 use crate::log::clock;
 use crate::node::Node;
-use crate::peers::BrokerGroupChannel;
-use crate::peers::request_with_timeout;
+use crate::peers::{BrokerGroupChannel, request_with_timeout};
 use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
-use raftmq_state::metadata::AUTO_CREATED_VERSION;
-use raftmq_state::metadata::Kind;
-use raftmq_state::metadata::is_deleted;
-use raftmq_state::metadata::last_modified_ms;
+use raftmq_state::metadata::{AUTO_CREATED_VERSION, Kind, is_deleted, last_modified_ms};
 
 /// The interval at which the leader checks whether other broker groups have newer metadata.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

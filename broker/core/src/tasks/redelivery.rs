@@ -7,8 +7,7 @@
 //! This task also commits the offsets reported by pulls, cleans up stale clients and subscriptions,
 //! and purges deleted topics after their grace period.
 
-use std::collections::HashMap;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,21 +17,15 @@ use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
 use tokio_util::sync::CancellationToken;
 
-use crate::consume::ack;
-use crate::consume::flush_buffered_commits;
-use crate::consume::lite_topics;
+use crate::consume::{ack, flush_buffered_commits, lite_topics};
 use crate::dispatch::long_filter_bytes;
 use crate::log::clock;
 use crate::node::Node;
-use raftmq_state::CommandReply;
-use raftmq_state::ConsumerState;
-use raftmq_state::DELETED_TOPIC_TTL_MS;
-use raftmq_state::Delivery;
-use raftmq_state::Inflight;
-use raftmq_state::RENEWAL_LEAD_MS;
-use raftmq_state::RENEWAL_MS;
-use raftmq_state::Topic;
 use raftmq_state::command::Command;
+use raftmq_state::{
+    CommandReply, ConsumerState, DELETED_TOPIC_TTL_MS, Delivery, Inflight, RENEWAL_LEAD_MS,
+    RENEWAL_MS, Topic,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A poll interval that takes longer than this indicates that the process was paused.

@@ -15,18 +15,13 @@
 use std::time::Duration;
 
 use raftmq_env::net::Channel;
-use raftmq_proto::raftmq::GroupRoute;
-use raftmq_proto::raftmq::RegisterRequest;
-use raftmq_proto::raftmq::RegisterResponse;
 use raftmq_proto::raftmq::name_server_client::NameServerClient;
+use raftmq_proto::raftmq::{GroupRoute, RegisterRequest, RegisterResponse};
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
-use tonic::Response;
-use tonic::Status;
+use tonic::{Code, Response, Status};
 
 use super::metadata_sync;
-use crate::node::Node;
-use crate::node::cluster_view;
+use crate::node::{Node, cluster_view};
 use crate::peers::request_with_timeout;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);

@@ -30,9 +30,8 @@ use futures::future::join_all;
 use raftmq_env::time;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::RecordLocation;
-use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::state::manifest;
 use raftmq_raft_store::state::manifest::SegmentRecord;
+use raftmq_raft_store::state::{StateStore, manifest};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -40,14 +39,8 @@ use super::disk;
 use crate::log::clock::now_ms;
 use crate::node::Node;
 use raftmq_state as state;
-use raftmq_state::CommandReply;
-use raftmq_state::QueueCursor;
-use raftmq_state::TrimBudget;
-use raftmq_state::TrimCandidate;
-use raftmq_state::command::CHANGES_MAX;
-use raftmq_state::command::Command;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
+use raftmq_state::command::{CHANGES_MAX, Command, Relocate, RelocatedRecord};
+use raftmq_state::{CommandReply, QueueCursor, TrimBudget, TrimCandidate};
 
 /// The maximum number of records that one command relocates. Together with the byte limit, it
 /// bounds how long one entry blocks the applier.
@@ -649,8 +642,7 @@ mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture_with;
     use crate::tasks::redelivery::tests::deliver;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
+    use raftmq_state::command::{NewMessage, Send};
 
     #[tokio::test(flavor = "multi_thread")]
     async fn abandoned_messages_pin_an_oversized_log_for_30_seconds() {

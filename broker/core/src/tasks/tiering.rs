@@ -16,8 +16,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::state::manifest::SegmentRecord;
-use raftmq_raft_store::state::manifest::State;
+use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use tokio_util::sync::CancellationToken;
 
 use super::retention;

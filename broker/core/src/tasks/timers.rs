@@ -15,10 +15,8 @@ use crate::log::clock;
 use crate::node::Node;
 use crate::produce::transaction;
 use crate::request::HandleError;
-use raftmq_state::CommandReply;
-use raftmq_state::FiredTimers;
-use raftmq_state::command::CHANGES_MAX;
-use raftmq_state::command::Command;
+use raftmq_state::command::{CHANGES_MAX, Command};
+use raftmq_state::{CommandReply, FiredTimers};
 
 /// The maximum time between two clock checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -110,9 +108,7 @@ fn handle_fired(node: &Node, fired: FiredTimers) {
 mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
-    use raftmq_state::command::Visibility;
+    use raftmq_state::command::{NewMessage, Send, Visibility};
 
     #[test]
     fn sleep_is_capped_for_distant_timers() {

@@ -8,10 +8,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 
 use super::Properties;
-use super::ast::Comparison;
-use super::ast::Literal;
-use super::ast::Node;
-use super::ast::SubstringOp;
+use super::ast::{Comparison, Literal, Node, SubstringOp};
 
 /// The value of a subexpression.
 #[derive(Clone, Debug, PartialEq)]

@@ -4,8 +4,7 @@
 //! contains the text again. Requests and subscriptions therefore keep only the text. An evicted
 //! tree is parsed again when a message has to be filtered.
 
-use std::sync::Arc;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use lru::LruCache;
 use raftmq_env::sync::Mutex;
@@ -48,8 +47,7 @@ pub(super) fn get_or_parse<E>(
 mod tests {
     use raftmq_proto::raftmq as wire;
 
-    use super::super::Expression;
-    use super::super::MessageProperties;
+    use super::super::{Expression, MessageProperties};
     use super::*;
 
     #[test]

@@ -28,8 +28,7 @@ use std::sync::Arc;
 
 use self::ast::Node;
 use self::evaluate::is_true;
-pub use self::properties::MessageProperties;
-pub use self::properties::Properties;
+pub use self::properties::{MessageProperties, Properties};
 use crate::SHORT_BYTES_MAX;
 
 /// The maximum nesting depth of parentheses, signs and operators.

@@ -16,17 +16,9 @@
 use std::collections::BTreeSet;
 
 use super::DEPTH_MAX;
-use super::ast::Comparison;
-use super::ast::Literal;
-use super::ast::Node;
-use super::ast::SubstringOp;
-use super::ast::ValueType;
+use super::ast::{Comparison, Literal, Node, SubstringOp, ValueType};
 use super::evaluate::order_numbers;
-use super::lexer::Keyword;
-use super::lexer::Lexeme;
-use super::lexer::Lexer;
-use super::lexer::ParseError;
-use super::lexer::Token;
+use super::lexer::{Keyword, Lexeme, Lexer, ParseError, Token};
 
 /// Parses a condition into a syntax tree.
 pub(super) fn parse(text: &str) -> Result<Node, Box<ParseError>> {

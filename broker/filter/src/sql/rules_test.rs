@@ -14,9 +14,7 @@ enum Outcome {
     Aborted,
 }
 
-use Outcome::False;
-use Outcome::True;
-use Outcome::Unknown;
+use Outcome::{False, True, Unknown};
 
 /// Determines the result through the public API, by evaluating the condition, its negation and an
 /// IS NULL test.

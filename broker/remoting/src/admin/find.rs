@@ -1,25 +1,19 @@
 //! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
 //! age of a queue.
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::{names, raftmq as wire};
 use tonic::Request;
 
-use super::RemotingError;
-use super::Session;
-use super::TargetBroker;
-use super::admin_service;
-use crate::codes;
+use super::{RemotingError, Session, TargetBroker, admin_service};
 use crate::codes::bad_request;
-use crate::consume;
+use crate::{codes, consume};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_state::key_index;
 
 const MESSAGES_MAX: i64 = 100;

@@ -6,46 +6,32 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::remoting::Frame;
-use raftmq_proto::route::BROKER_NAME_COUNT;
-use raftmq_proto::route::RemotingQueue;
+use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
 use raftmq_proto::signature::without_credentials;
 use serde::Deserialize;
-use serde_json::Value;
-use serde_json::json;
-use tonic::Code;
-use tonic::Request;
+use serde_json::{Value, json};
+use tonic::{Code, Request};
 
-use super::APPLY_TIMEOUT;
-use super::MINUTE;
-use super::RemotingError;
-use super::Session;
-use super::TargetBroker;
-use super::admin_service;
-use super::ignore_not_found;
-use super::message_queue_json;
-use super::object_keyed_map;
-use super::store_time_before;
 use super::topics::data_version;
+use super::{
+    APPLY_TIMEOUT, MINUTE, RemotingError, Session, TargetBroker, admin_service, ignore_not_found,
+    message_queue_json, object_keyed_map, store_time_before,
+};
 use crate::codes;
 use crate::codes::bad_request;
 use crate::consume::read_by_physical_offset;
 use crate::physical_offset::PhysicalOffset;
 use raftmq_core::admin::run_blocking;
-use raftmq_core::clients::ClientKind;
-use raftmq_core::clients::ConsumeFrom;
-use raftmq_core::clients::Member;
-use raftmq_core::clients::Profile;
 use raftmq_core::clients::notification::ClientQuery;
+use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
+use raftmq_core::request::{RequestContext, RequestError};
 use raftmq_core::service::admin_api::audit_change;
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
-use raftmq_state::Queue;
-use raftmq_state::QueueCursor;
+use raftmq_state::{Queue, QueueCursor};
 
 /// The supported fields of RocketMQ's `SubscriptionGroupConfig`.
 #[derive(Deserialize)]

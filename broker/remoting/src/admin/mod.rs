@@ -17,13 +17,9 @@ use std::time::Duration;
 
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
-use raftmq_proto::route::BROKER_NAME_COUNT;
-use raftmq_proto::route::RemotingQueue;
-use serde_json::Value;
-use serde_json::json;
-use tonic::Code;
-use tonic::Response;
-use tonic::Status;
+use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
+use serde_json::{Value, json};
+use tonic::{Code, Response, Status};
 
 pub(super) use self::groups::reset_notification;
 use crate::codes;
@@ -32,11 +28,9 @@ use crate::session::Session;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
 use raftmq_core::request::RequestContext;
-use raftmq_core::service::admin_api::AdminOrigin;
-use raftmq_core::service::admin_api::AdminService;
+use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 use raftmq_state as state;
-use raftmq_state::Queue;
-use raftmq_state::Topic;
+use raftmq_state::{Queue, Topic};
 
 /// The window over which the tools expect rates.
 const MINUTE: Duration = Duration::from_secs(60);

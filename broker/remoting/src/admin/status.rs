@@ -8,27 +8,18 @@ use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_raft_store::state::StateStore;
 use raftmq_transport::Tls;
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::MINUTE;
-use super::RemotingError;
-use super::Session;
-use super::TargetBroker;
-use super::count_recent;
-use super::groups;
+use super::{MINUTE, RemotingError, Session, TargetBroker, count_recent, groups};
 use crate::codes::bad_request;
 use raftmq_core::admin::run_blocking;
 use raftmq_core::consume::DELAY_LEVELS;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::service::throughput::FlowStats;
-use raftmq_core::service::throughput::GetThroughput;
+use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::service::throughput::{FlowStats, GetThroughput};
 use raftmq_state as state;
-use raftmq_state::Queue;
-use raftmq_state::QueueCursor;
+use raftmq_state::{Queue, QueueCursor};
 
 /// The statistics that the Prometheus exporter requires but RaftMQ has no equivalent for. They are
 /// reported as 0.

@@ -3,33 +3,21 @@
 //! By default, a topic created through the remoting protocol has the same number of queues under
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::MessageType;
-use serde_json::Value;
-use serde_json::json;
-use tonic::Code;
-use tonic::Request;
+use raftmq_proto::{names, raftmq as wire};
+use serde_json::{Value, json};
+use tonic::{Code, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::APPLY_TIMEOUT;
-use super::MINUTE;
-use super::RemotingError;
-use super::Session;
-use super::TargetBroker;
-use super::admin_service;
-use super::count_recent;
-use super::ignore_not_found;
-use super::message_queue_json;
-use super::object_keyed_map;
-use super::store_time_before;
+use super::{
+    APPLY_TIMEOUT, MINUTE, RemotingError, Session, TargetBroker, admin_service, count_recent,
+    ignore_not_found, message_queue_json, object_keyed_map, store_time_before,
+};
 use crate::codes::bad_request;
 use raftmq_core::admin::run_blocking;
-use raftmq_core::request::RequestContext;
-use raftmq_core::request::RequestError;
-use raftmq_core::request::Resources;
+use raftmq_core::request::{RequestContext, RequestError, Resources};
 use raftmq_state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;

@@ -7,18 +7,11 @@ use std::sync::Arc;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::remoting::Frame;
-use serde::Deserialize;
-use serde::Serialize;
-use serde_json::Value;
-use serde_json::json;
-use tonic::Code;
-use tonic::Request;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tonic::{Code, Request};
 
-use super::APPLY_TIMEOUT;
-use super::RemotingError;
-use super::Session;
-use super::admin_service;
-use super::ignore_not_found;
+use super::{APPLY_TIMEOUT, RemotingError, Session, admin_service, ignore_not_found};
 use crate::codes::bad_request;
 use raftmq_core::request::RequestContext;
 use raftmq_state::acl::AccessControl;

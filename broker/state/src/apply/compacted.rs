@@ -12,11 +12,7 @@
 
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::IndexEntry;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, IndexEntry, State, keys, table};
 use crate::TOMBSTONE_TTL_MS;
 
 impl ApplyContext<'_> {

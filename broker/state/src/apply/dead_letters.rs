@@ -1,17 +1,9 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::IndexEntry;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, State, keys, table};
 use crate::Topic;
 
 impl ApplyContext<'_> {

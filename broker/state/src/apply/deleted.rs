@@ -6,10 +6,7 @@
 //! Invariant: no command can observe the garbage, so neither replies nor the state hash depend on
 //! when it is removed.
 
-use super::ApplyContext;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, State, keys, table};
 use crate::ConsumerState;
 
 /// The number of keys after which an entry stops removing consumer states. Each state counts as at

@@ -2,11 +2,7 @@
 
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State};
 
 /// The maximum number of deliveries, or lite subscriptions of a disconnected client, that one
 /// command removes. The limit keeps one entry from delaying later entries for long.

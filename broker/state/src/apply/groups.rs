@@ -1,16 +1,9 @@
 //! Commands that create, update and delete consumer groups and their subscriptions.
 
 use prost::Message;
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
+use raftmq_proto::{names, raftmq as wire};
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 /// The maximum number of distinct filters per consumer group and topic. A message that matches no
 /// filter counts as consumed, so every message is evaluated against all of them.

@@ -6,16 +6,8 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::From;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
-use super::table;
-use crate::EMPTY_LITE_TOPIC_TTL_MS;
-use crate::Queue;
-use crate::Topic;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
+use crate::{EMPTY_LITE_TOPIC_TTL_MS, Queue, Topic};
 
 impl ApplyContext<'_> {
     pub(super) fn create_lite(

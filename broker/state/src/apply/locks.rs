@@ -3,13 +3,7 @@
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 impl ApplyContext<'_> {
     /// Acquires or renews the requested locks for a client, or releases them if the duration is 0.

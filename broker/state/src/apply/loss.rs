@@ -3,8 +3,7 @@
 //! Afterwards no queue or timer points into the lost range, so consumers, retention, tiered storage
 //! and backups need no special case. The offsets of the remaining messages do not change.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -13,16 +12,9 @@ use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::StateStore;
 
-use super::Applier;
-use super::ApplyContext;
-use super::CommandReply;
-use super::IndexEntry;
-use super::State;
-use super::keys;
-use super::table;
+use super::{Applier, ApplyContext, CommandReply, IndexEntry, State, keys, table};
 use crate::command;
-use crate::command::Command;
-use crate::command::Visibility;
+use crate::command::{Command, Visibility};
 
 /// The messages that one command has removed.
 #[derive(Default)]

@@ -8,23 +8,12 @@
 use std::sync::Arc;
 
 use prost::Message;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::route;
+use raftmq_proto::{raftmq as wire, route};
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 use crate::Topic;
 use crate::command::Command;
-use crate::metadata::Kind;
-use crate::metadata::MetadataKey;
-use crate::metadata::is_deleted;
-use crate::metadata::last_modified_ms;
-use crate::metadata::with_deletion;
+use crate::metadata::{Kind, MetadataKey, is_deleted, last_modified_ms, with_deletion};
 
 /// The effect of a command on a topic, consumer group or user.
 enum Change {

@@ -40,40 +40,22 @@ use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::Reply;
 use raftmq_raft_store::commit_log::LogPosition;
-use raftmq_raft_store::state::Batch;
-use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
 use tokio::sync::watch;
 
 pub use self::deliveries::RELEASE_BATCH_MAX;
-pub use self::reply::ApplyError;
-pub use self::reply::CommandReply;
-pub use self::reply::FiredTimers;
-pub use self::reply::Popped;
-pub use self::reply::Sent;
-pub use self::reply::TransactionCheck;
-pub use self::retention::PinHint;
-pub use self::retention::TrimBudget;
-pub use self::retention::TrimCandidate;
-pub use self::retention::has_expired_messages;
-pub use self::retention::prefetch_candidates;
-pub use self::retention::trim_candidates;
-pub use self::retention::trim_candidates_by_index;
-use crate::DEDUP_WINDOW_MS;
-use crate::NO_OFFSET;
-use crate::QueueHead;
-use crate::SharedState;
-use crate::State;
-use crate::Topic;
+pub use self::reply::{ApplyError, CommandReply, FiredTimers, Popped, Sent, TransactionCheck};
+pub use self::retention::{
+    PinHint, TrimBudget, TrimCandidate, has_expired_messages, prefetch_candidates, trim_candidates,
+    trim_candidates_by_index,
+};
 use crate::acl::AccessControl;
-use crate::command;
-use crate::command::Command;
-use crate::command::NewMessage;
-use crate::command::Visibility;
-use crate::key_index;
-use crate::keys;
-use crate::keys::IndexEntry;
-use crate::keys::table;
+use crate::command::{Command, NewMessage, Visibility};
+use crate::keys::{IndexEntry, table};
+use crate::{
+    DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, Topic, command, key_index, keys,
+};
 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///

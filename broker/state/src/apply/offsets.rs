@@ -2,13 +2,7 @@
 
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
-use super::table;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 impl ApplyContext<'_> {
     /// Resets the cursors of the listed queues. Their in-flight and deferred messages are

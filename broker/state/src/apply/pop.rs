@@ -6,18 +6,8 @@ use std::iter;
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::Popped;
-use super::State;
-use super::keys;
-use super::table;
-use crate::Delivery;
-use crate::Inflight;
-use crate::PopContext;
-use crate::Queue;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Popped, State, keys, table};
+use crate::{Delivery, Inflight, PopContext, Queue};
 
 impl ApplyContext<'_> {
     pub(super) fn pop(&mut self, state: &mut State, command: &wire::Pop) -> ApplyResult {

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::IndexEntry;
 

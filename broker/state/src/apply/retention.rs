@@ -9,22 +9,12 @@ use std::ops::Range;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::state::StateStore;
 
-use super::ApplyContext;
-use super::ApplyResult;
-use super::CommandReply;
-use super::RELEASE_BATCH_MAX;
-use super::State;
-use super::keys;
-use super::table;
-use crate::DEDUP_WINDOW_MS;
-use crate::IndexEntry;
-use crate::Queue;
-use crate::QueueHead;
-use crate::REQUEUED_SCAN_MAX;
-use crate::SEQUENTIAL_READ_MAX;
-use crate::SharedState;
-use crate::TRANSACTION_OUTCOME_TTL_MS;
+use super::{ApplyContext, ApplyResult, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
 use crate::command::CHANGES_MAX;
+use crate::{
+    DEDUP_WINDOW_MS, IndexEntry, Queue, QueueHead, REQUEUED_SCAN_MAX, SEQUENTIAL_READ_MAX,
+    SharedState, TRANSACTION_OUTCOME_TTL_MS,
+};
 
 /// The work budget of one trim, which blocks all other commands; see [`TrimBudget`].
 const TRIM_BUDGET: usize = 1000;

@@ -7,18 +7,12 @@
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::FiredTimers;
-use super::IndexEntry;
-use super::State;
-use super::keys;
-use super::table;
+use super::{
+    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, State, keys,
+    table,
+};
 use crate::DEDUP_WINDOW_MS;
-use crate::command::NewMessage;
-use crate::command::Relocate;
+use crate::command::{NewMessage, Relocate};
 
 impl ApplyContext<'_> {
     /// Sets a timer that enqueues the message at `due_ms`.

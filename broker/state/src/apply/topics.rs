@@ -3,22 +3,13 @@
 use std::sync::Arc;
 
 use prost::Message;
-use raftmq_proto::names::COPY_OF;
-use raftmq_proto::names::DEAD_LETTER_PREFIX;
+use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX};
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
 use super::retention::POINT_DELETES_MAX;
-use super::table;
-use crate::Queue;
-use crate::Splits;
-use crate::Topic;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 use crate::command::NewMessage;
+use crate::{Queue, Splits, Topic};
 
 /// The maximum number of consumer group cursors that one command creates for new queues. It limits
 /// how long one entry blocks later entries.

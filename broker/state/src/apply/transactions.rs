@@ -9,15 +9,10 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::FiredTimers;
-use super::IndexEntry;
-use super::State;
-use super::TransactionCheck;
-use super::keys;
+use super::{
+    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, State,
+    TransactionCheck, keys,
+};
 use crate::TRANSACTION_OUTCOME_TTL_MS;
 use crate::command::NewMessage;
 

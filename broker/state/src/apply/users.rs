@@ -5,12 +5,7 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use super::ApplyContext;
-use super::ApplyError;
-use super::ApplyResult;
-use super::CommandReply;
-use super::State;
-use super::keys;
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys};
 
 impl ApplyContext<'_> {
     pub(super) fn put_user(&mut self, state: &mut State, command: wire::PutUser) -> ApplyResult {

@@ -4,18 +4,10 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::FiredTimers;
-use raftmq_state::TOMBSTONE_TTL_MS;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
+use raftmq_state::{ApplyError, CommandReply, FiredTimers, TOMBSTONE_TTL_MS};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// The state store table of compacted keys.

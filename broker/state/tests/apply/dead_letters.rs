@@ -1,14 +1,11 @@
 //! Dead letters, redrive and discard. Redriving or discarding a message leaves a gap in its queue,
 //! and the offset is never reused.
 
-use raftmq_proto::names;
-use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
+use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// The ID of the consumer group's dead-letter topic.

@@ -2,12 +2,10 @@
 //! store incrementally.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 
 const CURSOR_TABLE: u8 = 5;
 const SUBSCRIPTIONS_TABLE: u8 = 14;

@@ -1,23 +1,16 @@
 //! Determinism and deduplication under random commands: replicas stay identical, whether or not
 //! they restart between log entries.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
-use raftmq_state::CommandReply;
-use raftmq_state::FIRST_LITE_QUEUE_ID;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Send;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Send, Visibility};
+use raftmq_state::{CommandReply, FIRST_LITE_QUEUE_ID, command};
 
-use crate::replica::Replica;
-use crate::replica::commands as simple;
+use crate::replica::{Replica, commands as simple};
 
 /// Returns a configuration with few cases, because each case opens two databases.
 fn config() -> ProptestConfig {

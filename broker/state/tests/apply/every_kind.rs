@@ -5,18 +5,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::TransactionResolution;
+use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_raft_store::RaftHandle;
-use raftmq_state::CommandReply;
-use raftmq_state::IndexEntry;
-use raftmq_state::SharedState;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
+use raftmq_state::{CommandReply, IndexEntry, SharedState, command};
 
 use crate::replica::commands as simple;
 use crate::setup;

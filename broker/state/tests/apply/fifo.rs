@@ -5,13 +5,10 @@
 //! *blocked* if its message group has an earlier deferred message.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::Popped;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply, Popped};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// Returns a replica with a FIFO consumer group and the given messages. The first letter of each ID

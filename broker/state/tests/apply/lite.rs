@@ -1,29 +1,21 @@
 //! Lite topics: subscription, expiry and trimming, and a property test against a reference model.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::lite_start::Empty;
-use raftmq_proto::raftmq::lite_start::From;
+use raftmq_proto::raftmq::lite_start::{Empty, From};
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_state::Applier;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::EMPTY_LITE_TOPIC_TTL_MS;
-use raftmq_state::FIRST_LITE_QUEUE_ID;
-use raftmq_state::LiteView;
-use raftmq_state::Popped;
-use raftmq_state::command;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
+use raftmq_state::command::{Command, NewMessage};
+use raftmq_state::{
+    Applier, ApplyError, CommandReply, EMPTY_LITE_TOPIC_TTL_MS, FIRST_LITE_QUEUE_ID, LiteView,
+    Popped, command,
+};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 use crate::setup::consumer_state;
 

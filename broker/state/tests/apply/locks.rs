@@ -3,11 +3,9 @@
 
 use raftmq_proto::raftmq as wire;
 use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
+use raftmq_state::command::{Command, NewMessage};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 fn lock(replica: &mut Replica, time_ms: u64, client_id: &str, duration_ms: u64) -> bool {

@@ -2,12 +2,10 @@
 //! user wins, regardless of arrival order.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// Wraps `command` as a change that originates in this broker group.

@@ -2,8 +2,7 @@
 //! archived data directory, and replaying its log must produce the same state.
 
 use std::collections::HashMap;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +10,11 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use raftmq_raft_store::FlushMode;
-use raftmq_raft_store::Leadership;
-use raftmq_raft_store::RaftConfig;
-use raftmq_raft_store::RaftGroup;
 use raftmq_raft_store::commit_log::inspect::inspect;
 use raftmq_raft_store::state::StateStore;
-use raftmq_state::Applier;
-use raftmq_state::SharedState;
+use raftmq_raft_store::{FlushMode, Leadership, RaftConfig, RaftGroup};
 use raftmq_state::command::FEATURE_LEVEL;
+use raftmq_state::{Applier, SharedState};
 
 use crate::determinism;
 use crate::every_kind::Writer;

@@ -2,12 +2,10 @@
 //! queue's in-flight state.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// Returns a replica with `group` and four messages in two message groups. Two messages are in

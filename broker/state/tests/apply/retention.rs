@@ -6,12 +6,9 @@
 
 use raftmq_proto::raftmq as wire;
 use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Visibility};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 const DLQ_TOPIC_ID: u32 = 2;

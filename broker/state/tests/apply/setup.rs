@@ -1,17 +1,10 @@
 //! Replica fixtures, and helpers that apply commands and inspect the state.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::CommandReply;
-use raftmq_state::ConsumerStateView;
-use raftmq_state::FiredTimers;
-use raftmq_state::Popped;
-use raftmq_state::QueueCursorView;
-use raftmq_state::Sent;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
+use raftmq_state::command::{Command, NewMessage};
+use raftmq_state::{CommandReply, ConsumerStateView, FiredTimers, Popped, QueueCursorView, Sent};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 
 /// Returns a replica that has topic 1 with one queue, and consumer group 1 as created by `group`.
 pub fn replica_with_group(group: Command) -> Replica {

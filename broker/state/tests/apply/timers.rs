@@ -2,17 +2,10 @@
 //! delivered.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::NO_OFFSET;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
+use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 fn new_replica() -> Replica {

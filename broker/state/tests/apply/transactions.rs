@@ -3,20 +3,13 @@
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use raftmq_proto::v2::TransactionResolution::Commit;
-use raftmq_proto::v2::TransactionResolution::Rollback;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::DEDUP_WINDOW_MS;
-use raftmq_state::FiredTimers;
-use raftmq_state::NO_OFFSET;
-use raftmq_state::TRANSACTION_OUTCOME_TTL_MS;
-use raftmq_state::command::Command;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
+use raftmq_proto::v2::TransactionResolution::{Commit, Rollback};
+use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::{
+    ApplyError, CommandReply, DEDUP_WINDOW_MS, FiredTimers, NO_OFFSET, TRANSACTION_OUTCOME_TTL_MS,
+};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// Returns a replica with half message `x`, whose first transaction check is due at 1000 ms.

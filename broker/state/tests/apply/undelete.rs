@@ -2,14 +2,10 @@
 //! trimmed.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::command::Command;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
+use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 const TOPIC_TABLE: u8 = 1;

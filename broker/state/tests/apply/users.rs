@@ -1,12 +1,10 @@
 //! User management: creation, deletion, and updates that are conditional on the user's revision.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
 use raftmq_state::command::Command;
+use raftmq_state::{ApplyError, CommandReply};
 
-use crate::replica::Replica;
-use crate::replica::commands;
+use crate::replica::{Replica, commands};
 use crate::setup;
 
 fn users(replica: &Replica) -> Vec<wire::UserRecord> {

@@ -2,13 +2,9 @@
 //! care about.
 
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::v2::MessageType;
-use raftmq_proto::v2::TransactionResolution;
+use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_state::Popped;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Send;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Send, Visibility};
 
 /// Creates a topic that accepts all message types except lite messages.
 pub fn topic(name: &str, queue_count: u32) -> Command {

@@ -10,15 +10,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmq_raft_store::commit_log::LogPosition;
-use raftmq_raft_store::state::Applied;
-use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::{Applied, StateStore};
 use raftmq_raft_store::state_machine::Apply;
-use raftmq_state::Applier;
-use raftmq_state::CommandReply;
-use raftmq_state::IndexEntry;
-use raftmq_state::SharedState;
-use raftmq_state::command;
 use raftmq_state::command::Command;
+use raftmq_state::{Applier, CommandReply, IndexEntry, SharedState, command};
 
 /// A replica of the state machine: a state store in a temporary directory, and the in-memory state.
 pub struct Replica {

@@ -4,9 +4,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
-use super::Port;
-use super::http2;
-use super::invalid_request;
+use super::{Port, http2, invalid_request};
 
 /// The action on a connection after its input is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

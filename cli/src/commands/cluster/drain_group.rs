@@ -1,16 +1,13 @@
 //! `raftmq cluster drain-group`: directs producers away from a broker group and waits until it is
 //! empty.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::Backlog;
-use raftmq_proto::raftmq::DrainBrokerGroupRequest;
-use raftmq_proto::raftmq::DrainBrokerGroupResponse;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{Backlog, DrainBrokerGroupRequest, DrainBrokerGroupResponse};
 use serde::Serialize;
 
 use super::tolerate_transient;

@@ -3,16 +3,12 @@
 
 use clap::Args;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::AcceptLossRequest;
-use raftmq_proto::raftmq::IndexRange;
-use raftmq_proto::raftmq::ListLossesRequest;
-use raftmq_proto::raftmq::ListLossesResponse;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{AcceptLossRequest, IndexRange, ListLossesRequest, ListLossesResponse};
 use serde::Serialize;
 
 use crate::backup::recovery;
-use crate::backup::recovery::EntriesView;
-use crate::backup::recovery::LossView;
+use crate::backup::recovery::{EntriesView, LossView};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

@@ -7,31 +7,23 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
 use futures::future::join_all;
 use raftmq_proto::names;
 use raftmq_raft_store::commit_log::inspect::Corruption;
-use raftmq_raft_store::offline::Recovery;
-use raftmq_raft_store::offline::Report;
-use raftmq_raft_store::offline::Survivor;
-use raftmq_raft_store::offline::Target;
+use raftmq_raft_store::offline::{Recovery, Report, Survivor, Target};
 use raftmq_state::command;
 use serde::Serialize;
 
-use crate::backup;
 use crate::backup::recovery;
-use crate::backup::recovery::MissingView;
-use crate::backup::recovery::ScratchDir;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::backup::recovery::{MissingView, ScratchDir};
+use crate::exit::{Exit, Failure};
+use crate::output::{OutputArgs, Table};
 use crate::progress::LogProgress;
+use crate::{backup, output};
 
 #[derive(Args)]
 pub struct RecoverArgs {

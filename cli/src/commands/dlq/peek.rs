@@ -136,8 +136,7 @@ fn text(letter: &DeadLetterView) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raftmq_proto::v2::DeadLetterQueue;
-    use raftmq_proto::v2::SystemProperties;
+    use raftmq_proto::v2::{DeadLetterQueue, SystemProperties};
 
     use super::*;
 

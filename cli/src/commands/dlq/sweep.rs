@@ -3,21 +3,14 @@
 //! Messages that are dead-lettered while the command runs are not processed. Otherwise a redriven
 //! message that fails again would loop forever.
 
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use raftmq_client::Admin;
-use raftmq_client::AdminError;
-use raftmq_client::GroupResults;
-use raftmq_client::collect_results;
+use raftmq_client::{Admin, AdminError, GroupResults, collect_results};
 use raftmq_proto::names::dead_letter_topic;
-use raftmq_proto::raftmq::DeadLettersRequest;
-use raftmq_proto::raftmq::DeadLettersResponse;
-use raftmq_proto::raftmq::DescribeTopicRequest;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::v2::FilterExpression;
-use raftmq_proto::v2::FilterType;
+use raftmq_proto::raftmq::{DeadLettersRequest, DeadLettersResponse, DescribeTopicRequest};
+use raftmq_proto::v2::{FilterExpression, FilterType};
 use serde::Serialize;
 
 use super::check_group;

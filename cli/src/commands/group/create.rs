@@ -3,17 +3,14 @@
 use clap::Args;
 use raftmq_client::Admin;
 use raftmq_proto::names;
-use raftmq_proto::raftmq::Backoff;
-use raftmq_proto::raftmq::CreateGroupRequest;
-use raftmq_proto::raftmq::Start;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{Backoff, CreateGroupRequest, Start};
 use serde::Serialize;
 
 use super::GroupView;
 use crate::exit::Failure;
-use crate::output;
 use crate::output::OutputArgs;
-use crate::parse;
+use crate::{output, parse};
 
 #[derive(Args)]
 pub struct CreateArgs {

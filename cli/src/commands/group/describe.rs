@@ -3,21 +3,17 @@
 use std::collections::BTreeMap;
 
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::DescribeGroupRequest;
-use raftmq_proto::raftmq::DescribeGroupResponse;
-use raftmq_proto::raftmq::GroupClient;
-use raftmq_proto::raftmq::QueueProgress;
 use raftmq_proto::raftmq::admin_client::AdminClient;
+use raftmq_proto::raftmq::{
+    DescribeGroupRequest, DescribeGroupResponse, GroupClient, QueueProgress,
+};
 use serde::Serialize;
 
 use super::GroupView;
-use crate::commands::ReadArgs;
-use crate::commands::messages_per_second;
-use crate::commands::queue_name;
+use crate::commands::{ReadArgs, messages_per_second, queue_name};
 use crate::exit::Failure;
 use crate::output;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 use crate::status::LagView;
 
 pub async fn run(

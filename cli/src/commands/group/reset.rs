@@ -2,16 +2,14 @@
 
 use clap::Args;
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::ResetOffsetRequest;
-use raftmq_proto::raftmq::ResetQueue;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::reset_offset_request::To;
+use raftmq_proto::raftmq::{ResetOffsetRequest, ResetQueue};
 use serde::Serialize;
 
 use crate::commands::queue_name;
 use crate::exit::Failure;
-use crate::output::OutputArgs;
-use crate::output::Table;
+use crate::output::{OutputArgs, Table};
 use crate::parse;
 
 #[derive(Args)]

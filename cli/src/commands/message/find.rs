@@ -1,33 +1,25 @@
 //! `raftmq message find`: finds messages by id, key or store time, and shows their state in each
 //! consumer group.
 
-use clap::ArgGroup;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use raftmq_client::Admin;
-use raftmq_proto::raftmq::FindMessagesRequest;
-use raftmq_proto::raftmq::FoundMessage;
-use raftmq_proto::raftmq::GroupState;
-use raftmq_proto::raftmq::MessageHistoryRequest;
-use raftmq_proto::raftmq::MessagePlace;
-use raftmq_proto::raftmq::TimeRange;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state::State;
+use raftmq_proto::raftmq::{
+    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, MessagePlace, TimeRange,
+};
 use serde::Serialize;
 
 use super::history::HistoryView;
 use super::peek;
 use super::peek::MessageView;
-use crate::commands::AdminArgs;
-use crate::commands::ReadArgs;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::logging;
-use crate::output;
+use crate::commands::{AdminArgs, ReadArgs};
+use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
-use crate::parse;
 use crate::progress::Progress;
+use crate::{logging, output, parse};
 
 #[derive(Args)]
 #[command(group(ArgGroup::new("what").required(true).args(["id", "key", "from"])))]

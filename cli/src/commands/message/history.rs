@@ -1,8 +1,7 @@
 //! Formats the delivery history of a message for `raftmq message find --history`.
 
-use raftmq_proto::raftmq::HistoryEvent;
-use raftmq_proto::raftmq::MessageHistoryResponse;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_proto::raftmq::{HistoryEvent, MessageHistoryResponse};
 use serde::Serialize;
 
 use super::find::PositionView;

@@ -6,10 +6,8 @@ use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::v2::Message;
 use serde::Serialize;
 
-use crate::commands::AdminArgs;
-use crate::commands::ReadArgs;
 use crate::commands::body::ContentView;
-use crate::commands::queue_name;
+use crate::commands::{AdminArgs, ReadArgs, queue_name};
 use crate::exit::Failure;
 use crate::output::OutputArgs;
 

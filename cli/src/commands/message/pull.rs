@@ -3,11 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftmq_client::Consumer;
-use raftmq_client::ConsumerOptions;
-use raftmq_client::Delivery;
-use raftmq_client::PullOptions;
-use raftmq_client::Pulled;
+use raftmq_client::{Consumer, ConsumerOptions, Delivery, PullOptions, Pulled};
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;

@@ -1,8 +1,7 @@
 //! `raftmq message recall`: cancels a delayed message before it is delivered.
 
 use clap::Args;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
+use raftmq_client::{Producer, ProducerOptions};
 use serde_json::json;
 
 use crate::commands::EndpointArgs;

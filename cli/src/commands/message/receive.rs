@@ -1,25 +1,17 @@
 //! `raftmq message receive`: receives and acknowledges messages as a member of a consumer group.
 
-use std::time::Duration;
-use std::time::Instant;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use raftmq_client::Consumer;
-use raftmq_client::ConsumerOptions;
-use raftmq_client::Delivery;
-use raftmq_client::ReceiveOptions;
-use raftmq_client::Received;
+use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions, Received};
 use raftmq_proto::names;
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;
 use crate::commands::body::ContentView;
-use crate::exit::Exit;
-use crate::exit::Failure;
-use crate::output;
+use crate::exit::{Exit, Failure};
 use crate::output::OutputArgs;
-use crate::parse;
+use crate::{output, parse};
 
 /// The longest long-polling time that servers allow.
 const POLL_MAX: Duration = Duration::from_secs(20);

@@ -1,22 +1,17 @@
 //! `raftmq message send`: sends messages and shows where they were stored.
 
 use std::io::Read;
-use std::time::Duration;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
-use raftmq_client::OutgoingMessage;
-use raftmq_client::Producer;
-use raftmq_client::ProducerOptions;
-use raftmq_client::SendReceipt;
+use raftmq_client::{OutgoingMessage, Producer, ProducerOptions, SendReceipt};
 use serde::Serialize;
 
 use crate::commands::EndpointArgs;
 use crate::exit::Failure;
-use crate::output;
 use crate::output::OutputArgs;
-use crate::parse;
+use crate::{output, parse};
 
 #[derive(Args)]
 pub struct SendArgs {

@@ -3,18 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::RemotingError;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
+use raftmq_client::remoting::{Cluster, RemotingError};
+use raftmq_proto::remoting::{Frame, codes};
 use serde::Deserialize;
 
-use super::queue::CopiedOffset;
-use super::queue::MigratedQueue;
-use crate::copy::metadata;
-use crate::copy::offsets;
+use super::queue::{CopiedOffset, MigratedQueue};
 use crate::copy::queue::QueueCopier;
-use crate::copy::retries;
+use crate::copy::{metadata, offsets, retries};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]

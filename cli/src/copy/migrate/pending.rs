@@ -4,13 +4,9 @@
 
 use std::collections::HashMap;
 
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
-use serde::Deserialize;
-use serde::Serialize;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_proto::remoting::{Frame, codes};
+use serde::{Deserialize, Serialize};
 
 use crate::copy::offsets;
 

@@ -8,15 +8,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use raftmq_client::remoting::RemotingError;
 
-use crate::copy::RETRY_DELAY;
-use crate::copy::metadata;
 use crate::copy::offset_sync::OffsetSync;
-use crate::copy::offsets;
-use crate::copy::queue::Batch;
-use crate::copy::queue::Cursor;
-use crate::copy::queue::PULL_MAX;
-use crate::copy::queue::PullMode;
-use crate::copy::queue::QueueCopier;
+use crate::copy::queue::{Batch, Cursor, PULL_MAX, PullMode, QueueCopier};
+use crate::copy::{RETRY_DELAY, metadata, offsets};
 
 /// The maximum number of messages to scan backwards for the last copy, past messages that producers
 /// have already sent to the target.

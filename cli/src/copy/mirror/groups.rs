@@ -1,17 +1,13 @@
 //! Copies each consumer group's offsets from the cluster where it is active to the cluster where it
 //! is idle.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::StreamExt;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::names;
-use raftmq_proto::remoting::Frame;
-use raftmq_proto::remoting::codes;
+use raftmq_proto::remoting::{Frame, codes};
 use serde::Deserialize;
 
 use super::MirroredTopic;

@@ -7,28 +7,20 @@
 //! before it copies the first message.
 
 use std::convert::Infallible;
-use std::ops::ControlFlow;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raftmq_client::remoting::Cluster;
-use raftmq_client::remoting::Queue;
-use raftmq_client::remoting::RemotingError;
+use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::remoting::codes;
 use raftmq_proto::remoting::record::Record;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::copy::RETRY_DELAY;
-use crate::copy::metadata;
 use crate::copy::metadata::TopicIds;
 use crate::copy::offset_sync::OffsetSyncs;
-use crate::copy::offsets;
-use crate::copy::queue::Batch;
-use crate::copy::queue::Cursor;
-use crate::copy::queue::PullMode;
-use crate::copy::queue::QueueCopier;
+use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier};
+use crate::copy::{RETRY_DELAY, metadata, offsets};
 use crate::parse;
 
 /// The progress of one mirroring direction.

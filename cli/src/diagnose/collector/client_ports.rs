@@ -4,14 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use raftmq_client::probe;
-use raftmq_client::remoting;
+use raftmq_client::{probe, remoting};
 use tokio::time::timeout;
 
-use super::PROBE_TIMEOUT;
-use super::ProbeTarget;
-use crate::diagnose::health::ServerInfo;
-use crate::diagnose::health::SkippedCheck;
+use super::{PROBE_TIMEOUT, ProbeTarget};
+use crate::diagnose::health::{ServerInfo, SkippedCheck};
 use crate::parse;
 use crate::parse::now_ms;
 

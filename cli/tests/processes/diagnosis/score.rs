@@ -6,22 +6,14 @@
 
 use std::fs::File;
 use std::io::Write;
-use std::process::Command;
-use std::process::Stdio;
-use std::time::Duration;
-use std::time::Instant;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use raftmq_chaos_tests::process::Process;
 use raftmq_state::command::TEST_FEATURE_LEVEL;
 use serde_json::Value;
 
-use crate::cluster::Cluster;
-use crate::cluster::Node;
-use crate::cluster::OutputExt;
-use crate::cluster::TEST_TIMEOUT;
-use crate::cluster::client;
-use crate::cluster::command;
-use crate::cluster::eventually;
+use crate::cluster::{Cluster, Node, OutputExt, TEST_TIMEOUT, client, command, eventually};
 
 const CORRECT_MIN: usize = 18;
 /// The time limit for diagnosing a fault. The slowest diagnosis takes the minimum invisible

@@ -14,16 +14,11 @@ use std::time::Duration;
 use futures::Stream;
 use raftmq_env::net;
 use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::peer_server::Peer;
-use raftmq_proto::raftmq::peer_server::PeerServer;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-use tonic::Streaming;
+use raftmq_proto::raftmq::peer_server::{Peer, PeerServer};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::RaftConfig;
-use crate::network::PEER_MESSAGE_BYTES_MAX;
-use crate::network::TargetIdentity;
+use crate::network::{PEER_MESSAGE_BYTES_MAX, TargetIdentity};
 use crate::node::server::snapshot::ChunkStream;
 use crate::segments::Segments;
 use crate::types::NodeId;
@@ -190,8 +185,7 @@ impl Peer for StartupLogServer {
 #[cfg(all(test, not(feature = "simulation")))]
 mod tests {
     use super::*;
-    use crate::commit_log::CommitLog;
-    use crate::commit_log::LogConfig;
+    use crate::commit_log::{CommitLog, LogConfig};
     use crate::network::probe::request_status;
     use crate::segments::Throttle;
     use crate::segments::tiered::TieredStorage;

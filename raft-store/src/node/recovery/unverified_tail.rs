@@ -14,8 +14,7 @@ use tonic::Status;
 
 use crate::commit_log::LogPosition;
 use crate::network::probe::fetch_statuses;
-use crate::node::Member;
-use crate::node::Metrics;
+use crate::node::{Member, Metrics};
 use crate::types;
 use crate::types::Node;
 

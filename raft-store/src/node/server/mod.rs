@@ -10,30 +10,23 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::StreamExt;
-use openraft::raft::AppendEntriesRequest;
-use openraft::raft::StreamAppendError;
-use openraft::raft::StreamAppendResult;
-use openraft::raft::TransferLeaderRequest;
-use openraft::raft::VoteRequest;
+use futures::{Stream, StreamExt};
+use openraft::raft::{
+    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
+};
 use raftmq_proto::checksum::Checksummed;
 use raftmq_proto::limits::TERM_STEP_MAX;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::append_response::Result as Outcome;
 use raftmq_proto::raftmq::peer_server::Peer;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
-use tonic::Streaming;
+use tonic::{Request, Response, Status, Streaming};
 
 use self::snapshot::ChunkStream;
 use crate::commit_log::format;
 use crate::network::is_term_reserved;
 use crate::node::Member;
 use crate::types;
-use crate::types::NodeId;
-use crate::types::TypeConfig;
+use crate::types::{NodeId, TypeConfig};
 use raftmq_env::net;
 
 /// The peer service of a running node.

@@ -3,8 +3,7 @@
 use crate::node::Member;
 use crate::segments::CHUNK_BYTES;
 use crate::snapshot::SnapshotFiles;
-use raftmq_env::fs::File;
-use raftmq_env::fs::FileExt;
+use raftmq_env::fs::{File, FileExt};
 use raftmq_env::task;
 use raftmq_proto::raftmq as wire;
 use std::io;

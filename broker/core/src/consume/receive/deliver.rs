@@ -9,22 +9,14 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::Encoding;
 use raftmq_raft_store::commit_log::ReadError;
 
-use super::Delivered;
-use super::PopAttempt;
+use super::{Delivered, PopAttempt};
 use crate::clients::ClientKind;
-use crate::consume::QueuedMessage;
-use crate::consume::map_read_error;
-use crate::consume::record_delivery_metrics;
-use crate::dispatch::FilterResults;
-use crate::dispatch::IndexEntries;
-use crate::log::Record;
-use crate::log::clock;
-use crate::request::RequestError;
-use crate::request::compression;
-use crate::request::handle;
-use raftmq_state::IndexEntry;
-use raftmq_state::Popped;
+use crate::consume::{QueuedMessage, map_read_error, record_delivery_metrics};
+use crate::dispatch::{FilterResults, IndexEntries};
+use crate::log::{Record, clock};
+use crate::request::{RequestError, compression, handle};
 use raftmq_state::command::Command;
+use raftmq_state::{IndexEntry, Popped};
 
 /// The delay before a message that could not be read or filtered is delivered again.
 const POSTPONE_DELAY: Duration = Duration::from_secs(2);

@@ -19,29 +19,18 @@ use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
-use serde::Deserialize;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::QueuedMessage;
-use super::long_poll_timeout;
+use super::{QueuedMessage, long_poll_timeout};
 use crate::clients::ClientKind;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::FilterResults;
-use crate::dispatch::Selector;
-use crate::dispatch::long_filter_bytes;
+use crate::dispatch::{Dispatcher, FilterResults, Selector, long_filter_bytes};
 use crate::node::Node;
-use crate::request::BrokerRequest;
-use crate::request::HandleError;
-use crate::request::RequestContext;
-use crate::request::RequestError;
-use crate::request::Resources;
-use crate::request::handle;
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_filter::Filter;
-use raftmq_state::CommandReply;
-use raftmq_state::command;
 use raftmq_state::command::Command;
+use raftmq_state::{CommandReply, command};
 
 /// The maximum interval between polls of a waiting receive request. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -386,13 +375,12 @@ pub(super) mod tests {
     use super::*;
     use crate::clients::test_profile;
     use crate::log::Record;
-    use crate::node::test_util::occupy_blocking_thread;
-    use crate::node::test_util::single_node_fixture;
-    use crate::node::test_util::with_one_blocking_thread;
+    use crate::node::test_util::{
+        occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
+    };
     use crate::request::compression;
     use raftmq_state::TailIndexCache;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
+    use raftmq_state::command::{NewMessage, Send};
 
     /// Creates consumer group `g`, and topic `t` with these messages in its only queue.
     pub async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {

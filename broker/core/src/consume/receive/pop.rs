@@ -5,24 +5,15 @@
 
 use raftmq_raft_store::state::StateStore;
 
-use super::Delivered;
-use super::PopAttempt;
-use crate::dispatch::CacheMiss;
-use crate::dispatch::FilterResults;
-use crate::dispatch::IndexCache;
-use crate::dispatch::PendingFilter;
-use crate::dispatch::PendingPop;
-use crate::dispatch::SelectOutcome;
-use crate::dispatch::SelectQuery;
-use crate::dispatch::is_quick;
+use super::{Delivered, PopAttempt};
+use crate::dispatch::{
+    CacheMiss, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
+    is_quick,
+};
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::HandleError;
-use crate::request::RequestError;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::IndexEntry;
-use raftmq_state::Topic;
+use crate::request::{HandleError, RequestError};
+use raftmq_state::{ApplyError, CommandReply, IndexEntry, Topic};
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.

@@ -20,24 +20,16 @@ use std::time::Duration;
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
-use tokio::sync::Notify;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use self::select::Reservations;
-use self::select::SelectContext;
+use self::select::{Reservations, SelectContext};
 use super::filter_eval::PendingFilter;
 use super::index_cache::IndexCache;
-use super::selection::Reservation;
-use super::selection::SelectOutcome;
-use super::selection::SelectQuery;
-use crate::error::Limit;
-use crate::error::RequestError;
+use super::selection::{Reservation, SelectOutcome, SelectQuery};
+use crate::error::{Limit, RequestError};
 use crate::log::proposer::Slot;
 use raftmq_filter::Filter;
-use raftmq_state::CursorSnapshot;
-use raftmq_state::PopReader;
-use raftmq_state::SharedState;
+use raftmq_state::{CursorSnapshot, PopReader, SharedState};
 
 /// The maximum number of long-polling receive requests per consumer group and topic. More consumers
 /// would add no throughput, and each waiting request costs a periodic poll.
@@ -327,17 +319,12 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::dispatch::FilterResults;
-    use crate::dispatch::PendingPop;
-    use crate::dispatch::Selector;
+    use crate::dispatch::{FilterResults, PendingPop, Selector};
     use crate::log::clock;
     use crate::node::Node;
     use crate::node::test_util::single_node_fixture;
-    use raftmq_state::CommandReply;
-    use raftmq_state::TailIndexCache;
-    use raftmq_state::command::Command;
-    use raftmq_state::command::NewMessage;
-    use raftmq_state::command::Send;
+    use raftmq_state::command::{Command, NewMessage, Send};
+    use raftmq_state::{CommandReply, TailIndexCache};
 
     /// Creates topic 1 and subscribes group 1 to it. Queues 0 and 1 get three messages each, and
     /// queue 2 stays empty.

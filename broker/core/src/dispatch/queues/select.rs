@@ -10,29 +10,17 @@
 //! entries that are not in memory, and the caller reads them and selects again. Reservations change
 //! only when a selection is used ([`Reservations::advance`]).
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 
 use raftmq_proto::raftmq as wire;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::dispatch::filter_eval::FilterMatch;
-use crate::dispatch::index_cache::CacheMiss;
-use crate::dispatch::index_cache::NewEntries;
-use crate::dispatch::index_cache::SCANNED_MAX;
-use crate::dispatch::index_cache::new_candidates;
-use crate::dispatch::selection::Reservation;
-use crate::dispatch::selection::SelectQuery;
-use crate::dispatch::selection::Selection;
+use crate::dispatch::index_cache::{CacheMiss, NewEntries, SCANNED_MAX, new_candidates};
+use crate::dispatch::selection::{Reservation, SelectQuery, Selection};
 use raftmq_filter::Filter;
-use raftmq_state::Candidate;
-use raftmq_state::CursorSnapshot;
-use raftmq_state::DeliveryStatus;
-use raftmq_state::IndexEntry;
-use raftmq_state::PopReader;
-use raftmq_state::QueueCursor;
+use raftmq_state::{Candidate, CursorSnapshot, DeliveryStatus, IndexEntry, PopReader, QueueCursor};
 
 /// The maximum number of in-flight messages per queue, consumer group and filter.
 const INFLIGHT_MAX: usize = 20_000;

@@ -19,23 +19,15 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::admin_client::AdminClient;
-use raftmq_proto::route::BROKER_GROUP_HEADER;
-use raftmq_proto::route::MISSING_HEADER;
+use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::SignedRequest;
 use raftmq_raft_store::Leadership;
 use raftmq_transport::ConnectionInfo as Connection;
-use tonic::Code;
-use tonic::ConnectError;
-use tonic::Request;
-use tonic::Response;
-use tonic::Status;
+use tonic::{Code, ConnectError, Request, Response, Status};
 
 use crate::node::Node;
 use crate::peers::BrokerGroupChannel;
-use crate::request::AuthContext;
-use crate::request::RequestError;
-use crate::request::RequestName;
-use crate::request::Resources;
+use crate::request::{AuthContext, RequestError, RequestName, Resources};
 use crate::tasks::metadata_sync;
 use raftmq_state::metadata::Kind;
 

@@ -4,10 +4,7 @@ use futures::future::BoxFuture;
 use raftmq_proto::raftmq as wire;
 use tonic::Request;
 
-use super::AdminResult;
-use super::AdminService;
-use super::MethodSpec;
-use super::Target;
+use super::{AdminResult, AdminService, MethodSpec, Target};
 use crate::admin;
 use crate::admin::backups::ResponseStream;
 use crate::request::Resources;

@@ -7,8 +7,7 @@ use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_state::command::Command;
 
 use super::generate;
-use super::reference::Model;
-use super::reference::ModelReply;
+use super::reference::{Model, ModelReply};
 use super::rng::SeededRng;
 
 /// The events that must each occur at least once in the generated sequences.

@@ -9,20 +9,11 @@ use std::collections::BTreeSet;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
-use raftmq_state::command::Send;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Send, Visibility};
 
-use super::reference::GroupTopic;
-use super::reference::Inflight;
-use super::reference::Model;
-use super::reference::QueueProgress;
-use super::reference::Timer;
-use super::reference::is_next_in_order;
-use super::reference::make_receipt;
+use super::reference::{
+    GroupTopic, Inflight, Model, QueueProgress, Timer, is_next_in_order, make_receipt,
+};
 use super::rng::SeededRng;
 use crate::replica::commands;
 

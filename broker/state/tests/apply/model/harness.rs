@@ -3,21 +3,13 @@
 use std::collections::HashMap;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ApplyError;
-use raftmq_state::CommandReply;
-use raftmq_state::NO_OFFSET;
-use raftmq_state::command::Command;
-use raftmq_state::command::Relocate;
-use raftmq_state::command::RelocatedRecord;
+use raftmq_state::command::{Command, Relocate, RelocatedRecord};
+use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
 
-use super::generate;
-use super::observed;
 use super::observed::ObservedState;
-use super::reference::Model;
-use super::reference::ModelReply;
-use super::reference::Sent;
-use super::reference::text;
+use super::reference::{Model, ModelReply, Sent, text};
 use super::rng::SeededRng;
+use super::{generate, observed};
 use crate::replica::Replica;
 
 /// A start time far from zero, so that subtracting a deduplication or transaction window never

@@ -3,14 +3,9 @@
 use std::collections::HashMap;
 
 use raftmq_proto::raftmq as wire;
-use raftmq_state::ConsumerStateView;
-use raftmq_state::IndexEntry;
+use raftmq_state::{ConsumerStateView, IndexEntry};
 
-use super::reference::GroupTopic;
-use super::reference::Inflight;
-use super::reference::Model;
-use super::reference::QueueProgress;
-use super::reference::is_next_in_order;
+use super::reference::{GroupTopic, Inflight, Model, QueueProgress, is_next_in_order};
 use crate::replica::Replica;
 
 #[derive(Debug, PartialEq)]

@@ -8,11 +8,8 @@ use std::collections::BTreeMap;
 
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
-use raftmq_state::DEDUP_WINDOW_MS;
-use raftmq_state::TRANSACTION_OUTCOME_TTL_MS;
-use raftmq_state::command::Command;
-use raftmq_state::command::NewMessage;
-use raftmq_state::command::Visibility;
+use raftmq_state::command::{Command, NewMessage, Visibility};
+use raftmq_state::{DEDUP_WINDOW_MS, TRANSACTION_OUTCOME_TTL_MS};
 
 const HOUR_MS: u64 = 3_600_000;
 
