@@ -263,7 +263,7 @@ mod tests {
         // The last attempt has expired, and the message has moved to the dead-letter topic.
         let mut history = History::new();
         history.received("g", &[("a", 1)], 1).at(5000).received("g", &[("a", 2)], 1);
-        history.at(9000).acked("g", "a", 1);
+        history.at(9000).acked("g", "a", 1).acked("g", "a", 2);
         assert_eq!(history.violation_texts(Duplicate), [text]);
         history.stored_in("%DLQ%g", "n1", 0, 0, "a");
         assert_eq!(history.violation_texts(Duplicate), [""; 0]);

@@ -319,7 +319,10 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
             serde_json::from_slice(&site.a.cli("message peek orders --count 100").stdout).ok()?;
         (field_values(&peeked, "body") == *sent).then_some(())
     };
-    eventually("the mirror has started", || is_mirrored(&second));
+    // The mirror exits if a broker fails before its first report, although it already copies then.
+    let has_reported = || site.name_servers.nodes[mirror].log().contains("copied").then_some(());
+    eventually("the mirror has started", has_reported);
+    eventually("the mirror has copied the first messages", || is_mirrored(&second));
     broker_groups.a.nodes[0].kill();
     second.insert(send("orders", "alone", &brokers[1]));
     broker_groups.a.run(0);

@@ -10,10 +10,11 @@ use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
 use super::{group_not_found, propose, read_if_present, run_blocking, validate_limit};
+use crate::api_types;
 use crate::consume::lite_topics;
 use crate::node::Node;
+use crate::produce;
 use crate::request::HandleError;
-use crate::{api_types, produce};
 use raftmq_filter::Filter;
 use raftmq_state as state;
 use raftmq_state::command::{CHANGES_MAX, Command};
