@@ -245,8 +245,8 @@ impl Cluster {
         Ok(status)
     }
 
-    /// Waits up to `timeout` for a broker to exit, and marks it as down if it does. Returns its exit
-    /// status, or `None` on timeout.
+    /// Waits up to `timeout` for a broker to exit, and marks it as down if it does. Returns its
+    /// exit status, or `None` on timeout.
     pub async fn wait_for_exit(
         &mut self,
         broker: usize,
@@ -319,7 +319,8 @@ impl Cluster {
         Ok(self.admin().await?.cluster_status(request).await?.into_inner().feature_level)
     }
 
-    /// Fails with [`ClusterFailure::Assertion`] if a server has exited unexpectedly, for example after a panic.
+    /// Fails with [`ClusterFailure::Assertion`] if a server has exited unexpectedly, for example
+    /// after a panic.
     pub fn ensure_alive(&mut self) -> anyhow::Result<()> {
         for node in self.name_servers.iter_mut().chain(&mut self.brokers) {
             if let Some(process) = &mut node.process

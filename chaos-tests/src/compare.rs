@@ -156,7 +156,8 @@ async fn run(
     Ok(by_fault(&fault_starts, end_ns, &sends, &consumer.operations(), &stored))
 }
 
-/// Waits until the replicas have caught up and sends succeed again, and then pauses for `PAUSE_BETWEEN_FAULTS`.
+/// Waits until the replicas have caught up and sends succeed again, and then pauses for
+/// `PAUSE_BETWEEN_FAULTS`.
 async fn wait_for_recovery(
     system: &impl SystemUnderTest,
     producer: &Producer,

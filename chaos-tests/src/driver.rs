@@ -318,8 +318,8 @@ impl Driver {
         self.request("producer", id, command).await.map(drop)
     }
 
-    /// Starts a consumer of one topic. The consumer has the client's most common type unless `params`
-    /// sets `kind`.
+    /// Starts a consumer of one topic. The consumer has the client's most common type unless
+    /// `params` sets `kind`.
     pub async fn consumer(
         &self,
         id: &str,

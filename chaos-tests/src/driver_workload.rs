@@ -36,8 +36,8 @@ const RECEIVE_BATCH_SIZE: usize = 8;
 /// The client IDs of the [`RemotingConsumers`].
 const BROADCAST: &str = "broadcast";
 const ORDERLY: [&str; 2] = ["one", "other"];
-/// The timeout for the [`RemotingConsumers`] to catch up. It exceeds the lifetime of a queue lock plus the 20
-/// s after which a member requests the lock again.
+/// The timeout for the [`RemotingConsumers`] to catch up. It exceeds the lifetime of a queue lock
+/// plus the 20 s after which a member requests the lock again.
 const READ_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// An open-loop producer: it sends at a fixed rate, without waiting for earlier acknowledgements.

@@ -16,7 +16,8 @@
 //! - [`probe`] detects which drill requirements the machine meets.
 //! - [`compare`] runs the same workload and faults against RaftMQ and [`rocketmq`].
 //! - [`driver`] controls the official clients through the driver programs in `clients/`.
-//!   [`driver_workload`] runs workloads with them, and [`fault_stats`] computes per-fault statistics.
+//!   [`driver_workload`] runs workloads with them, and [`fault_stats`] computes per-fault
+//!   statistics.
 //!
 //! # Invariants
 //!

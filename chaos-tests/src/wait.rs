@@ -23,7 +23,8 @@ impl ClusterFailure {
     }
 }
 
-/// Returns early with [`ClusterFailure::Assertion`] and the formatted message unless the condition holds.
+/// Returns early with [`ClusterFailure::Assertion`] and the formatted message unless the condition
+/// holds.
 macro_rules! must {
     ($holds:expr, $($text:tt)+) => {
         let holds: bool = $holds;

@@ -133,8 +133,8 @@ async fn old_messages_on_a_slow_disk_do_not_block_other_clients() -> anyhow::Res
     Ok(())
 }
 
-/// Starts new producers while `keep_going` returns true. Returns the longest time that a producer took
-/// to get its route and complete the handshake with the broker.
+/// Starts new producers while `keep_going` returns true. Returns the longest time that a producer
+/// took to get its route and complete the handshake with the broker.
 async fn max_startup_time(
     options: &ProducerOptions,
     mut keep_going: impl FnMut() -> bool,
@@ -178,8 +178,8 @@ impl SlowDiskGroup {
         self.inject_faults(broker, "", Settings { sync_delay_ms, ..Settings::default() })
     }
 
-    /// Injects the faults in `settings` into the file or directory `relative_path` of the broker's data
-    /// directory.
+    /// Injects the faults in `settings` into the file or directory `relative_path` of the broker's
+    /// data directory.
     fn inject_faults(
         &mut self,
         broker: usize,

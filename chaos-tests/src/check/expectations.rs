@@ -138,7 +138,8 @@ pub struct Expectations {
     /// The group must acknowledge sends again within this time, which is shorter than the fault.
     /// The limit shows that the group failed over instead of waiting, so it always applies.
     pub failover_max_ms: Option<u64>,
-    /// Whether the latency limits apply: `write_gap_max_ms`, `latency_recovery_max_ms` and `late_max_ms`.
+    /// Whether the latency limits apply: `write_gap_max_ms`, `latency_recovery_max_ms` and
+    /// `late_max_ms`.
     pub benchmark: bool,
     /// The maximum time without an acknowledged send around a fault, in milliseconds.
     pub write_gap_max_ms: Option<u64>,

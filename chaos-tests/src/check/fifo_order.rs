@@ -33,7 +33,8 @@ const BLOCKED_NS_MIN: u64 = 4_000_000_000;
 const RECEIVE_NS_MAX: u64 = 10_000_000_000;
 /// The time that a consumer needs to retry a receive whose response was lost.
 const RECEIVE_RETRY_NS: u64 = 1_000_000_000;
-/// The smallest number of messages that can be a full batch. FIFO workloads request at least this many.
+/// The smallest number of messages that can be a full batch. FIFO workloads request at least this
+/// many.
 const FULL_BATCH_MIN: usize = 4;
 /// The maximum time that an eligible message may wait. It is shorter than any invisible time that
 /// the workloads use. A typical wait is 100 ms.
@@ -265,7 +266,8 @@ fn check_wait_times(
     let receives = || view.receives.iter().filter(|receive| receive.group == group);
     let lost = receives().filter(|receive| receive.operation.outcome() == Outcome::Unknown);
     let lost: Vec<(u64, u64)> = lost.map(lost_response_interval).collect();
-    // A full batch shows that the consumers have a backlog, not that the broker withholds a message.
+    // A full batch shows that the consumers have a backlog, not that the broker withholds a
+    // message.
     let full_batch =
         receives().map(|receive| receive.deliveries.len()).fold(FULL_BATCH_MIN, usize::max);
     let polling =
@@ -382,8 +384,8 @@ impl PollingIntervals {
 }
 
 /// Returns the time from which a message's wait is measured: the start of the first fault-free
-/// period at or after `eligible_ns` that lasts for `max_ns` or until the delivery. Faults are extended
-/// by `grace_ns`. Returns `None` if faults lasted until the delivery.
+/// period at or after `eligible_ns` that lasts for `max_ns` or until the delivery. Faults are
+/// extended by `grace_ns`. Returns `None` if faults lasted until the delivery.
 fn wait_start(
     windows: &[Window<'_>],
     (eligible_ns, delivered_ns): (u64, u64),

@@ -121,8 +121,8 @@ impl<'v> Consumption<'v> {
         Self { groups, chains: &view.chains, dead_letters }
     }
 
-    /// Describes each group that has not finished consuming the message. With `may_be_trimmed`, only
-    /// groups that received the message are reported.
+    /// Describes each group that has not finished consuming the message. With `may_be_trimmed`,
+    /// only groups that received the message are reported.
     fn describe_unconsumed(&self, send: &SendOp<'_>, may_be_trimmed: bool) -> Vec<String> {
         let groups = self.groups.get(send.topic).into_iter().flatten();
         let missing = groups.filter_map(|group| {

@@ -25,7 +25,7 @@
 //!
 //! # Limitations
 //!
-//! The caller kills and restarts the processes. ext4 loses whole pages, so [`super::damage`]
+//! The caller kills and restarts the processes. ext4 loses whole pages, so [`super::corruption`]
 //! simulates the loss of individual unsynced sectors. Disks that acknowledge a flush without
 //! performing it are not simulated.
 

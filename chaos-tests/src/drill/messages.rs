@@ -1,7 +1,7 @@
 //! The `messages` load: FIFO, delayed and transactional messages, pulls and dead letters at once.
 //!
-//! The `messages` suite runs every plan except those in [`EXCLUDED_PLANS`]. A test verifies that the
-//! suite still injects every fault that any plan injects.
+//! The `messages` suite runs every plan except those in [`EXCLUDED_PLANS`]. A test verifies that
+//! the suite still injects every fault that any plan injects.
 
 use std::time::Duration;
 

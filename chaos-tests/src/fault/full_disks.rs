@@ -22,8 +22,8 @@ async fn cluster_counter(testbed: &Testbed, name: &str) -> anyhow::Result<f64> {
     Ok(sum)
 }
 
-/// Fills every disk until only the broker's reserve plus `spare_bytes` is free, waits for `duration`,
-/// and returns the number of requests that were rejected in that time.
+/// Fills every disk until only the broker's reserve plus `spare_bytes` is free, waits for
+/// `duration`, and returns the number of requests that were rejected in that time.
 async fn fill(testbed: &mut Testbed, spare_bytes: u64, duration: Duration) -> anyhow::Result<f64> {
     const REJECTED_METRIC: &str = "raftmq_requests_refused_total";
     testbed.record_start_with(testbed.cluster.names(), json!({ "spare_bytes": spare_bytes }));

@@ -1,8 +1,9 @@
 //! The faults that a drill injects into a cluster under load.
 //!
 //! Each [`Fault`] is implemented by one function. The function chooses nodes or links, records the
-//! start with `Testbed::record_start`, injects the fault, waits, undoes the fault, and returns evidence of
-//! its effect. Faults run one at a time, and all their randomness derives from the run's seed.
+//! start with `Testbed::record_start`, injects the fault, waits, undoes the fault, and returns
+//! evidence of its effect. Faults run one at a time, and all their randomness derives from the
+//! run's seed.
 //!
 //! If a fault function fails midway, [`Testbed::heal`] undoes its remaining effects.
 

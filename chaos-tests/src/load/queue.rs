@@ -95,7 +95,8 @@ pub(super) async fn receive_all(queue: Queue, context: Context) {
     while members.join_next().await.is_some() {}
 }
 
-/// Receives and acknowledges messages, but abandons first deliveries with probability `abandon_probability`.
+/// Receives and acknowledges messages, but abandons first deliveries with probability
+/// `abandon_probability`.
 pub(super) async fn receive(mut member: Member, abandon_probability: f64, mut random: ChaCha8Rng) {
     while !member.context.end.is_cancelled() {
         for delivery in member.receive(16).await {

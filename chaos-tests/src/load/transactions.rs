@@ -215,8 +215,8 @@ async fn respond_to_checks(sender: Sender, mut checks: mpsc::Receiver<Transactio
 }
 
 impl Sender {
-    /// Ends a transaction, retrying up to `END_ATTEMPTS` times until a broker accepts or rejects the
-    /// request.
+    /// Ends a transaction, retrying up to `END_ATTEMPTS` times until a broker accepts or rejects
+    /// the request.
     async fn end(&self, value: &str, transaction: &Transaction, commit: bool, checked: bool) {
         for _ in 0..END_ATTEMPTS {
             let request = self.client.end_transaction(transaction, commit, checked);

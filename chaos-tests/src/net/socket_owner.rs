@@ -27,8 +27,9 @@ impl HostProcesses {
         self.0.lock().insert(host.to_owned(), pid);
     }
 
-    /// Returns the host whose process connected from `source` to `destination`, or `None` if no registered
-    /// process owns the socket, which means that a client does. Performs blocking file I/O.
+    /// Returns the host whose process connected from `source` to `destination`, or `None` if no
+    /// registered process owns the socket, which means that a client does. Performs blocking file
+    /// I/O.
     pub(super) fn source_host(
         &self,
         source: SocketAddr,

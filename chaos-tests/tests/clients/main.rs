@@ -245,8 +245,8 @@ fn main() -> anyhow::Result<()> {
     conclusion.exit()
 }
 
-/// Checks that `docs/clients.md` has a line ending with each of `row_suffixes`. Its table has a column for
-/// each client, and gives the reason for every skipped scenario.
+/// Checks that `docs/clients.md` has a line ending with each of `row_suffixes`. Its table has a
+/// column for each client, and gives the reason for every skipped scenario.
 fn ensure_documented(row_suffixes: &[String]) -> anyhow::Result<()> {
     let page = include_str!("../../../docs/clients.md");
     for suffix in row_suffixes {

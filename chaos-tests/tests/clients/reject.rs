@@ -18,8 +18,8 @@ const TYPES: [(&str, MessageType); 4] = [
 ];
 
 /// Checks that `outcome` is a rejection: by the broker with `code`, or by the client with an error
-/// that contains one of `fragments`. Remoting clients have different codes, which are matched through
-/// `fragments`.
+/// that contains one of `fragments`. Remoting clients have different codes, which are matched
+/// through `fragments`.
 pub fn ensure_rejected<T>(
     outcome: anyhow::Result<T>,
     code: Code,

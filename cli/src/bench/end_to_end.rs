@@ -69,7 +69,8 @@ struct Report<'a> {
     received: u64,
     /// The number of redeliveries of messages that were already received.
     duplicates: u64,
-    /// The number of acknowledged sends that were not delivered within `DRAIN_TIMEOUT` after the run.
+    /// The number of acknowledged sends that were not delivered within `DRAIN_TIMEOUT` after the
+    /// run.
     missing: u64,
 }
 
@@ -253,7 +254,8 @@ impl Run {
         Some((field(1)?, self.started + Duration::from_nanos(field(2)?)))
     }
 
-    /// Waits up to `DRAIN_TIMEOUT` for undelivered messages, and returns how many are still missing.
+    /// Waits up to `DRAIN_TIMEOUT` for undelivered messages, and returns how many are still
+    /// missing.
     async fn wait_for_pending(&self) -> u64 {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {

@@ -124,7 +124,7 @@ pub async fn run(args: GroupArgs) -> Result<(), Failure> {
             let parts = admin.query_all(request, AdminClient::list_groups).await?;
             let groups = parts.into_iter().flat_map(|(_, part)| part.groups);
             let groups = groups.map(|group| (group.name.clone(), group));
-            let groups = BTreeMap::from_iter(groups).into_values();
+            let groups = groups.collect::<BTreeMap<_, _>>().into_values();
             let groups: Vec<_> = groups.map(GroupView::from).collect();
             output.print(&groups, |groups| list_text(groups))
         }

@@ -170,9 +170,9 @@ impl Collector {
         } else {
             worst_broker_group(&admin).await?
         };
-        let routes = join_all(self.endpoints.iter().cloned().map(async |endpoint| {
-            let route = probe::route(&endpoint, &name).await;
-            (endpoint, route.map(drop))
+        let routes = join_all(self.endpoints.iter().map(async |endpoint| {
+            let route = probe::route(endpoint, &name).await;
+            (endpoint.clone(), route.map(drop))
         }));
         let (routes, ()) = join(routes, tokio::time::sleep(SAMPLE_INTERVAL)).await;
         let after = admin.query_all(request, AdminClient::describe_topic).await;
@@ -216,13 +216,13 @@ impl Collector {
     }
 
     async fn probe_endpoints(&self) -> Vec<Endpoint> {
-        let probes = self.endpoints.iter().cloned().map(async |address| {
-            let (response, expired_groups) = match probe::broker_groups(&address).await {
+        let probes = self.endpoints.iter().map(async |address| {
+            let (response, expired_groups) = match probe::broker_groups(address).await {
                 Ok(Some((routes, expired))) => (Ok(Some(routes)), expired),
                 Ok(None) => (Ok(None), Vec::new()),
                 Err(error) => (Err(cause(error)), Vec::new()),
             };
-            Endpoint { address, response, expired_groups }
+            Endpoint { address: address.clone(), response, expired_groups }
         });
         join_all(probes).await
     }

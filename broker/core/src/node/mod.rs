@@ -1,8 +1,8 @@
 //! The shared context of a broker node.
 //!
-//! Every request handler and background task holds a clone of [`Node`], which [`assemble`] builds.
-//! Apart from the Raft handle and the replicated state, its components are local to the node and
-//! are lost on restart.
+//! Every request handler and background task holds a clone of [`Node`], which [`assemble()`]
+//! builds. Apart from the Raft handle and the replicated state, its components are local to the
+//! node and are lost on restart.
 //!
 //! The components synchronize internally, so any thread may use them. Async code must not block on
 //! the disk: it uses `Node::spawn_blocking` or the async read methods.

@@ -77,7 +77,7 @@ fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Resu
              raftmq cluster accept-loss {}{}",
             accepted.trim_end(),
             recovery::entries_text(&view.unavailable_entries),
-            Vec::from_iter(ranges).join(" "),
+            ranges.collect::<Vec<_>>().join(" "),
             admin.broker_group().map(|name| format!(" --broker-group {name}")).unwrap_or_default()
         )
     })

@@ -314,7 +314,7 @@ fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
             "Writes that the broker group acknowledged after {last_written} may be missing. If the \
              quorum is permanently lost, create a new broker group in {data_dir}:\n  \
              raftmq cluster recover {} --execute --group-id {broker_group_id}{}",
-            Vec::from_iter(options).join(" "),
+            options.collect::<Vec<_>>().join(" "),
             if view.is_damaged { " --accept-damage" } else { "" }
         )
     };

@@ -241,7 +241,7 @@ fn text(swept: &SweptView) -> String {
     };
     let unknown =
         unknown_in.iter().map(|name| format!("\nbroker group {name} has no such consumer group"));
-    let unknown = String::from_iter(unknown);
+    let unknown = unknown.collect::<String>();
     let done = verb.past_participle();
     if *executed {
         format!("{done_count} dead letters of group {group} were {done}{skipped}{unknown}")

@@ -94,7 +94,7 @@ pub async fn inspect_servers(addresses: &BTreeSet<&str>) -> (Vec<ServerInfo>, u6
 fn clock_ms(date: &str) -> Option<u64> {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let words = Vec::from_iter(date.split(' '));
+    let words = date.split(' ').collect::<Vec<_>>();
     let [_, day, month, year, time, "GMT"] = words[..] else { return None };
     let month = MONTHS.iter().position(|name| *name == month)? + 1;
     let second = parse::time(&format!("{year}-{month:02}-{day}T{time}Z")).ok()?;
