@@ -1,4 +1,5 @@
-//! The interface through which the comparison controls both RaftMQ and Apache RocketMQ.
+//! A common interface to RaftMQ and Apache RocketMQ clusters, through which `crate::compare` runs
+//! both under the same workload and faults.
 
 use crate::cluster::{Cluster, StoredMessage};
 

@@ -63,14 +63,14 @@ async fn leadership_moves_away_from_the_only_slow_disk() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A snapshot takes longer than a retention round waits for it.
+/// Building a snapshot takes longer than retention waits for one before it deletes segments.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let options =
         ["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=1000"];
     let mut group = SlowDiskGroup::start("slow-snapshots", 1, &options).await?;
-    // The manifest is written once per snapshot.
+    // Each snapshot writes its `MANIFEST` file once.
     let manifest = "snapshots/building/MANIFEST";
     group.inject_faults(0, manifest, Settings { sync_delay_ms: 12_000, ..Settings::default() })?;
     group.write("t").await?;

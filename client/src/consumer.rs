@@ -154,7 +154,7 @@ impl Consumer {
     /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if no endpoint has a route for the topic, the consumer group does
+    /// Returns an [`RpcError`] if no endpoint has a route for the topic, the consumer group does
     /// not exist, or no broker responds.
     pub async fn start(options: ConsumerOptions) -> Result<Self, RpcError> {
         let client_type = if options.lite_topics.is_empty() {
@@ -257,7 +257,7 @@ impl Consumer {
     /// the same order.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if no node of the delivering broker group responds. It is safe to
+    /// Returns an [`RpcError`] if no node of the delivering broker group responds. It is safe to
     /// retry.
     pub async fn ack(
         &self,

@@ -51,7 +51,7 @@ impl DirectProducer {
     /// receiver of its transaction checks.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if `brokers` is empty or contains an invalid address.
+    /// Returns an [`RpcError`] if `brokers` is empty or contains an invalid address.
     pub fn start(
         brokers: &[String],
         topic: &str,
@@ -131,7 +131,7 @@ impl DirectConsumer {
     /// registers with them as `client_type`.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if `brokers` is empty or contains an invalid address.
+    /// Returns an [`RpcError`] if `brokers` is empty or contains an invalid address.
     pub fn start(
         brokers: &[String],
         topic: &str,

@@ -40,7 +40,7 @@ impl ConnectionPool {
     /// Queries the route of `topic`, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if the route query fails or no session can be opened; see
+    /// Returns an [`RpcError`] if the route query fails or no session can be opened; see
     /// [`call_with_failover`].
     pub(crate) async fn start(
         endpoints: &[String],

@@ -15,7 +15,7 @@ use super::{REQUEST_TIMEOUT, Route, RpcError};
 /// Returns the route of `topic` as the name server or broker at `address` reports it to clients.
 ///
 /// # Errors
-/// Returns a [`RpcError`] if the server does not respond or rejects the query.
+/// Returns an [`RpcError`] if the server does not respond or rejects the query.
 pub async fn route(address: &str, topic: &str) -> Result<Route, RpcError> {
     Connection::new(address, Identity::generate(), REQUEST_TIMEOUT)?.query_route(topic).await
 }
@@ -24,7 +24,7 @@ pub async fn route(address: &str, topic: &str) -> Result<Route, RpcError> {
 /// locally.
 ///
 /// # Errors
-/// Returns a [`RpcError`] if no server responds at `address`.
+/// Returns an [`RpcError`] if no server responds at `address`.
 pub async fn round_trip(address: &str) -> Result<Duration, RpcError> {
     let connection = Connection::new(address, Identity::generate(), REQUEST_TIMEOUT)?;
     let mut elapsed = Duration::ZERO;
@@ -59,7 +59,7 @@ pub async fn date(address: &str) -> Option<String> {
 /// groups that no longer report to it. Returns `None` if `address` belongs to a broker.
 ///
 /// # Errors
-/// Returns a [`RpcError`] if neither a name server nor a broker responds.
+/// Returns an [`RpcError`] if neither a name server nor a broker responds.
 pub async fn broker_groups(
     address: &str,
 ) -> Result<Option<(Vec<GroupRoute>, Vec<String>)>, RpcError> {

@@ -102,7 +102,7 @@ impl Producer {
     /// Queries the route, and opens a session with the first broker that responds.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if no endpoint has a route for the topic, or no broker responds.
+    /// Returns an [`RpcError`] if no endpoint has a route for the topic, or no broker responds.
     pub async fn start(options: ProducerOptions) -> Result<Self, RpcError> {
         let ProducerOptions { endpoints, topic, request_timeout } = options;
         let publishing = Publishing { topics: vec![resource(&topic)], ..Publishing::default() };
@@ -187,7 +187,7 @@ impl Producer {
     /// Recalls a delayed message before it is delivered, and returns its message ID.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if no broker responds, or if the message was already delivered or is
+    /// Returns an [`RpcError`] if no broker responds, or if the message was already delivered or is
     /// unknown; the server's message states which. It is safe to retry.
     pub async fn recall(&self, recall_handle: &str) -> Result<String, RpcError> {
         let recall = |connection: Connection| async move {

@@ -57,7 +57,7 @@ impl Consumer {
     /// consumer group's offset is neither used nor changed.
     ///
     /// # Errors
-    /// Returns a [`RpcError`] if no broker in the route responds, or if the offset is out of
+    /// Returns an [`RpcError`] if no broker in the route responds, or if the offset is out of
     /// range.
     ///
     /// # Cancel safety

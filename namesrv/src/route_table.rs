@@ -45,8 +45,8 @@ pub const TOPICS_MAX: usize = 200_000;
 pub const TOPICS_GUARANTEED: usize = 200;
 /// The maximum encoded size of a route or assignment. Some official clients accept only 4 MiB.
 const RESPONSE_BYTES_MAX: usize = 3 << 20;
-/// The maximum number of groups returned to a leader as sources for metadata sync. The leader needs
-/// only one that responds.
+/// The maximum number of groups returned to a leader as sources from which to sync topics, consumer
+/// groups and users. The leader needs only one that responds.
 const SYNC_SOURCES_MAX: usize = 16;
 /// The maximum number of queues per topic in one group. Each queue is an entry in every route
 /// response.

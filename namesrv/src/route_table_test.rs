@@ -320,7 +320,7 @@ fn a_name_stays_with_the_group_that_had_it_first() {
 }
 
 #[test]
-fn a_copy_of_a_group_gets_no_routes_while_the_group_lives() {
+fn copy_of_a_group_is_rejected_while_the_original_is_alive() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let copy = GroupRoute { group_id: 0, ..conflicting_group(5) };

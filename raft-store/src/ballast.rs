@@ -10,7 +10,7 @@ use crate::files;
 use raftmq_env::fs;
 
 const FILE_NAME: &str = "spare";
-/// The ballast size. It covers startup and one retention round, mostly state store flushes.
+/// The ballast size. It covers startup and one run of retention, mostly state store flushes.
 const BALLAST_BYTES: u64 = 32 << 20;
 /// Caps the ballast at this fraction of a small disk, whose state store is also small.
 const DISK_SIZE_DIVISOR: u64 = 16;

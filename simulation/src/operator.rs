@@ -1,4 +1,5 @@
-//! Admin operations: backups, node replacement, accepted loss, recovery and restore.
+//! Admin operations: backups, node replacement, giving up on lost log entries, recovery and
+//! restore.
 
 use std::io;
 use std::ops::Range;
@@ -359,7 +360,7 @@ impl Operator {
             .chain(&report.unapplied)
             .for_each(|entries| self.allow_loss(entries.clone()));
         let mut history = self.history.lock();
-        // Messages that existed only on the destroyed disks are an accepted loss.
+        // Messages that existed only on the destroyed disks are expected to be lost.
         history.acknowledged.retain(|id, _| checks.stored_at(id).is_some());
         history.last_consumed.clear();
         if let Some(gap) = report.unapplied.first() {

@@ -66,7 +66,7 @@ pub enum Fault {
     CorruptPair,
     /// All disks become slow for the rest of the fault phase, and the leader is killed.
     SlowDisks,
-    /// Snapshots take longer than a retention round waits for them.
+    /// Building a snapshot takes longer than retention waits for one before it deletes segments.
     SlowSnapshots,
     /// The leader builds a snapshot while it slowly reads the entries that a returning follower
     /// lacks.
@@ -165,7 +165,7 @@ pub struct Plan {
     pub segment_bytes: u64,
     /// The log size that retention keeps. 0 means no limit.
     pub retention_bytes: u64,
-    /// The interval between retention rounds.
+    /// The interval at which retention looks for messages to delete.
     pub retention_interval: Duration,
     /// The minimum and maximum latency of a healthy link, in microseconds.
     pub delay_us: (u64, u64),
@@ -341,8 +341,8 @@ pub const DIRECTED: &[DirectedPlan] = &[
         is_known_failure: false,
         apply: |plan| {
             plan.restrict_faults(&[Fault::SlowDisks]);
-            // Creating a segment costs several flushes, and real segments take more than a second
-            // to fill.
+            // Use large segments: creating one costs several slow flushes, and tiny segments would
+            // be created far more often than in production.
             plan.segment_bytes = 128 << 10;
         },
     },
@@ -395,7 +395,7 @@ pub const DIRECTED: &[DirectedPlan] = &[
 
 impl Plan {
     /// Returns the plan for `seed`, modified by the directed plan called `name`. Without a name,
-    /// the seed picks a directed plan or the swarm plan.
+    /// the seed picks one, and "swarm" at least half of the time.
     ///
     /// # Errors
     /// Fails if no directed plan is called `name`.
@@ -405,7 +405,7 @@ impl Plan {
             Some(name) => DIRECTED.iter().find(|directed| directed.name == name),
             None => {
                 let passing = DIRECTED.iter().filter(|directed| !directed.is_known_failure);
-                // Half of the seeds get a directed plan.
+                // Half of the seeds pick from the list; the others default to "swarm".
                 let choices = passing.map(Some).flat_map(|directed| [directed, None]);
                 choices.choose(&mut ChaCha8Rng::seed_from_u64(!seed)).flatten()
             }
@@ -427,7 +427,8 @@ impl Plan {
         self.tier_after = Duration::from_secs(rng.random_range(0..8));
         if self.has(Feature::ShortRetention) {
             self.retention = Duration::from_secs(rng.random_range(8..20));
-            // The age of a deleted message can only be checked without a size limit.
+            // A size limit may delete messages of any age, so with one the run could not check that
+            // no message is deleted too early.
             self.retention_bytes = 0;
         }
         self.segment_bytes = self.segment_bytes.min(16 << 10);

@@ -858,7 +858,7 @@ mod tests {
     }
 
     #[test]
-    fn timeouts_have_units() {
+    fn timeout_is_parsed_with_its_unit() {
         assert_eq!(parse_timeout("3S"), Some(Duration::from_secs(3)));
         assert_eq!(parse_timeout("2999999u"), Some(Duration::from_micros(2_999_999)));
         assert_eq!(parse_timeout("1H"), Some(Duration::from_secs(3600)));

@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_have_three_forms() {
+    fn delay_properties_determine_the_due_time() {
         let due_ms = |properties| from_client(sent(properties, 0)).deliver_at_ms;
         assert_eq!(due_ms("TIMER_DELIVER_MS\u{1}5\u{2}"), Some(5));
         assert_eq!(due_ms("DELAY\u{1}0\u{2}"), None);

@@ -736,7 +736,7 @@ mod tests {
     /// A kind added to an existing level could be written while older nodes, which exit on unknown
     /// kinds, are still running. Add a new level instead, and list it here.
     #[test]
-    fn each_feature_level_keeps_its_kinds() {
+    fn command_kinds_of_each_feature_level_are_unchanged() {
         let mut levels = vec![Vec::new(); LAST_KINDS.len()];
         for kind in 0..=u8::MAX {
             let decoded = decode(kind, Bytes::new(), 0);

@@ -469,7 +469,7 @@ async fn the_log_stays_bounded_while_messages_are_in_flight() {
     }
 }
 
-/// Regression test: every retention round relocated all messages without freeing any space.
+/// Regression test: every run of retention relocated all messages without freeing any space.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
     let cluster = Cluster::start_with(1, |config| {
@@ -490,7 +490,7 @@ async fn retention_does_not_rewrite_a_log_that_has_only_pending_messages() {
         send(&cluster, delayed).await;
     }
     let before = cluster.status(0).await[0].last_log_index;
-    // Wait for ten retention rounds.
+    // Wait until retention has run ten times.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let after = cluster.status(0).await[0].last_log_index;
     assert!(after < before + 5, "{} more entries", after - before);
@@ -513,7 +513,7 @@ async fn a_retention_of_zero_keeps_messages() {
     for number in 0..10 {
         send(&cluster, message("t", &format!("id-{number}"), &body)).await;
     }
-    // Wait for ten retention rounds.
+    // Wait until retention has run ten times.
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert_eq!(offsets(&cluster, 0, "t").await, (0, 10));
 }

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_letter_is_no_duplicate_unless_there_are_two() {
+    fn only_a_second_dead_letter_counts_as_a_duplicate() {
         let mut history = History::new();
         history.stored("n1", 0, 0, "a").stored_in("%DLQ%g", "n1", 0, 0, "a");
         assert_eq!(history.violation_texts(Duplicate), [""; 0]);

@@ -433,7 +433,8 @@ fn subscription_times<'a>(view: &HistoryView<'a>, group_name: &str) -> HashMap<T
     first_ns
 }
 
-/// Returns the intervals in which message groups were blocked, keyed by topic and `lane`.
+/// Returns the intervals in which message groups were blocked, keyed by topic and
+/// [`MessageSequence::blocking_key`].
 fn blocked_intervals<'a>(
     view: &HistoryView<'a>,
     group: &str,
@@ -520,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redelivery_keeps_the_order_too() {
+    fn out_of_order_redelivery_is_a_violation() {
         let mut history = sent();
         history.received("g", &[("x1", 1), ("x2", 1)], 10);
         history.at(5_000).received("g", &[("x2", 2)], 10);

@@ -195,7 +195,7 @@ mod tests {
     use crate::history::{Action, Phase};
 
     #[test]
-    fn a_topic_that_vanishes_is_found() {
+    fn topic_missing_after_its_creation_is_a_violation() {
         let mut history = History::new();
         history.admin(1, "topic", "x", "create", Some(false));
         history.admin(1, "group", "x", "read", Some(false));

@@ -18,7 +18,8 @@ use crate::{TestContext, merged_events, receive};
 pub const COLOURS: [&str; 3] = ["red", "green", "blue"];
 /// The number of messages for each name.
 pub const MESSAGES_PER_NAME: usize = 8;
-/// The time until an unacknowledged message is redelivered. All other messages arrive earlier.
+/// The time until an unacknowledged message is redelivered. It is long enough for the messages of
+/// all other names to arrive first.
 const INVISIBLE_DURATION: Duration = Duration::from_secs(20);
 
 /// The unit within which messages are ordered.
@@ -257,8 +258,8 @@ pub async fn ordered_messages_stay_in_order(ctx: &TestContext<'_>) -> anyhow::Re
         let options = json!({ "how": "select", "key": format!("key{}", number % 9) });
         driver.send(&producer, &topic, &[&format!("{number:03}")], options).await?;
     }
-    // Failed messages are reported twice, possibly by both consumers if their queue moves in
-    // between.
+    // A message that fails once is delivered twice, possibly to different consumers if its queue is
+    // rebalanced in between.
     let events = eventually("all messages", EVENT_TIMEOUT, async || {
         let all = merged_events(driver, &[&consumers[0], &consumers[1]]);
         let seen: BTreeSet<_> = sorted_bodies(&all).into_iter().map(str::to_owned).collect();

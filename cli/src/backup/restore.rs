@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_between_two_backups_takes_both() {
+    fn restore_to_a_time_between_two_backups_uses_both() {
         // Retention deleted entries 3 and 4 before the second backup.
         let backups = [backup(3, &[4, 6]), backup(5, &[6, 9])];
         let plan = RestorePlan::new(&backups, 75).unwrap();

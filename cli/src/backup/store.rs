@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_keeps_backups() {
+    async fn backups_round_trip_through_a_directory() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new");
         check_round_trip(path.to_str().unwrap()).await;
@@ -231,7 +231,7 @@ mod tests {
 
     #[cfg(feature = "object-store")]
     #[tokio::test]
-    async fn an_object_store_keeps_backups() {
+    async fn backups_round_trip_through_an_object_store() {
         check_round_trip("memory:///backups").await;
     }
 

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_agree_share_a_line() {
+    fn nodes_with_equal_settings_are_printed_on_one_line() {
         let node = |node_id, flush: &str| {
             let setting = |key: &str, value: &str, after: Option<&str>| SettingView {
                 key: key.to_owned(),

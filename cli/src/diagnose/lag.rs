@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn the_broker_group_with_the_message_is_named() {
+    fn suggested_command_names_the_broker_group() {
         let next = |lite_topic_count| {
             let mut observations = recorded();
             let queue = QueueProgress { lite_topic_count, ..queue(1100, [0, 2, 2, 0]) };
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_catches_up_needs_nothing() {
+    fn group_that_is_catching_up_is_not_diagnosed_as_stuck() {
         let found = diagnose_after(|group| group.progress = vec![queue(1100, [100, 32, 0, 0])]);
         assert_eq!(found.problem, "readers is catching up: about 1.6 s remaining");
         let found = diagnose_after(|group| group.progress = vec![queue(1100, [0; 4])]);

@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_has_its_command() {
+    fn each_cause_suggests_a_matching_command() {
         assert_eq!(next_command_after(|_| ()), "raftmq topic describe orders");
         assert_eq!(
             next_command_after(|observed| observed.after = TopicSample::Missing),
@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_that_may_not_send_is_the_cause() {
+    fn missing_send_permission_is_diagnosed() {
         let next = |user: Option<User>| {
             next_command_after(|observed| {
                 observed.sender = Some(Sender { name: "shop".to_owned(), user: user.clone() })

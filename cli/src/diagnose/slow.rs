@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_that_sends_wait_for_is_named() {
+    fn slow_disk_that_delays_sends_is_identified() {
         let found = diagnose(&recorded([180, 4, 6]));
         assert_eq!(found.fix, "raftmq cluster transfer-leader --broker-group broker-b --to 2");
         assert!(found.problem.contains("node 1 (the leader)"), "{found:?}");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_leader_sends_wait_for_one() {
+    fn missing_leader_is_reported_as_the_cause() {
         let mut observations = recorded([3, 4, 5]);
         let member = &mut observations.broker_group.members[0];
         (member.status, member.unreachable) = (None, "timed out".to_owned());

@@ -1,5 +1,5 @@
-//! Corrupt data, accepted loss and `raftmq cluster recover`. Every recovery ends with
-//! [`check_recovered`].
+//! Corrupt data, `raftmq cluster accept-loss` and `raftmq cluster recover`. Every recovery ends
+//! with [`check_recovered`].
 
 use std::collections::BTreeSet;
 use std::path::Path;

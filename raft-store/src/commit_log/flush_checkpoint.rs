@@ -1,9 +1,10 @@
 //! The flush checkpoint: the offset up to which the active segment is known to be durable.
 //!
 //! Recovery uses it to distinguish a torn write from corruption of acknowledged frames. It is
-//! written after each flush but not synced, so it can lag behind but is never ahead. It is durably
-//! reset on creation and before frames are removed, so a member without one has lost it, and
-//! possibly the end of its log too.
+//! written after each flush but not synced, so it can lag behind but is never ahead. It is reset
+//! and synced when the file is created and before log entries (frames) are removed. A crash
+//! therefore never leaves an existing log without a checkpoint: if it is missing, the disk may have
+//! lost the end of the log too.
 //!
 //! Layout, little-endian: first index of the segment (8), offset (8), CRC32C of both (4), zero (4).
 
@@ -47,7 +48,8 @@ impl FlushCheckpoint {
         Ok(Some(Self { first_index: number(0), offset: number(8) }))
     }
 
-    /// Empties the file, which marks the end of the log as unverified until peers confirm it.
+    /// Empties the file, so that the checkpoint counts as missing. The node then assumes that it
+    /// may have lost acknowledged entries, until it has compared its log with its peers.
     pub(super) fn invalidate(directory: &Path) -> io::Result<()> {
         File::create(directory.join(FILE_NAME))?.sync_all()
     }
@@ -61,7 +63,9 @@ impl FlushCheckpoint {
 /// The write handle of the checkpoint file.
 pub(super) struct CheckpointFile {
     file: File,
-    /// Suppresses writes while set, so that the checkpoint is still missing after a restart.
+    /// Set from a start without a checkpoint until peers confirm that no acknowledged entries were
+    /// lost. Writes are skipped meanwhile, because a new checkpoint would hide the possible loss
+    /// from the next start.
     is_lost: Arc<AtomicBool>,
 }
 

@@ -2,13 +2,17 @@
 //!
 //! All integers are little-endian. `docs/formats.md` also describes the layouts.
 //!
+//! A *repair* rewrites a missing or corrupt segment with entries from peers or the object store. An
+//! *offline recovery* builds a new broker group from a backup or the data of a stopped group. The
+//! *group id* is generated when a broker group is created, and distinguishes groups with one name.
+//!
 //! Segment header, 64 bytes:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 7 | magic `RMQSEG\0` |
 //! | 7 | 1 | format version, 1 |
-//! | 8 | 8 | id of the node that wrote the file |
+//! | 8 | 8 | id of the node that wrote the file; 0 if an offline recovery wrote it |
 //! | 16 | 8 | log index of the first frame |
 //! | 24 | 8 | hash of cluster and group name |
 //! | 32 | 8 | group id; 0 if it was not known yet |
@@ -28,7 +32,7 @@
 //! | 6 | 1 | frame version, 1 |
 //! | 7 | 1 | kind: 0 blank, 1 application data, 2 membership, 3 placeholder |
 //! | 8 | 4 | body length, at most [`BODY_BYTES_MAX`] |
-//! | 12 | 1 | flags: 1 seals the segment, 2 ends an offline recovery and is never reapplied |
+//! | 12 | 1 | flags: 1 last entry of its segment (seals it), 2 last entry of an offline recovery |
 //! | 13 | 3 | zero |
 //! | 16 | 8 | term |
 //! | 24 | 8 | log index |
@@ -73,7 +77,8 @@ pub enum FrameKind {
     /// A membership configuration (Raft thesis, chapter 4).
     Membership,
     /// An empty substitute for an entry that was unavailable when the file was written. It is never
-    /// replicated or applied. The manifest records whether the entry is permanently lost.
+    /// replicated or applied. The replicated list of segments (`state::manifest`) records whether
+    /// the entry is permanently lost.
     Placeholder,
 }
 
@@ -169,7 +174,7 @@ pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) 
 }
 
 /// Encodes the final entry of an offline recovery. Recovery also changes the state outside the log,
-/// so a node must start from a snapshot that covers this entry.
+/// so this entry cannot be replayed: a node must start from a snapshot that covers it.
 pub(crate) fn encode_recovery_end(term: u64, index: u64, body: &[u8]) -> Bytes {
     encode_with(term, index, FrameKind::Normal, SEALS | RECOVERY_END, body)
 }
@@ -307,9 +312,9 @@ pub(crate) struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Returns whether both segments belong to the same node and group. An id of 0 matches any id:
-    /// the group id may not be known yet, and any node may start a group that was recovered
-    /// offline.
+    /// Returns whether both segments belong to the same node and group. A group id of 0 (not known
+    /// yet) matches any group id. A node id of 0 matches any node and group name: an offline
+    /// recovery writes it, because any node may start from the recovered files.
     pub(super) fn has_same_owner(&self, other: &Self) -> bool {
         let is_recovered = self.node_id == 0 || other.node_id == 0;
         (is_recovered || (self.node_id, self.group_hash) == (other.node_id, other.group_hash))
@@ -427,8 +432,9 @@ impl Footer {
 /// Returns whether an intact frame follows the corrupt frame of `expected_index` that starts
 /// `bytes`.
 ///
-/// This distinguishes corruption from a torn write, which has nothing after it. A frame embedded in
-/// the body of the corrupt frame is message data and is ignored.
+/// This distinguishes corruption from a torn write, which usually has nothing after it (see
+/// [`has_zeroed_page`] for the exception). A frame embedded in the body of the corrupt frame is
+/// message data and is ignored.
 pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
     let mut at = frame_length(bytes).unwrap_or(1);
     while at + FRAME_HEADER_BYTES <= bytes.len() {

@@ -1,4 +1,5 @@
-//! Segment files that a repair or an offline recovery writes outside the live log.
+//! Segment files that are written outside the live log: to replace a missing or corrupt segment
+//! (repair), or to build a new group from the data of a stopped one (offline recovery).
 
 use std::io;
 use std::path::{Path, PathBuf};

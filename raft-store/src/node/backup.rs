@@ -61,7 +61,8 @@ impl RaftHandle {
         self.member.read_snapshot_file(request)
     }
 
-    /// Streams the requested entries up to the applied index. Accepted losses are placeholders.
+    /// Streams the requested entries up to the applied index. An entry that an operator has given
+    /// up as lost is sent as an empty placeholder.
     ///
     /// # Errors
     /// Returns `FetchError` while this node is installing a snapshot.

@@ -1,5 +1,6 @@
 //! Installs a snapshot offered by the leader (`InstallSnapshot`, Raft thesis §5.1): fetches its
-//! files and passes it to Raft. The repair task later fetches the segments in its manifest.
+//! files and passes it to Raft. A background task (`segments::repair`) later fetches the log
+//! segments that the snapshot lists.
 //!
 //! One task runs the installation, independently of the leader's connection. A repeated offer waits
 //! for that task, and an offer of a different snapshot is rejected until it finishes.

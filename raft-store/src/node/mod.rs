@@ -533,7 +533,7 @@ impl RaftHandle {
     }
 
     /// Returns the entry ranges that the last attempt could obtain from neither a peer nor the
-    /// object store, excluding expired entries and accepted losses.
+    /// object store, excluding entries that have expired or that an operator has given up as lost.
     pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
         let mut unavailable = self.member.segments.unavailable();
         if unavailable.is_empty() {

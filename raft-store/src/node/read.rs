@@ -16,8 +16,9 @@ use crate::state::StateStore;
 
 /// The timeout of an object store read. The request continues, so a retry can use its result.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a read from a peer. It is shorter than the clients' grace period after a long
-/// poll, so a single slow record does not fail the whole batch.
+/// The timeout of a read from a peer. A client waits for its long polling time plus its request
+/// timeout. This is shorter than that request timeout, so a single slow record does not fail the
+/// whole batch.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent remote fetches per caller.
 const CONCURRENT_FETCHES_MAX: usize = 8;
@@ -118,7 +119,8 @@ impl RaftHandle {
         }
     }
 
-    /// Obtains at least the first of `entries`. The timeout counts from `started`.
+    /// Fetches at least the first of `entries` from any source, including peers and the object
+    /// store. The timeout counts from `started`.
     async fn obtain(
         &self,
         entries: Range<u64>,

@@ -1,5 +1,5 @@
-//! Log compaction (Raft thesis §5): deletes the segment files that the manifest no longer lists as
-//! local, after building a snapshot that covers them.
+//! Log compaction (Raft thesis §5): deletes the segment files that the replicated list of segments
+//! (the manifest) no longer marks as local, after building a snapshot that covers them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::state::manifest::State;
 use crate::types::TypeConfig;
 use crate::{ballast, types};
 
-/// The maximum wait for a snapshot in one retention round.
+/// The maximum wait for a snapshot in one periodic run of retention.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The leader keeps the entries needed by any follower that advanced within this time. Otherwise a
 /// follower that installs a snapshot under load would immediately need another.

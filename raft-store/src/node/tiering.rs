@@ -134,8 +134,9 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Deletes this group's objects that the manifest will never reference, for example because
-    /// their segment expired during the upload. This lists all objects of the group.
+    /// Deletes this group's objects that the replicated list of segments will never reference, for
+    /// example because their segment expired during the upload. This lists all objects of the
+    /// group.
     ///
     /// # Errors
     /// Fails if an object store request fails.

@@ -253,12 +253,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn corrupt_copies_complete_each_other() {
+    async fn intact_entries_of_corrupt_copies_are_merged() {
         assert_eq!(merged(&[&[1, 0, 1, 2, 0], &[0, 1, 0, 2, 3]]).await, [1, 1, 1, 2, 3]);
     }
 
     #[tokio::test]
-    async fn an_entry_that_may_be_uncommitted_fills_no_gap() {
+    async fn possibly_uncommitted_entry_is_not_used_to_fill_a_gap() {
         assert_eq!(merged(&[&[1, 1, 1], &[1, 0, 2]]).await, [1, 0, 2]);
     }
 

@@ -80,7 +80,7 @@ impl FetchError {
     }
 }
 
-/// The location of an entry according to the manifest.
+/// The location of an entry according to the segment manifest (the replicated list of segments).
 enum Location {
     Expired {
         before: u64,

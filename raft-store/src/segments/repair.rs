@@ -1,4 +1,5 @@
-//! Background repair and scrubbing, which keep the local segments consistent with the manifest.
+//! Background repair and scrubbing, which keep the local segments consistent with the segment
+//! manifest (the replicated list of segments).
 //!
 //! One task rebuilds each missing, incomplete or corrupt file from [`Segments::fetch`], whether
 //! the cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry

@@ -84,7 +84,8 @@ pub(crate) struct TieredStorage {
     /// Downloads, keyed by group id and first index.
     cache: Mutex<LruCache<(u64, u64), CacheEntry>>,
     /// Listed objects, keyed by the index after their last entry. A node whose state store is older
-    /// than its log needs them before they appear in its manifest.
+    /// than its log needs them before they appear in its segment manifest (the replicated list of
+    /// segments).
     discovered: Mutex<BTreeMap<u64, StoredObject>>,
     requests: Arc<Semaphore>,
     /// The time and error of the last request of each type, if it failed.

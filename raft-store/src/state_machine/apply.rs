@@ -31,8 +31,8 @@ pub trait Apply: Send + Sync + 'static {
     /// snapshot is installed.
     fn load(&mut self, store: &StateStore);
 
-    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. The manifest uses
-    /// the timestamp of a segment's last entry as the time of the segment.
+    /// Returns the leader's timestamp in `body`, as Unix time in milliseconds. The timestamp of a
+    /// segment's last entry is recorded as the time of the segment.
     fn time_ms(&self, _body: &Bytes) -> u64 {
         0
     }

@@ -7,7 +7,7 @@
 //! stored atomically and may exceed that capacity, so an oversized batch is admitted when the
 //! bucket is full and leaves the bucket in debt.
 //!
-//! `produce` rejects throttled sends, and `consume` delays throttled receives.
+//! The callers reject a throttled send and delay a throttled receive.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_is_followed_slowly_in_both_directions() {
+    fn wall_clock_jump_is_slewed_in_both_directions() {
         let mut ahead = clock();
         ahead.advance(SECOND_US, 3 * HOUR_US);
         assert_eq!(ahead.time_us, HOUR_US + SECOND_US + SECOND_US / 200);

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_that_are_decoded_lazily_are_the_same() {
+    fn lazy_decoding_yields_the_same_records() {
         let records = [0, 1000].map(|count| {
             Record::new(wire::Message { keys: vec!["k".to_owned(); count], ..Default::default() })
         });

@@ -68,7 +68,9 @@ pub struct Service {
     pub node: Node,
     request_permits: Arc<Semaphore>,
     long_poll_permits: Arc<Semaphore>,
+    /// The client registrations that this node is forwarding to the leader.
     pending_registrations: Arc<PendingRegistrations>,
+    /// The consumers whose pulls this follower may briefly serve without asking the leader.
     read_leases: Arc<ReadLeases>,
 }
 
@@ -223,8 +225,8 @@ impl Service {
 /// Executes a request if this node is the leader.
 ///
 /// A leader whose process was paused may have been replaced and have stale state. It therefore
-/// confirms its leadership before returning an error that depends on the state. For example, a
-/// consumer resets its offset when that offset is rejected.
+/// confirms its leadership before returning an error that depends on the state. Such an error can
+/// do harm: a consumer that is wrongly told that its offset is out of range resets that offset.
 async fn handle_as_leader<C: BrokerRequest>(
     node: &Node,
     context: &RequestContext,
@@ -249,8 +251,9 @@ async fn handle_unconfirmed<C: BrokerRequest>(
     context: &RequestContext,
     request: &C,
 ) -> Result<C::Response, HandleError> {
-    // Wait for the metadata sync. Another broker group may have deleted the topic, and messages
-    // stored now would be deleted with it.
+    // If the topic also exists in other broker groups, wait until this leader has fetched their
+    // topic changes. One of them may have deleted the topic, and messages stored now would be
+    // deleted with it.
     if let Some(topic) = request.target_topic()
         && !node.is_synced()
     {

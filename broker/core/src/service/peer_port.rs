@@ -14,7 +14,7 @@ use crate::peers::{BrokerGroupCheck, PEER_MESSAGE_BYTES_MAX};
 use crate::tasks::metadata_sync::MetadataSyncService;
 
 /// Returns the gRPC services of the peer port: forwarded client requests, forwarded admin requests,
-/// and metadata sync with other broker groups.
+/// and the sync of metadata (topics, consumer groups and users) with other broker groups.
 pub fn peer_routes(node: &Node) -> Routes {
     let group_check = BrokerGroupCheck { raft: node.raft.clone(), protects_connections: true };
     let forward = RelayServer::new(ForwardService::new(node.clone()))

@@ -82,7 +82,8 @@ impl RequestName {
             "delete_topic" | "undelete_topic" => topic(&[Delete]),
             "create_group" => group(&[Create]),
             "update_group" | "purge_dead_letters" => group(&[Update]),
-            // Redriving publishes to the topic, and the group's consumers can forge dead letters.
+            // Redriving sends dead letters back to their original topic. It requires `Pub`, because
+            // the group's consumers can create dead letters with any content.
             "redrive_dead_letters" => RequiredPermission { topic: &[Pub], ..group(&[Update]) },
             "delete_group" => group(&[Delete]),
             "reset_offset" => both(&[Update]),
@@ -98,7 +99,7 @@ impl RequestName {
             "create_user" | "update_user" | "delete_user" | "list_users" | "update_policies" => {
                 SUPER_USER
             }
-            // Accepting a loss deletes messages of any topic.
+            // Gives up on log entries that no replica has, which deletes messages of any topic.
             "accept_loss" => SUPER_USER,
             // Backups expose all data, including the secret keys of all users.
             "begin_backup" | "read_backup_file" | "read_backup_log" | "note_backup" => SUPER_USER,

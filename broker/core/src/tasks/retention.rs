@@ -2,10 +2,10 @@
 //! full, messages that all consumer groups have consumed are deleted early.
 //!
 //! The leader chooses a log index and proposes a trim, and every replica drops the index entries
-//! before it. The leader then marks the segments as expired in the manifest, and every node deletes
-//! their files. A segment's age is based on the timestamp of its last entry. A message's age counts
-//! from when it was enqueued: from the due time for a delayed message, and from the dead-lettering
-//! for a dead letter.
+//! before it. The leader then marks the segments as expired in the segment manifest (the replicated
+//! list of segments), and every node deletes their files. A segment's age is based on the timestamp
+//! of its last entry. A message's age counts from when it was enqueued: from the due time for a
+//! delayed message, and from the dead-lettering for a dead letter.
 //!
 //! A topic may have a shorter retention time, in which case its index entries are dropped before
 //! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
@@ -69,7 +69,7 @@ const EXPIRING_TRIMS_MAX: usize = 1000;
 /// The maximum number of queues to scan while holding the state lock.
 const QUEUE_SCAN_MAX: usize = 500;
 
-/// Runs retention rounds until `stop` is cancelled.
+/// Runs retention periodically, one round at a time, until `stop` is cancelled.
 pub async fn run(node: Node, stop: CancellationToken) {
     let (mut has_more, mut pending) = (false, PendingBytes::default());
     loop {
