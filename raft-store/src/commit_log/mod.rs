@@ -11,11 +11,12 @@
 //! `log_store` adapts it to openraft. Entry bodies are opaque here. Invariants:
 //!
 //! - Entries are consecutive, readable once `append` returns, and durable once its callback runs.
-//! - A file ends after an entry that seals it, so all replicas roll segments at the same indexes.
+//! - A file ends after an entry that is flagged to seal it, so all replicas roll segments at the
+//!   same indexes.
 //! - Open files, memory use and startup time do not grow with the number of segments.
 //!
-//! The files can have gaps, for example after a snapshot is installed. The replicated manifest
-//! lists the segments that should exist, and `segments` fetches the missing ones.
+//! The files can have gaps, for example after a snapshot is installed. The replicated segment
+//! manifest lists the segments that should exist, and `segments` fetches the missing ones.
 
 mod flush_checkpoint;
 mod flush_latency;
@@ -106,8 +107,8 @@ pub struct Identity {
     pub volume_id: u64,
     /// A random id assigned when the broker group was created, or 0 if not known yet.
     pub group_id: u64,
-    /// Whether the group relies on this volume's data. If not, the node must join the group before
-    /// it responds to any Raft RPC.
+    /// Whether the group relies on this volume (data directory). If not, the node must join the
+    /// group before it responds to any Raft RPC.
     pub is_member: bool,
     /// Whether the group has other nodes that replicate the log.
     pub has_peers: bool,
@@ -345,7 +346,7 @@ impl CommitLog {
         raftmq_env::task::spawn_blocking(mark_verified).await.map_err(io::Error::other)?
     }
 
-    /// Durably increments the volume epoch.
+    /// Durably increments the volume epoch, a counter that exposes stale copies of the volume.
     pub(crate) async fn increment_epoch(&self) -> io::Result<()> {
         self.change_meta(|meta| meta.identity.epoch += 1).await
     }
@@ -728,7 +729,7 @@ mod tests {
         assert_eq!((log.next_index(), log.vote()), (1, Some(vote)));
     }
 
-    /// The entry cache has a byte limit, so a cached frame must not pin a larger buffer.
+    /// The entry cache has a byte limit, so a cached frame must not keep a larger buffer alive.
     #[tokio::test]
     async fn small_entry_does_not_pin_the_read_buffer() {
         let directory = tempfile::tempdir().unwrap();
@@ -769,7 +770,8 @@ mod tests {
         assert!(matches!(read(corrupt_index), Err(ReadError::Corrupt { .. })));
     }
 
-    /// Only corruption is repaired. Any other error stops a leader whose follower needs the entry.
+    /// Only corruption is repaired from other copies. Any other error stops a leader whose follower
+    /// needs the entry.
     #[tokio::test]
     async fn external_changes_to_open_segments_read_as_corruption() {
         let directory = tempfile::tempdir().unwrap();
@@ -896,8 +898,8 @@ mod tests {
         log.insert(staged.finish().unwrap()).await.unwrap();
         drop(log);
         let log = open(directory.path());
-        assert_eq!(log.first_missing(range), Some(lost), "the repair resumes after a restart");
-        assert_eq!(log.first_missing(log.closed_segments()[0].clone()), None);
+        assert_eq!(log.repair_starts(0..ENTRIES), [lost], "the repair resumes after a restart");
+        assert_eq!(log.repair_starts(0..range.start), [0; 0]);
         for index in 0..ENTRIES {
             assert_eq!(
                 matches!(log.read(index), Err(ReadError::Corrupt { .. })),

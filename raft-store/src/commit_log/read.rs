@@ -113,7 +113,8 @@ impl CommitLog {
         }
         // The checksums were computed or verified when the frames were encoded or received.
         let decoded = frames.into_iter().map(|raw| {
-            let frame = format::decode_checked_frame(&mut raw.clone()).map_err(io::Error::other)?;
+            let frame = format::decode_frame_without_checksum(&mut raw.clone())
+                .map_err(io::Error::other)?;
             Ok((frame, raw))
         });
         decoded.collect::<Result<_, ReadError>>().map(Some)
@@ -138,7 +139,7 @@ impl CommitLog {
     }
 
     /// Returns the first index in `range` that no file covers. It reads only footers, so it detects
-    /// neither corrupt frames nor placeholders.
+    /// neither corrupt frames nor placeholders (empty frames that stand in for missing entries).
     pub(crate) fn first_gap(&self, range: Range<u64>) -> Option<u64> {
         let mut next = range.start;
         while next < range.end {
@@ -152,17 +153,19 @@ impl CommitLog {
         None
     }
 
-    /// Returns the first index in `range` that needs repair: a gap, or an entry that an earlier
-    /// repair could not fetch. It reads only headers and footers.
-    pub(crate) fn first_missing(&self, range: Range<u64>) -> Option<u64> {
-        let marked = || {
-            let (_, segment) = self.shared.segment_of(range.start).ok()??;
+    /// Returns the indexes in `range` at which a repair must start: the entry that an earlier repair
+    /// could not fetch for each file, and the first gap. It reads only headers and footers.
+    pub(crate) fn repair_starts(&self, range: Range<u64>) -> Vec<u64> {
+        let files = std::iter::successors(Some(range.start), |index| self.file_after(*index));
+        let marked = files.take_while(|index| *index < range.end).filter_map(|index| {
+            let (_, segment) = self.shared.segment_of(index).ok()??;
             recovery::read_header(&segment.file).ok()?.ok()?.first_missing
-        };
-        self.first_gap(range.clone()).or_else(marked)
+        });
+        marked.chain(self.first_gap(range.clone())).collect()
     }
 
-    /// Reads frames from one segment file, bypassing the in-memory tail, for scrubbing and repair.
+    /// Reads frames from one segment file, bypassing the in-memory tail, for scrubbing (the
+    /// background check for corruption) and repair.
     pub(crate) fn read_file(
         &self,
         start: u64,
@@ -183,7 +186,7 @@ impl CommitLog {
     }
 }
 
-/// Copies a small frame so that it does not pin the larger read buffer in memory.
+/// Copies a small frame so that it does not keep the larger read buffer in memory.
 fn detach(frame: Bytes) -> Bytes {
     if (frame.len() as u64) < format::INDEX_INTERVAL_BYTES {
         Bytes::copy_from_slice(&frame)

@@ -24,6 +24,13 @@ const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 impl RaftHandle {
+    /// Retries all failed repairs now. They succeed once their entries have expired or their loss
+    /// was accepted.
+    pub fn retry_repairs(&self) {
+        self.member.segments.objects.clear_read_failure();
+        self.member.segments.request_scan();
+    }
+
     /// Builds a snapshot now and returns its last index.
     ///
     /// # Errors
@@ -87,8 +94,8 @@ impl RaftHandle {
         let end = covered.min(needed_from());
         if end > log.first_unpurged_index() {
             raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
-            // Raft defers the purge while replication reads the range; a later round then deletes
-            // the files.
+            // Raft postpones the purge while replication reads the range; a later round then
+            // deletes the files.
             let purged = async {
                 while log.first_unpurged_index() < end {
                     tokio::time::sleep(Duration::from_millis(10)).await;
@@ -139,9 +146,7 @@ impl RaftHandle {
     async fn purge_past_gaps(&self) -> Result<(), String> {
         let raft_first = self.member.log.first_unpurged_index();
         if self.unavailable_entries().await.len() < self.member.segments.unavailable().len() {
-            // Some entries have expired, or their loss was accepted, so their repairs succeed now.
-            self.member.segments.objects.clear_read_failure();
-            self.member.segments.request_scan();
+            self.retry_repairs();
         }
         let unavailable = self.member.segments.missing_end();
         let end = self.query_state(move |store| {

@@ -1,10 +1,10 @@
-//! Background repair and scrubbing, which keep the local segments consistent with the segment
-//! manifest (the replicated list of segments).
+//! Background repair and scrubbing (periodic reads that detect corruption), which keep the local
+//! segments consistent with the segment manifest (the replicated list of segments).
 //!
-//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::fetch`], whether
-//! the cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry
-//! that no source has becomes a placeholder and is retried until it appears or an operator accepts
-//! the loss.
+//! One task rebuilds each missing, incomplete or corrupt file from [`Segments::fetch`], whether the
+//! cause is a disk fault, a deleted file or the gap left by installing a snapshot. An entry that no
+//! source has becomes a placeholder (an empty frame) and is retried until it appears or an operator
+//! accepts the loss of its messages.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -176,8 +176,10 @@ impl Segments {
                 true
             });
             wanted.push((open.first_index..applied.next_index(), open.bytes));
-            let gap = |(entries, bytes)| Some((log.first_missing(entries)?, bytes));
-            wanted.into_iter().filter_map(gap).collect::<Vec<_>>()
+            let gap = |(entries, bytes)| {
+                log.repair_starts(entries).into_iter().map(move |index| (index, bytes))
+            };
+            wanted.into_iter().flat_map(gap).collect::<Vec<_>>()
         });
         let gaps: Vec<(u64, u64)> = gaps.await.unwrap_or_default();
         self.peers.progress.begin(gaps.iter().map(|(_, bytes)| bytes).sum());

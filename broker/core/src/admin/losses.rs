@@ -1,4 +1,5 @@
-//! Lists log entries that no replica has, and lets an admin accept their loss.
+//! Lists log entries that no replica has, and lets an admin accept their loss, which drops the
+//! messages in them.
 
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
@@ -58,6 +59,7 @@ pub async fn accept(
         tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
         while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
+        node.raft.retry_repairs();
     }
     list(node, wire::ListLossesRequest {}).await
 }
