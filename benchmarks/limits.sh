@@ -21,8 +21,8 @@ run_part() {
     clients)
         build_client_drivers
         serial_test --test slow_disks old_messages
-        serial_test --test failover no_classic_send_fails
-        for scenario in come_when_they_are_due queues_move dead_follower; do
+        serial_test --test failover no_remoting_send_fails
+        for scenario in delivered_when_due queues_are_rebalanced dead_follower; do
             serial_test --test clients --include-ignored $scenario
         done
         ;;

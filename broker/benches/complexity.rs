@@ -226,7 +226,7 @@ fn changing_max_attempts_costs_the_same_with_many_messages_in_flight() {
 }
 
 #[test]
-fn a_client_that_leaves_costs_the_same_with_many_messages_in_flight() {
+fn client_exit_costs_the_same_with_many_messages_in_flight() {
     assert_constant_cost([1, 20_000].map(|count| with_in_flight(count, "stays")), |replica| {
         let leave = |number: u32| commands::release_client(&format!("leaves-{number}"), 1);
         apply(replica, (0..1000).map(leave))

@@ -189,8 +189,8 @@ impl Broker {
 
     /// Returns how many times the state machine held the state lock for too long. Intended for
     /// tests; only debug builds count.
-    pub fn long_write_count(&self) -> u64 {
-        self.node.state.long_write_count.load(Ordering::Relaxed)
+    pub fn long_lock_hold_count(&self) -> u64 {
+        self.node.state.long_lock_hold_count.load(Ordering::Relaxed)
     }
 
     /// Waits until the broker group has a leader that is ready to serve requests.

@@ -173,7 +173,8 @@ impl SimulatedBroker {
         self.node.proposer.propose(&Command::CreateTopic(topic)).await
     }
 
-    /// Accepts the loss of the given log entries, as `raftmq cluster accept-loss` does.
+    /// Accepts the loss of the given log entries and drops their messages, as
+    /// `raftmq cluster accept-loss` does.
     ///
     /// # Errors
     /// Fails if this node is not the leader or does not list the entries as unavailable.

@@ -5,7 +5,7 @@
 //! self-signed certificate.
 //!
 //! This module provides only the controls. Tests decide when to inject faults, and the client
-//! drivers observe the effects.
+//! drivers (processes that wrap the official clients) observe the effects.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -33,8 +33,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const PEEK_COUNT: u32 = 100;
 
-/// The environment variable that pins the broker group to a lower feature level. Servers inherit
-/// it.
+/// The environment variable that holds the broker group at a lower feature level (format version).
+/// Servers inherit it.
 pub(crate) const FEATURE_LEVEL_ENV: &str = "RAFTMQ_FEATURE_LEVEL";
 
 // All servers use these ports. They differ from the defaults, which another program may have bound
@@ -482,7 +482,11 @@ impl Cluster {
 
     /// Creates topics and consumer groups with default settings, and waits until every name server
     /// has routes for the topics.
-    pub async fn create(&self, topics: &[String], groups: &[String]) -> anyhow::Result<()> {
+    pub async fn create_topics_and_groups(
+        &self,
+        topics: &[String],
+        groups: &[String],
+    ) -> anyhow::Result<()> {
         let topic =
             |name: &String| wire::CreateTopicRequest { name: name.clone(), ..Default::default() };
         let group =
@@ -554,7 +558,7 @@ impl Cluster {
     }
 
     /// Returns the ID and body of every message in a topic, without consuming them.
-    pub async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
+    pub async fn stored_messages(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
         self.messages(topic).await?.into_iter().map(to_stored_message).collect()
     }
 

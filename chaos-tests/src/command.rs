@@ -1,4 +1,4 @@
-//! The command-line interface of `chaos`.
+//! The command-line interface of `chaos`, which runs drills (chaos tests).
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -195,7 +195,7 @@ pub async fn run(cli: Cli) -> anyhow::Result<Verdict> {
         }
         Command::Rocketmq { replicas: true } => {
             let cluster = Cluster::start(&runner.runs, Durability::Strict).await?;
-            cluster.create("bench").await?;
+            cluster.create_topic_and_group("bench").await?;
             say!("{}", cluster.endpoint());
             std::future::pending().await
         }

@@ -41,7 +41,8 @@ const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_secs(6);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// Sends have recovered when 80% of the sends expected in a window of this length are acknowledged.
 const THROUGHPUT_WINDOW: Duration = Duration::from_secs(3);
-/// The drain ends after this long without progress. It exceeds every invisible time.
+/// The drain, in which consumers finish the backlog, ends after this long without progress. It
+/// exceeds every invisible time.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A fault that targets broker processes.
@@ -134,7 +135,7 @@ async fn run(
     faults: &[Fault],
     directory: &Path,
 ) -> anyhow::Result<Rows> {
-    system.create(TOPIC).await?;
+    system.create_topic_and_group(TOPIC).await?;
     let (client, endpoint) = (Client::Java, system.endpoint());
     client.build()?;
     // The consumer must be running before the first message is sent.
@@ -152,7 +153,7 @@ async fn run(
     let end_ns = monotonic_ns();
     let sends = producer.finish().await;
     drain(&sends, &consumer).await?;
-    let stored = system.stored(TOPIC).await?;
+    let stored = system.stored_messages(TOPIC).await?;
     Ok(by_fault(&fault_starts, end_ns, &sends, &consumer.operations(), &stored))
 }
 

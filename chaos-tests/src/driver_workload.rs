@@ -26,7 +26,8 @@ use crate::history::{self, Action, ExternalOperation, MessageKind, Phase, monoto
 /// busy machine.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The client IDs of the single producer or consumer in a driver process.
+/// The client IDs of the single producer or consumer in a driver, the process that wraps a client
+/// library.
 const PRODUCER: &str = "producer";
 const CONSUMER: &str = "consumer";
 /// The number of concurrent receive loops of a simple consumer.

@@ -1,4 +1,5 @@
-//! Builds the command lines of `raftmq` servers, for the drills and for the CLI's process tests.
+//! Builds the command lines of `raftmq` servers, for the chaos tests and for the CLI's process
+//! tests.
 //!
 //! Each server has a unique loopback address, so all servers can use the same port numbers.
 

@@ -1,5 +1,5 @@
-//! Locates the server binary, the client drivers and the output directories, by default inside
-//! Cargo's target directory.
+//! Locates the server binary, the client drivers (wrappers of the official clients) and the output
+//! directories, by default inside Cargo's target directory.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

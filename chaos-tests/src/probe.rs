@@ -1,4 +1,4 @@
-//! Detects which drill requirements this machine meets.
+//! Detects which requirements of the drills (chaos tests) this machine meets.
 
 use serde::Serialize;
 
@@ -19,7 +19,7 @@ pub struct ProbeResult {
     pub missing: Option<String>,
 }
 
-/// Probes the network, volume, shim and client requirements.
+/// Probes the network, volume (loop-mounted file system), shim and client requirements.
 pub fn probe() -> Vec<ProbeResult> {
     let clients = Client::GRPC.into_iter().chain(Client::REMOTING).map(Requirement::Client);
     let needs =

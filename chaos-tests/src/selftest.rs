@@ -1,4 +1,5 @@
-//! Verifies that the harness detects bugs: each bug injected into the server must fail its drill.
+//! Verifies that the harness detects bugs: each bug injected into the server must fail its drill
+//! (chaos test).
 //!
 //! This exposes a checker that passes everything. It requires a `raftmq` binary built with the
 //! injected bugs (`chaos-tests/planted-bugs.sh chaos`). The table in `docs/planted-bugs.md` lists

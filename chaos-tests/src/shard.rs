@@ -1,4 +1,4 @@
-//! Splits a long list of drills into parts that can run separately.
+//! Splits a long list of drills (chaos tests) into parts that can run separately.
 
 use std::str::FromStr;
 

@@ -8,7 +8,7 @@ pub(crate) trait SystemUnderTest {
     /// Returns the endpoint for clients.
     fn endpoint(&self) -> String;
     /// Creates a topic and a consumer group with the same name.
-    async fn create(&self, topic: &str) -> anyhow::Result<()>;
+    async fn create_topic_and_group(&self, topic: &str) -> anyhow::Result<()>;
     /// Waits for a leader and returns its index.
     async fn leader(&self) -> anyhow::Result<usize>;
     /// Fails unless every broker has caught up, or nearly caught up, with the leader.
@@ -22,7 +22,7 @@ pub(crate) trait SystemUnderTest {
     /// Sends a signal to a broker.
     fn signal(&self, broker: usize, signal: &str) -> anyhow::Result<()>;
     /// Returns every message in a topic.
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>>;
+    async fn stored_messages(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>>;
 }
 
 impl SystemUnderTest for Cluster {
@@ -30,8 +30,8 @@ impl SystemUnderTest for Cluster {
         Self::endpoint(self)
     }
 
-    async fn create(&self, topic: &str) -> anyhow::Result<()> {
-        Self::create(self, &[topic.to_owned()], &[topic.to_owned()]).await
+    async fn create_topic_and_group(&self, topic: &str) -> anyhow::Result<()> {
+        Self::create_topics_and_groups(self, &[topic.to_owned()], &[topic.to_owned()]).await
     }
 
     async fn leader(&self) -> anyhow::Result<usize> {
@@ -58,8 +58,8 @@ impl SystemUnderTest for Cluster {
         Self::signal(self, broker, signal)
     }
 
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
+    async fn stored_messages(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
         self.wait_for_convergence().await?;
-        Self::stored(self, topic).await
+        Self::stored_messages(self, topic).await
     }
 }

@@ -4,8 +4,8 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-/// An error showing that the cluster broke a guarantee, which fails the drill. Any other error is a
-/// harness error and makes the verdict unknown.
+/// An error showing that the cluster broke a guarantee, which fails the drill (chaos test). Any
+/// other error is a harness error and makes the verdict unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterFailure {
     /// The harness observed a state that must never occur.

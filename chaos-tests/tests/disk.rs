@@ -1,5 +1,5 @@
-//! Tests the diagnostics and recovery of a broker whose disk fills up. Creating the volume needs
-//! root; without root, the test prints a notice and is skipped.
+//! Tests the diagnostics and recovery of a broker whose disk fills up. Creating the volume (a
+//! loop-mounted file system) needs root; without root, the test prints a notice and is skipped.
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
@@ -34,7 +34,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     };
     let size = ClusterSize { name_servers: 1, brokers: 1 };
     let cluster = Cluster::start_at(&directory, size, &[], site_for).await.unwrap();
-    cluster.create(&["topic".to_owned()], &[]).await.unwrap();
+    cluster.create_topics_and_groups(&["topic".to_owned()], &[]).await.unwrap();
     let (admin, endpoint) = (cluster.admin_addresses().join(","), cluster.endpoint());
     let raftmq = |arguments: &[&str]| {
         let mut command = Command::new(paths::binary().unwrap());
@@ -60,11 +60,13 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     let more_topics = async {
         // The first topics still fit into the last allocated block of the log.
         for number in 0..1000 {
-            let _rejected = cluster.create(&[format!("{number:0100}")], &[]).await;
+            let _rejected =
+                cluster.create_topics_and_groups(&[format!("{number:0100}")], &[]).await;
         }
     };
     let stalled = eventually("the broker to wait for free space", TEST_TIMEOUT, async || {
-        // Also fill the space that the broker frees by deleting its ballast file.
+        // Also fill the space that the broker frees by deleting its ballast file, a reserve for
+        // full disks.
         volume.fill(0)?;
         let not_ready = cluster.broker_status(0).await?.not_ready;
         ensure!(not_ready.contains("is full: this node stores nothing"), "{not_ready}");
@@ -80,7 +82,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
         // Use a new name each time, because an attempt that timed out may still have created its
         // topic.
         attempts += 1;
-        cluster.create(&[format!("another-{attempts}")], &[]).await
+        cluster.create_topics_and_groups(&[format!("another-{attempts}")], &[]).await
     })
     .await
     .unwrap();

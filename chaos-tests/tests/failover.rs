@@ -1,8 +1,8 @@
 //! Kills leaders under load from the official clients, and checks that applications are not
 //! affected.
 //!
-//! The tests print how long each client was unable to send. The per-client drills (`chaos list`)
-//! cover the loss of all brokers and all other guarantees.
+//! The tests print how long each client was unable to send. The per-client chaos tests
+//! (`chaos list`) cover the loss of all brokers and all other guarantees.
 
 #![allow(missing_docs)]
 
@@ -56,7 +56,7 @@ async fn applications_survive_ten_leader_kills() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_classic_send_fails_if_routes_refresh_between_leader_kills() -> anyhow::Result<()> {
+async fn no_remoting_send_fails_if_routes_refresh_between_leader_kills() -> anyhow::Result<()> {
     Box::pin(run_leader_kills("leader-kills-classic", &Client::REMOTING, ROUTE_REFRESH_TIME, |_| 0))
         .await
 }
@@ -77,10 +77,10 @@ async fn run_leader_kills(
     let mut load = Vec::new();
     for &client in clients {
         let (name, kind) = (client.name(), client.consumer_kinds()[0]);
-        cluster.create(&[name.to_owned()], &[name.to_owned()]).await?;
+        cluster.create_topics_and_groups(&[name.to_owned()], &[name.to_owned()]).await?;
         let consumer = Consumer::start(client, kind, &directory, &endpoint, name, name).await?;
         let readers = if client.is_remoting() {
-            cluster.create(&[], &RemotingConsumers::groups(name)).await?;
+            cluster.create_topics_and_groups(&[], &RemotingConsumers::groups(name)).await?;
             Some(RemotingConsumers::start(&consumer).await?)
         } else {
             None
@@ -115,7 +115,7 @@ async fn run_leader_kills(
             },
         )
         .await?;
-        let (received, stored) = (consumer.operations(), cluster.stored(name).await?);
+        let (received, stored) = (consumer.operations(), cluster.stored_messages(name).await?);
         let stats = by_fault(&kills, end_ns, &sends, &received, &stored);
         let FaultStats { gaps_ms, lost, failed, stored_twice, .. } = &stats[KILL];
         println!("{name}: {failed} of {} sends failed; send gaps in ms: {gaps_ms:?}", sends.len());

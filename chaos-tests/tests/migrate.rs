@@ -94,7 +94,7 @@ async fn check_retries_and_dead_letters_migrate(
         let report = migrate_once(&old.name_server, &new.endpoint(), &dead_letter_topic).await?;
         ensure!(report.contains(&format!(" {copied} copied, 0 left")), "{report}");
     }
-    new.create(&[], &["dead".to_owned()]).await?;
+    new.create_topics_and_groups(&[], &["dead".to_owned()]).await?;
     new_client.consumer("dead", "dead", &dead_letter_topic, json!({})).await?;
     let events = new_client.wait_for_events("dead", 1).await?;
     ensure!(sorted_bodies(&events) == ["bad"] && events[0]["attempt"] == 2, "{events:?}");
@@ -198,7 +198,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     let mut killed =
         migrate_command(&old.name_server, &new.endpoint(), "orders")?.arg("--once").spawn()?;
     eventually("the first copied messages", COPY_TIMEOUT, async || {
-        ensure!(!new.stored("orders").await?.is_empty(), "no message has been copied");
+        ensure!(!new.stored_messages("orders").await?.is_empty(), "no message has been copied");
         Ok(())
     })
     .await?;
@@ -214,7 +214,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
         Ok(())
     })
     .await?;
-    let stored = new.stored("orders").await?;
+    let stored = new.stored_messages("orders").await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
     ensure!(
         (stored.len(), ids.len()) == (SENT, SENT),
@@ -252,7 +252,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
 
     // The migration rejects a target topic that already has other messages.
     new_client.producer("producer", "both", json!({})).await?;
-    new.create(&["both".to_owned()], &[]).await?;
+    new.create_topics_and_groups(&["both".to_owned()], &[]).await?;
     create_topic(&old_client, "both").await?;
     send(&old_client, "both", 0..9).await?;
     send(&new_client, "both", 0..9).await?;
@@ -261,9 +261,9 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     ensure!(error.contains("none of the latest is a copy"), "{error}");
 
     // Migrate back from RaftMQ to RocketMQ.
-    new.create(&["back".to_owned()], &[]).await?;
+    new.create_topics_and_groups(&["back".to_owned()], &[]).await?;
     send(&new_client, "back", 0..CONSUMED).await?;
-    new.create(&[], &["returning".to_owned()]).await?;
+    new.create_topics_and_groups(&[], &["returning".to_owned()]).await?;
     new_client.consumer("back", "returning", "back", json!({})).await?;
     new_client.wait_for_events("back", CONSUMED).await?;
     new_client.request("stop", "back", json!({})).await?;
@@ -286,7 +286,7 @@ async fn topics_and_their_groups_migrate_in_both_directions() -> anyhow::Result<
     // Migrate continuously, with one topic in each direction.
     create_topic(&old_client, "coming").await?;
     let (going, endpoint) = (["going".to_owned()], new.endpoint());
-    new.create(&going, &going).await?;
+    new.create_topics_and_groups(&going, &going).await?;
     let (rocketmq, raftmq) =
         ((old.name_server.as_str(), &old_client), (endpoint.as_str(), &new_client));
     tokio::try_join!(
@@ -347,7 +347,7 @@ async fn a_remoting_consumer_catches_up_as_fast_as_on_rocketmq() -> anyhow::Resu
         std::fs::create_dir_all(&cluster_dir)?;
         let cluster =
             Cluster::start(&cluster_dir, ClusterSize { brokers, ..ClusterSize::default() }).await?;
-        cluster.create(&[], &groups).await?;
+        cluster.create_topics_and_groups(&[], &groups).await?;
         cluster.create_with(std::slice::from_ref(&topic), &[]).await?;
         fill(&cluster.endpoint()).await?;
         servers.push((name, start(&format!("client-{brokers}"), &cluster.endpoint())?, Vec::new()));

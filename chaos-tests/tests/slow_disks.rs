@@ -93,7 +93,7 @@ async fn retention_advances_although_every_snapshot_takes_12_s() -> anyhow::Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn old_messages_on_a_slow_disk_do_not_block_other_clients() -> anyhow::Result<()> {
     let mut group = SlowDiskGroup::start("slow-reads", 1, &[]).await?;
-    group.cluster.create(&["t".to_owned()], &["g".to_owned()]).await?;
+    group.cluster.create_topics_and_groups(&["t".to_owned()], &["g".to_owned()]).await?;
     let brokers = group.cluster.client_addresses();
     let options = ProducerOptions::new(brokers.clone(), "t");
     let producer = Producer::start(options.clone()).await?;
@@ -193,6 +193,6 @@ impl SlowDiskGroup {
     /// Writes a log entry by creating a topic, which takes the same path through the log as a
     /// message.
     async fn write(&self, topic: &str) -> anyhow::Result<()> {
-        self.cluster.create(&[topic.to_owned()], &[]).await
+        self.cluster.create_topics_and_groups(&[topic.to_owned()], &[]).await
     }
 }

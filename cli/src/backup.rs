@@ -1,4 +1,4 @@
-//! Backups of a broker group, and the offline recovery that restores them.
+//! Backups of a broker group, and the offline recovery that builds a new broker group from them.
 //!
 //! A backup is a `manifest` that refers to files in a directory or an object `store`. Backups in
 //! the same location share files, so only the first one is a full copy. A backup exists once its

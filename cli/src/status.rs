@@ -55,8 +55,8 @@ pub fn by_broker_group(responses: Vec<ClusterStatusResponse>) -> Vec<ClusterStat
         }
     }
     let mut broker_groups: Vec<_> = broker_groups.into_values().collect();
-    // A node that has not joined yet reports group id 0 and sorts first. Prefer the more complete
-    // status of the group that it is about to join.
+    // A node that has not joined yet reports broker group id 0 and sorts first. Prefer the more
+    // complete status of the group that it is about to join.
     broker_groups.dedup_by(|next, known| {
         let joins =
             known.group_id == 0 && (&known.cluster, &known.group) == (&next.cluster, &next.group);
@@ -132,7 +132,7 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
 /// The messages that a consumer group has not consumed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LagView {
-    /// The sum of the ready, in-flight and deferred messages.
+    /// The sum of the ready, in-flight and deferred (passed but undelivered) messages.
     pub lag_count: u64,
     pub ready_count: u64,
     pub inflight_count: u64,

@@ -110,7 +110,7 @@ pub use consumer::{Consumer, ConsumerOptions, ReceiveOptions, Received};
 pub use error::{Outcome, RpcError};
 pub use message::{Delivery, OutgoingMessage};
 pub use message_id::{MessageId, ParseMessageIdError};
-pub use producer::{Attempt, Producer, ProducerOptions, SendError, SendReceipt};
+pub use producer::{FailedAttempt, Producer, ProducerOptions, SendError, SendReceipt};
 pub use pull::{PullOptions, Pulled};
 pub use route::{Broker, Queue, Route};
 

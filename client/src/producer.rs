@@ -57,14 +57,14 @@ pub struct SendReceipt {
     /// The address of the broker that accepted the message.
     pub address: String,
     /// The attempts that failed before the send succeeded, oldest first.
-    pub failed_attempts: Vec<Attempt>,
+    pub failed_attempts: Vec<FailedAttempt>,
     /// The time from the start of the first attempt to the response.
     pub elapsed: Duration,
 }
 
 /// A failed send attempt.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub struct FailedAttempt {
     /// The name of the broker that was tried.
     pub broker_name: String,
     /// The duration of the attempt.
@@ -80,13 +80,13 @@ pub struct SendError {
     /// The ID of the message, or of the first message of a batch.
     pub message_id: MessageId,
     /// All attempts, oldest first.
-    pub attempts: Vec<Attempt>,
+    pub attempts: Vec<FailedAttempt>,
     /// The error of the last attempt.
     pub last: RpcError,
 }
 
 impl SendError {
-    fn new(messages: &[OutgoingMessage], attempts: Vec<Attempt>, last: RpcError) -> Self {
+    fn new(messages: &[OutgoingMessage], attempts: Vec<FailedAttempt>, last: RpcError) -> Self {
         Self { message_id: messages[0].id, attempts, last }
     }
 
@@ -170,7 +170,7 @@ impl Producer {
                 Err(error) => error,
             };
             self.pool.route.refresh_soon();
-            failed.push(Attempt {
+            failed.push(FailedAttempt {
                 broker_name: target.broker_name,
                 elapsed: attempt_started.elapsed(),
                 error: error.clone(),
@@ -260,7 +260,7 @@ struct Target {
 fn receipts(
     entries: Vec<SendResultEntry>,
     target: &Target,
-    failed_attempts: Vec<Attempt>,
+    failed_attempts: Vec<FailedAttempt>,
     elapsed: Duration,
 ) -> Vec<SendReceipt> {
     let to_receipt = |entry: SendResultEntry| SendReceipt {

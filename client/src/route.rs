@@ -63,8 +63,8 @@ impl Route {
 }
 
 impl Queue {
-    /// Returns whether messages may be sent to the queue. The queues of a draining broker group are
-    /// read-only.
+    /// Returns whether messages may be sent to the queue. The queues of a draining broker group
+    /// (one being emptied for removal) are read-only.
     pub(crate) fn is_writable(&self) -> bool {
         self.wire.permission() != Permission::Read
     }

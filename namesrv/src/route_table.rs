@@ -4,8 +4,8 @@
 //!
 //! # Invariants
 //!
-//! - A group name belongs to the group id that registered it first, until no node reports with that
-//!   id.
+//! - A group name belongs to the unique broker group id that registered it first, until no node
+//!   reports with that id.
 //! - The registration with the highest (term, revision) wins, and each term has only one leader.
 //! - A copy of a group's data that runs at other addresses gets no routes while the original group
 //!   reports.
@@ -173,7 +173,7 @@ struct Owner {
     last_seen: Instant,
     /// The time of the group's first registration.
     first_seen: Instant,
-    /// Whether the group is being drained for removal.
+    /// Whether the group is being drained (emptied) for removal.
     is_draining: bool,
     /// The topics that the group had when its route expired.
     topics: Arc<Topics>,

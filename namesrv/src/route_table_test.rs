@@ -303,7 +303,7 @@ fn conflicting_group(term: u64) -> GroupRoute {
 }
 
 #[test]
-fn a_name_stays_with_the_group_that_had_it_first() {
+fn group_name_belongs_to_the_first_group_that_registers_it() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     let error = table.register(conflicting_group(5), TTL, now).unwrap_err().to_string();
@@ -333,7 +333,7 @@ fn copy_of_a_group_is_rejected_while_the_original_is_alive() {
 }
 
 #[test]
-fn a_name_is_free_when_its_group_is_gone() {
+fn group_name_is_released_after_its_owner_expires() {
     let (mut table, now) = (RouteTable::default(), Instant::now());
     table.register(group("a", 1, 1, 1), TTL, now).unwrap();
     assert!(
@@ -345,7 +345,7 @@ fn a_name_is_free_when_its_group_is_gone() {
         table.register(conflicting_group(5), TTL, now + NAME_TTL).is_err(),
         "the owner still reports"
     );
-    // Reports with another group id do not extend the ownership.
+    // Reports with another broker group id do not extend the ownership.
     table.keep_name(&conflicting_group(0), now + NAME_TTL);
     assert_eq!(
         table.register(conflicting_group(5), TTL, now + TTL + NAME_TTL),

@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ordinary_names_pass() {
+    fn ordinary_names_are_accepted() {
         for name in ["demo", "Orders_2026-q1", "a|b", "namespace%demo", &"t".repeat(127)] {
             assert_eq!(validate_topic(name), Ok(()), "{name}");
             assert_eq!(validate_new_topic(name), Ok(()), "{name}");
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_part_of_a_name() {
+    fn names_are_qualified_with_their_namespace() {
         for (name, qualified) in [
             ("orders", "staging%orders"),
             ("%DLQ%readers", "%DLQ%staging%readers"),

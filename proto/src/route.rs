@@ -35,7 +35,7 @@ pub const MISSING_HEADER: &str = "raftmq-missing";
 /// Returns whether a topic is ordered, that is, FIFO-only or compacted.
 ///
 /// An ordered topic exists in only one broker group. Otherwise its message groups and keys would
-/// move to other queues whenever a broker group is added or drained.
+/// move to other queues whenever a broker group is added or drained (emptied for removal).
 pub fn is_ordered(message_types: &[i32], compacted: bool) -> bool {
     compacted || message_types == [i32::from(MessageType::Fifo)]
 }

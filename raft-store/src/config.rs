@@ -29,7 +29,7 @@ pub struct RaftConfig {
     pub remoting_port: u32,
     /// Whether an append completes before or after `fdatasync`.
     pub flush: FlushMode,
-    /// The size at which this node, as leader, seals a segment.
+    /// The size at which this node, as leader, seals (ends) a segment.
     pub segment_bytes: u64,
     /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
@@ -47,7 +47,8 @@ pub struct RaftConfig {
     pub tier_cache_bytes: u64,
     /// The settings that should be equal on all nodes, reported so that operators can compare them.
     pub settings: HashMap<String, String>,
-    /// The highest feature level that this node supports. The group uses its members' minimum.
+    /// The highest feature level (format version) that this node supports. The group uses its
+    /// members' minimum.
     pub feature_level: u32,
     /// The handler that is called when the disk fails.
     pub on_fatal: FatalHandler,

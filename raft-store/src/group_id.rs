@@ -2,8 +2,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-/// The random low bits of a group id. The high bits are Unix time: 32 bits of seconds and 10 bits
-/// of fraction.
+/// The random low bits of a broker group id. The high bits are Unix time: 32 bits of seconds and 10
+/// bits of fraction.
 const RANDOM_BITS: u32 = 22;
 
 /// Generates a group id. Older groups have smaller ids, so a name server can determine which of two

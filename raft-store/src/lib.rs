@@ -12,9 +12,9 @@
 //! [`RaftGroup`] runs a node, and the broker proposes and reads through its [`RaftHandle`]. Only
 //! this crate and `raftmq-env` use openraft directly.
 //!
-//! The replicated `state::manifest` records where each sealed segment is stored. `segments` reads
-//! entries from the local disk, the object store or a peer, and repairs the disk to match the
-//! manifest. `offline` creates a new group from the data of a stopped group.
+//! The replicated `state::manifest` records where each sealed (closed) segment is stored.
+//! `segments` reads entries from the local disk, the object store or a peer, and repairs the disk
+//! to match the manifest. `offline` creates a new group from the data of a stopped group.
 //!
 //! Invariant on log indexes: `first_unpurged_index` <= applied + 1 <= committed + 1 <= last + 1. A
 //! committed entry is on the disks of a quorum, which need not include this node.

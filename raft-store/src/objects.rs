@@ -253,7 +253,8 @@ impl ObjectStore {
     }
 }
 
-/// Returns the name of a tiered storage object, which consists of its group id and index range.
+/// Returns the name of a tiered storage object, which consists of its broker group id and index
+/// range.
 pub fn object_name(object: &wire::StoredObject) -> String {
     let wire::StoredObject { group_id, first_index, next_index, .. } = object;
     format!("{}/{first_index:020}-{next_index:020}", group_folder(*group_id))

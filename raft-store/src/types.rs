@@ -58,7 +58,7 @@ impl Body {
         Self { commands, seals: false, frame: None }
     }
 
-    /// Sets whether the entry seals its segment. Valid only before the entry is appended.
+    /// Sets whether the entry seals (ends) its segment. Valid only before the entry is appended.
     pub(crate) fn sealing(self, seals: bool) -> Self {
         Self { seals, ..self }
     }
@@ -80,7 +80,7 @@ impl fmt::Display for Body {
 #[derive(Debug)]
 pub struct Reply(pub Option<Box<dyn Any + Send + Sync>>);
 
-/// Returns whether both records name the same volume at the same addresses.
+/// Returns whether both records name the same volume (data directory) at the same addresses.
 pub(crate) fn is_same_endpoint(left: &Node, right: &Node) -> bool {
     left.peer_address == right.peer_address
         && left.client_address == right.client_address

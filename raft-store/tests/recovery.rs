@@ -31,7 +31,7 @@ fn body(index: u64) -> Vec<u8> {
 }
 
 fn entry(index: u64) -> (LogPosition, Bytes) {
-    // Sealing every 32nd entry gives segments of about 16 KiB.
+    // Sealing (ending) a segment at every 32nd entry gives segments of about 16 KiB.
     let frame = format::encode(1, index, FrameKind::Normal, index % 32 == 31, &body(index));
     (LogPosition { term: 1, index }, frame)
 }

@@ -59,7 +59,7 @@ struct Model {
     installed: u64,
     /// The last status of each node's current incarnation.
     last_status: BTreeMap<u64, ObservedStatus>,
-    /// The last reported volume id of each node.
+    /// The last reported volume id of each node, which identifies its data directory.
     volumes: BTreeMap<u64, String>,
     /// Whether entries are flushed before they are acknowledged.
     is_sync_flush: bool,
@@ -176,8 +176,8 @@ impl Checks {
         self.model.lock().quorum = quorum;
     }
 
-    /// Returns a state machine for offline recovery. The entries that it applies become the
-    /// committed log.
+    /// Returns a state machine for offline recovery, which builds a new broker group from a backup
+    /// or from stopped nodes. The entries that it applies become the committed log.
     pub fn watch_recovery(self: &Arc<Self>) -> Box<dyn Recover> {
         let machine = Applier::for_recovery();
         Box::new(CheckedRecovery { checks: self.clone(), machine, has_skipped: false })
@@ -534,7 +534,7 @@ pub struct History {
     /// The messages of the lite topics and the compacted topic, which no consumer reads. Only
     /// messages of the compacted topic have a key.
     pub unread: BTreeMap<String, Option<String>>,
-    /// The messages in entries whose loss an operator has accepted.
+    /// The messages in entries that an operator has declared lost.
     pub lost: BTreeSet<String>,
     /// Whether a recovery has skipped an entry, which may have ended a transaction.
     pub has_gaps: bool,

@@ -365,7 +365,8 @@ struct PreCrashState {
 impl PreCrashState {
     fn check(&self, node_id: u64, broker: &SimulatedBroker) {
         let group = broker.raft();
-        // A node with a new volume id rejoins as a new member and is not bound by the old state.
+        // A node with a new volume id (a new data directory) rejoins as a new member and is not
+        // bound by the old state.
         if group.status().volume_id != self.volume_id {
             return;
         }

@@ -248,7 +248,7 @@ async fn inject(operator: &Operator, fault: Fault) {
         Fault::SlowReads => slow_reads(cluster, node_id).await,
         Fault::DuplicateNodeId => start_duplicate_node(cluster, node_id).await,
         Fault::Diverge => diverge(cluster, node_id).await,
-        Fault::HungStore => {
+        Fault::HungObjectStore => {
             cluster.storage.disk().set_faults(|faults| faults.hangs = true);
             wait_fault_duration(cluster).await;
             cluster.storage.disk().set_faults(|faults| faults.hangs = false);

@@ -44,7 +44,8 @@ pub fn entries(disk: &Disk) -> BTreeMap<u64, u64> {
     for name in segments(disk) {
         disk.read_durable(DIRECTORY, &name, |segment| {
             each_frame(segment, |_, _, (term, index)| {
-                // Skip term 0, which is used by placeholders and by the first entry.
+                // Skip term 0, which is used by placeholders (empty frames for missing entries) and
+                // by the first entry.
                 entries.extend((term > 0).then_some((index, term)));
             });
         });
@@ -67,7 +68,7 @@ pub fn last_index(disk: &Disk) -> Option<u64> {
 pub fn corrupt_newest(disk: &Disk) -> bool {
     let Some(name) = segments(disk).pop() else { return false };
     // A killed process may leave a newer segment whose directory entry is not flushed. The newest
-    // durable segment is then closed, and the node would repair it.
+    // durable segment is then closed, and the node would repair it from its peers.
     let is_newer = |file: &PathBuf| file.starts_with(DIRECTORY) && *file > path(&name);
     let is_closed =
         disk.files().iter().any(|file| is_newer(file) && file.extension() == Some("log".as_ref()));

@@ -61,7 +61,7 @@ enum Command {
         /// Seeds to run, such as `1..200` (inclusive), `7` or `1,5,9`.
         #[arg(long)]
         seeds: String,
-        /// Directed plan to use; `sim plans` lists them.
+        /// Directed plan to use, which targets one scenario; `sim plans` lists them.
         #[arg(long)]
         plan: Option<String>,
         /// Write the trace of every seed, not only of the first failing seed.

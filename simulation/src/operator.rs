@@ -33,8 +33,8 @@ const TOOL_HOST: u64 = 200;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 /// The time for which an operation waits for a healthy group before it is skipped.
 const HEALTHY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time within which retention or tiered storage must remove all sealed segments from the
-/// disks.
+/// The time within which retention or tiered storage must remove all sealed (closed) segments from
+/// the disks.
 const SHRINK_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Performs the admin operations of a run.
@@ -159,7 +159,7 @@ impl Operator {
         cluster.retire(old);
     }
 
-    /// Corrupts every copy of one entry on the disks, and accepts the loss if no other copy exists.
+    /// Corrupts every copy of one entry on the disks, and declares it lost if no other copy exists.
     pub async fn lose_entry(&self) {
         let cluster = &self.cluster;
         let Some(raft) = self.healthy_leader().await else { return };
@@ -463,7 +463,7 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
         };
         let chunks = raft.read_backup_file(&request)?.map_ok(|chunk| chunk.data.to_vec());
         files.push(chunks.try_concat().await?);
-        // Read slowly, so that the snapshot stays pinned while retention runs.
+        // Read slowly, so that the snapshot stays in use while retention runs.
         tokio::time::sleep(draw().micros(0, 300_000)).await;
     }
     let mut first_index = source.needed_first_index;

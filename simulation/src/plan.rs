@@ -75,12 +75,12 @@ pub enum Fault {
     DuplicateNodeId,
     /// A node with a new id replaces a member, which may be dead.
     Replace,
-    /// One entry is corrupt on all nodes, and an operator accepts its loss.
+    /// One entry is corrupt on all nodes, and an operator accepts the loss of its messages.
     LostEntry,
     /// A node's state diverges from the state of the other nodes.
     Diverge,
     /// The object store completes no write for a while.
-    HungStore,
+    HungObjectStore,
     /// All nodes stop, and an operator recovers the group from some of their disks.
     Recover,
     /// All disks are lost, and an operator restores the last backup.
@@ -120,7 +120,7 @@ impl Feature {
 
 impl Fault {
     /// The basic faults, from which every seed picks a subset.
-    pub const ALL: &[Self] = &[
+    pub const BASIC: &[Self] = &[
         Self::Kill,
         Self::PowerCut,
         Self::PowerCutAll,
@@ -205,7 +205,7 @@ pub struct DirectedPlan {
     apply: fn(&mut Plan),
 }
 
-/// All directed plans.
+/// All directed plans, each of which targets one scenario.
 pub const DIRECTED: &[DirectedPlan] = &[
     DirectedPlan {
         name: "swarm",
@@ -436,7 +436,7 @@ impl Plan {
         let mut faults = Vec::new();
         for feature in &self.features {
             faults.extend_from_slice(match feature {
-                Feature::Tiering => &[Fault::HungStore],
+                Feature::Tiering => &[Fault::HungObjectStore],
                 Feature::NodeReplacement => {
                     &[Fault::Replace, Fault::DataLoss(Loss::StateAndSnapshots)]
                 }
@@ -500,7 +500,7 @@ impl Plan {
         let queue_count = pick(&[1, 2, 5]) as u32;
         // Enable each fault with a probability of one half, but always at least one fault.
         let mut faults: Vec<Fault> =
-            Fault::ALL.iter().copied().filter(|_| rng.random_bool(0.5)).collect();
+            Fault::BASIC.iter().copied().filter(|_| rng.random_bool(0.5)).collect();
         if faults.is_empty() {
             faults.push(Fault::Kill);
         }

@@ -71,7 +71,8 @@ pub struct Report {
     pub disk_changes: u64,
 }
 
-/// Runs `seed`, optionally with the directed plan called `plan`. The process must do nothing else.
+/// Runs `seed`, optionally with the directed plan called `plan`, which targets one scenario. The
+/// process must do nothing else.
 ///
 /// # Errors
 /// Fails if the plan is unknown, the process was not started by `sim run`, or the trace file or the

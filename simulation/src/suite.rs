@@ -20,7 +20,7 @@ pub struct Suite {
     pub jobs: usize,
     /// The directory for traces and the compiled entropy library.
     pub directory: PathBuf,
-    /// The name of the directed plan, if any.
+    /// The name of the directed plan (a preset that targets one scenario), if any.
     pub plan: Option<String>,
     /// The name of the injected bug to enable, if any.
     pub bug: Option<String>,

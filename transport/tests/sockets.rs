@@ -80,7 +80,7 @@ async fn stalled_handshakes_time_out_without_blocking_other_clients() {
 }
 
 #[tokio::test]
-async fn garbage_is_closed_without_waiting_for_more() {
+async fn connection_with_an_invalid_preface_is_closed_immediately() {
     let (tls, _, _files) = certificate_files();
     let port = serve(tls, Limits::default()).await;
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"\0\0\0\0", b"\x16\x03\x01\0\x04\xff\0\0\0"] {

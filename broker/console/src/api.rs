@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_come_from_the_query() {
+    fn query_parameters_set_request_fields() {
         let fields = |name: &str, query: &str| {
             let (input, mut fields) = (method(name).input(), Map::new());
             for (name, text) in form_urlencoded::parse(query.as_bytes()) {

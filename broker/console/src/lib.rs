@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_small() {
+    fn static_files_total_less_than_200_kib() {
         let bytes: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
         assert!(bytes < 200 << 10, "{bytes} bytes, uncompressed");
     }

@@ -88,6 +88,6 @@ async fn state_lock_is_never_held_for_long() {
     propose(&node, Command::DeleteGroup(wire::DeleteGroup { name: group })).await;
     propose(&node, Command::DeleteTopic(wire::DeleteTopic { name: topic })).await;
     raft.shutdown().await;
-    assert_eq!(node.state.long_write_count.load(Ordering::Relaxed), 0);
+    assert_eq!(node.state.long_lock_hold_count.load(Ordering::Relaxed), 0);
     assert_eq!(*LONG_READS.lock(), [].into());
 }

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_alternatives() {
+    fn tag_filter_matches_any_listed_tag() {
         let filter = tags(" a || b||");
         let is_match = |tag| filter.matches_message(&message(tag), false);
         assert!(is_match(Some("a")) && is_match(Some("b")));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_sees_user_and_system_properties() {
+    fn sql_filter_reads_user_and_system_properties() {
         let message = wire::Message {
             topic: "orders".into(),
             message_id: "01AB".into(),

@@ -13,8 +13,9 @@
 //! | 8 | 8 | leader's timestamp, Unix time in milliseconds |
 //!
 //! A command is an 8-byte header followed by its body. The header holds the kind (1 byte), zeros
-//! (3) and the body length (4). Send and relocate commands have the layouts below. All other bodies
-//! are protobuf messages from `raftmq/v1/command.proto`.
+//! (3) and the body length (4). Send commands and relocate commands, which copy records to the tail
+//! of the log, have the layouts below. All other bodies are protobuf messages from
+//! `raftmq/v1/command.proto`.
 //!
 //! A send body holds the topic ID (4) and the number of messages (4), then for each message:
 //!
@@ -43,8 +44,9 @@ use prost::Message;
 use raftmq_proto::raftmq as wire;
 
 const VERSION: u8 = 2;
-/// The last command kind of each feature level, starting with level 1. A release that adds kinds
-/// adds a level. The proposer rejects a command until the group has its level (docs/formats.md).
+/// The last command kind of each feature level (format version), starting with level 1. A release
+/// that adds kinds adds a level. The proposer rejects a command until the group has its level
+/// (docs/formats.md).
 const LAST_KINDS: [u8; 1] = [39];
 /// The highest feature level that this build supports.
 pub const FEATURE_LEVEL: u32 = LAST_KINDS.len() as u32;
@@ -63,7 +65,8 @@ const RELOCATED_HEADER_BYTES: usize = 24;
 /// The maximum number of indexed keys per message. Further keys are stored but cannot be queried.
 const KEY_HASHES_MAX: usize = u8::MAX as usize;
 
-/// The maximum number of commands in a log entry. Receipt nonces are unique only within this limit.
+/// The maximum number of commands in a log entry. Receipt nonces, which identify deliveries, are
+/// unique only within this limit.
 pub const COMMANDS_MAX: usize = 1024;
 /// The cost, in bytes, of each message, delivery or name that a command changes. Applying one
 /// change takes about as long as writing this many bytes, regardless of its encoded size.

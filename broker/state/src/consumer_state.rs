@@ -556,7 +556,7 @@ where
 /// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
 /// client so that no operation needs a full scan.
 ///
-/// A tuple named `ids` is always (group ID, topic ID).
+/// A tuple named `ids` is always (consumer group ID, topic ID).
 #[derive(Debug, Default)]
 pub struct ConsumerStates {
     /// The primary map, keyed by (topic ID, group ID).

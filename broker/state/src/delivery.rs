@@ -16,8 +16,8 @@ pub const RENEWAL_MS: u64 = 30_000;
 /// An unconsumed message that the consumer group's cursor has passed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Delivery {
-    /// The message has not been delivered yet. A queue may have hundreds of thousands of deferred
-    /// messages.
+    /// The message has not been delivered yet. A queue may have hundreds of thousands of such
+    /// deferred messages.
     Deferred {
         /// See [`IndexEntry::message_group_hash`](crate::IndexEntry::message_group_hash).
         message_group_hash: u64,
@@ -81,7 +81,7 @@ impl<'a> PopContext<'a> {
         Self { command, state, nonce, time_ms }
     }
 
-    /// Returns (group ID, topic ID).
+    /// Returns (consumer group ID, topic ID).
     pub fn ids(&self) -> (u32, u32) {
         (self.command.group_id, self.command.topic_id)
     }
@@ -206,7 +206,7 @@ impl Delivery {
         self.inflight().is_some_and(|inflight| inflight.visible_at_ms >= since_ms)
     }
 
-    /// Returns whether a receipt with this nonce is valid for acknowledging the message.
+    /// Returns whether a receipt with this nonce (delivery number) can acknowledge the message.
     pub fn is_receipt_valid(&self, nonce: u64, time_ms: u64) -> bool {
         // No receipt is valid for a message that was deferred again after an offset reset.
         self.inflight().filter(|inflight| inflight.nonce == nonce).is_some_and(|inflight| {

@@ -1,5 +1,12 @@
 //! The key and value layouts of the state store. The first byte of a key selects the table.
-//! Integers are big-endian, so range scans return keys in numeric order. Sizes are in bytes.
+//! Integers are big-endian, so range scans return keys in numeric order. Sizes are in bytes. A
+//! group ID identifies a consumer group.
+//!
+//! A queue has *holes* if messages were removed from its middle. An index entry is *requeued* if it
+//! points to the record of an earlier log entry. A *deferred* message was passed by the cursor but
+//! not delivered, and later ones of its message group are *blocked*. A *draining* broker group is
+//! being emptied for removal. Accepting a *loss* drops the messages of log entries that have no
+//! copy.
 //!
 //! | table byte | key | value |
 //! |---|---|---|
@@ -35,8 +42,8 @@
 //! `apply::deleted` removes them incrementally.
 //!
 //! The log index and offset in a timer give the location of its record when the timer was set, and
-//! do not change when the record is relocated. In table 7, a queue offset of `u64::MAX` means that
-//! the message is not enqueued yet.
+//! do not change when the record is relocated (copied to the tail of the log). In table 7, a queue
+//! offset of `u64::MAX` means that the message is not enqueued yet.
 
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::metadata_entry::Kind;

@@ -90,7 +90,8 @@ pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 /// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: u64 = u64::MAX;
 
-/// The maximum number of requeued index entries to scan while holding the state lock.
+/// The maximum number of requeued index entries (those that point to an older record) to scan while
+/// holding the state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
 /// The number of index entries to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
@@ -368,7 +369,7 @@ impl State {
         [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
     }
 
-    /// Returns the delivery that `receipt` refers to, without checking the nonce.
+    /// Returns the delivery that `receipt` refers to, without checking that its nonce is current.
     pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
         let consumer_state = self.consumer_states.get(&(receipt.group_id, receipt.topic_id))?;
         consumer_state.delivery(receipt.queue_id, receipt.offset)
@@ -793,8 +794,8 @@ pub fn index_entries(
     store.scan(&start, &end, |key, value| visit(keys::u64_at(key, 9), IndexEntry::decode(value)));
 }
 
-/// Returns up to `count` offsets, starting at `from`, of the messages that are blocked behind a
-/// deferred message of the given message group.
+/// Returns up to `count` offsets, starting at `from`, of the messages that are blocked (waiting)
+/// behind a deferred (passed but undelivered) message of the given message group.
 pub fn blocked_offsets(
     store: &StateStore,
     ids: (u32, u32),
@@ -966,7 +967,8 @@ pub(crate) fn requeued_before(
         .scan(&[table::REQUEUED], &end, |key, value| visit(key, RequeuedEntry::decode(key, value)));
 }
 
-/// Returns up to `count` records of the data losses that were accepted at or after `log_index`.
+/// Returns up to `count` records of the data losses that an operator accepted at or after
+/// `log_index`.
 pub fn losses(store: &StateStore, log_index: u64, count: usize) -> Vec<wire::LossRecord> {
     let mut losses = Vec::new();
     store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {

@@ -18,7 +18,7 @@ const CANDIDATES_MAX: usize = 256;
 pub struct PopReader<'a> {
     /// The state to read. The reader holds its lock only during a method call.
     pub state: &'a SharedState,
-    /// The group ID and the topic ID.
+    /// The consumer group ID and the topic ID.
     pub ids: (u32, u32),
     /// The time against which invisible times are compared, as Unix time in milliseconds.
     pub now_ms: u64,
@@ -65,7 +65,7 @@ pub struct Candidate {
     /// The message group hash recorded in the delivery, or 0 if there is no delivery.
     pub message_group_hash: u64,
     /// The offset of the nearest earlier message in the same message group that is in flight or
-    /// deferred.
+    /// deferred (passed by the cursor but not delivered yet).
     pub previous: Option<u64>,
     /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
     /// state store.
@@ -75,7 +75,7 @@ pub struct Candidate {
 /// The delivery status of a message, which determines whether it can be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryStatus {
-    /// The message has no delivery: it is new, blocked behind a deferred message, or consumed.
+    /// The message has no delivery: it is new, waiting behind a deferred message, or consumed.
     None,
     /// The cursor has passed the message, but it has not been delivered yet.
     Deferred,

@@ -39,7 +39,7 @@ pub struct SharedState {
     lock: RwLock<State>,
     /// The number of times that a writer held the lock for too long, in debug builds. It is counted
     /// per instance, because some tests build their state with huge entries.
-    pub long_write_count: Arc<AtomicU64>,
+    pub long_lock_hold_count: Arc<AtomicU64>,
 }
 
 impl SharedState {
@@ -53,7 +53,7 @@ impl SharedState {
     /// this.
     #[track_caller]
     pub fn write(&self) -> StateGuard<RwLockWriteGuard<'_, State>> {
-        StateGuard::new(self.lock.write(), Some(self.long_write_count.clone()))
+        StateGuard::new(self.lock.write(), Some(self.long_lock_hold_count.clone()))
     }
 
     /// Collects the results of `map` for all topics, in ID order. The lock is released
@@ -105,7 +105,8 @@ impl SharedState {
         }
     }
 
-    /// Returns the (group ID, topic ID) of every consumer state. The lock is released periodically.
+    /// Returns the (consumer group ID, topic ID) of every consumer state. The lock is released
+    /// periodically.
     #[track_caller]
     pub fn consumer_state_ids(&self) -> Vec<(u32, u32)> {
         let topic_ids = self.filter_map_topics(|topic| Some(topic.record.id));
@@ -123,19 +124,19 @@ pub struct StateGuard<G> {
     /// The thread's CPU time when it acquired the lock. Only measured in debug builds.
     cpu_time_at_acquire: Option<Duration>,
     /// The counter of slow writers, or `None` if this is a read guard.
-    long_write_count: Option<Arc<AtomicU64>>,
+    long_lock_hold_count: Option<Arc<AtomicU64>>,
 }
 
 impl<G> StateGuard<G> {
     #[track_caller]
-    fn new(guard: G, long_write_count: Option<Arc<AtomicU64>>) -> Self {
+    fn new(guard: G, long_lock_hold_count: Option<Arc<AtomicU64>>) -> Self {
         let cpu_time_at_acquire = cfg!(debug_assertions).then(time::thread_cpu_time);
         Self {
             guard,
             acquired_at: Instant::now(),
             caller: Location::caller(),
             cpu_time_at_acquire,
-            long_write_count,
+            long_lock_hold_count,
         }
     }
 
@@ -181,7 +182,7 @@ impl<G> Drop for StateGuard<G> {
         }
         let Some(start) = self.cpu_time_at_acquire else { return };
         let cpu_time = time::thread_cpu_time().saturating_sub(start);
-        match &self.long_write_count {
+        match &self.long_lock_hold_count {
             Some(count) if cpu_time > WRITE_CPU_MAX => {
                 tracing::error!(
                     caller = %self.caller,
@@ -217,7 +218,7 @@ mod tests {
             std::hint::spin_loop();
         }
         drop(guard);
-        let count = state.long_write_count.load(Ordering::Relaxed);
+        let count = state.long_lock_hold_count.load(Ordering::Relaxed);
         assert_eq!(count, u64::from(cfg!(debug_assertions)));
     }
 }

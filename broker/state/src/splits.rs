@@ -1,8 +1,9 @@
 //! Adds queues to a FIFO or compacted topic while preserving the order within each message group.
 //!
-//! Each new queue takes over half of the message groups of one older queue, its parent (linear
-//! hashing). The topic records the parent's end offset at the time of the split. An ordered
-//! consumer group reads the new queue only after it has consumed the parent up to that offset.
+//! In a *split*, each new queue takes over half of the message groups of one older queue, its
+//! parent (linear hashing). The topic records the parent's end offset at the time of the split. An
+//! ordered consumer group reads the new queue only after it has consumed the parent up to that
+//! offset.
 
 use std::iter;
 

@@ -44,7 +44,7 @@ pub struct LiteView {
 /// The position of a consumer group in one queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueueCursorView {
-    /// The first offset that has been neither delivered nor deferred.
+    /// The first offset that has been neither delivered nor deferred (passed for later delivery).
     pub next_offset: u64,
     /// The offset below which all messages are consumed.
     pub commit_offset: u64,
@@ -146,8 +146,8 @@ impl View<'_> {
         QueueView { min, max, messages }
     }
 
-    /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
-    /// ID, topic ID).
+    /// Returns the state of each consumer group in each topic that it consumes, ordered by
+    /// (consumer group ID, topic ID).
     pub fn consumer_states(&self) -> Vec<((u32, u32), ConsumerStateView)> {
         let view = |ids: (u32, u32), consumer_state: &crate::ConsumerState| ConsumerStateView {
             queues: self.cursors(ids, &consumer_state.queues),

@@ -202,7 +202,7 @@ impl Cluster {
 /// exits the process, which would abort all concurrent tests.
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let long_writes: u64 = self.nodes.iter().flatten().map(Broker::long_write_count).sum();
+        let long_writes: u64 = self.nodes.iter().flatten().map(Broker::long_lock_hold_count).sum();
         let runtime = tokio::runtime::Handle::current();
         tokio::task::block_in_place(|| runtime.block_on(self.stop_all()));
         if !std::thread::panicking() {

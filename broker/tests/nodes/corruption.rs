@@ -320,7 +320,7 @@ async fn a_single_node_does_not_start_without_its_log() {
 }
 
 /// Corrupts the only node of a broker group, and asserts that it serves the remaining messages
-/// after an offline recovery.
+/// after an offline recovery, which builds a new group from the stopped node's data.
 async fn assert_single_node_continues(corrupt: fn(&Path)) {
     let mut cluster = Cluster::start_with(1, |config| config.segment_bytes = 64 << 10).await;
     cluster.create_topic_and_group("t", "g").await;
@@ -390,8 +390,8 @@ async fn a_single_node_continues_after_accepting_the_loss_of_a_segment() {
     .await;
 }
 
-/// Waits until node 0 lists unavailable entries, and accepts their loss. Returns the number of lost
-/// messages.
+/// Waits until node 0 lists unavailable entries, and accepts their loss, which drops their
+/// messages. Returns the number of lost messages.
 pub(super) async fn accept_losses(cluster: &Cluster) -> u64 {
     let (mut admin, mut ranges) = (cluster.admin(0).await, Vec::new());
     wait_for("the entries are listed as unavailable", async || {
@@ -419,8 +419,8 @@ async fn a_single_node_starts_although_its_oldest_segment_is_empty() {
     send_80(&cluster, 1).await;
 }
 
-/// No node can repair the corrupt message, but it must not prevent the replication of the other
-/// messages.
+/// No node has an intact copy to repair the corrupt message, but it must not prevent the
+/// replication of the other messages.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_can_join_a_single_node_that_has_a_corrupt_message() {
     let mut cluster = Cluster::start_with(2, |config| {
@@ -568,7 +568,8 @@ async fn start_with_cold_cache(scrub_interval: Duration) -> Cluster {
     cluster
 }
 
-/// Otherwise every backup would fail until the next scrub, which can take a week.
+/// Otherwise every backup would fail until the next scrub (background check of all segments), which
+/// can take a week.
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_found_by_a_backup_is_repaired() {
     let cluster = start_with_cold_cache(Duration::from_secs(7 * 86_400)).await;

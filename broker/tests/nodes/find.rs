@@ -69,7 +69,8 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
     let first = vec![row(0, "a", 0), row(0, "b", 0)];
     assert_eq!(replica.keys(KEY_TABLE), sorted(first.clone()));
 
-    // Delayed and half messages keep their keys across a restart and a relocation.
+    // Delayed and half messages keep their keys across a restart and a relocation (a copy to the
+    // tail of the log).
     replica.reload();
     let timer = replica.keys(9)[0].clone();
     let read_u64 = |at: usize| u64::from_be_bytes(timer[at..at + 8].try_into().unwrap());

@@ -165,8 +165,8 @@ async fn a_node_that_lags_behind_the_purged_log_installs_a_snapshot() {
 async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     let cluster = Cluster::start_with(1, |config| {
         config.segment_bytes = 64 << 10;
-        // Retain messages for longer than their delay. Otherwise retention would relocate pending
-        // messages.
+        // Retain messages for longer than their delay. Otherwise retention would relocate (copy)
+        // pending messages to the tail of the log.
         config.retention_bytes = 1 << 20;
         config.retention_interval = Duration::from_millis(200);
     })
@@ -192,7 +192,7 @@ async fn retention_advances_under_a_constant_stream_of_delayed_messages() {
     panic!("the log still starts at index {}", cluster.status(0).await[0].raft_first_index);
 }
 
-/// Returns the feature level of the broker group, as reported by node `index`.
+/// Returns the feature level (format version) of the broker group, as reported by node `index`.
 async fn feature_level(cluster: &Cluster, index: usize) -> u32 {
     let status = cluster.admin(index).await.cluster_status(wire::ClusterStatusRequest {}).await;
     status.unwrap().into_inner().feature_level

@@ -2,7 +2,7 @@
 //!
 //! Delayed messages, half messages and the latest message of each key in a compacted topic must
 //! outlive the segment that first stored them. The nodes here retain only a few segments, so
-//! retention has to relocate these messages.
+//! retention has to relocate (copy) these messages to the tail of the log.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -397,7 +397,8 @@ async fn assert_pending_messages_outlive_their_segment(disruption: Disruption) {
     assert!(more.is_empty(), "{more:?}");
 }
 
-/// Regression test: a group that received a message and never returned pinned the log forever.
+/// Regression test: a group that received a message and never returned kept the log from ever being
+/// trimmed.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_abandoned_delivery_pins_the_log_for_one_more_retention_period() {
     let cluster = Cluster::start_with(1, |config| {

@@ -1,6 +1,6 @@
 //! Measures the *write gap* of each fault: the longest time without an acknowledged send.
 //!
-//! This checker has no built-in limits. It enforces only the limits that a drill sets.
+//! This checker has no built-in limits. It enforces only the limits that a drill (chaos test) sets.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The list of checkers, and the expectations that a drill has of its history.
+//! The list of checkers, and the expectations that a drill (chaos test) has of its history.
 
 use std::collections::BTreeSet;
 

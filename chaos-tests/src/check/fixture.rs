@@ -17,7 +17,8 @@ impl History {
     }
 
     /// Returns a valid history with three replicas, a leader change during a fault, a send with an
-    /// unknown outcome, a redelivery after the invisible time, and a complete drain.
+    /// unknown outcome, a redelivery after the invisible time, and a complete drain (the final
+    /// phase, in which consumers finish the backlog).
     pub fn valid() -> Self {
         let mut history = Self::new();
         history.mark("warm_up").admin(9, "topic", "t", "create", Some(false));

@@ -13,7 +13,8 @@ const SLACK_NS: u64 = 50_000_000;
 /// The minimum number of sends before the first fault for a meaningful baseline.
 const BASELINE_SENDS_MIN: usize = 100;
 
-/// Reports a violation if latency does not recover within the drill's limit, if it has one.
+/// Reports a violation if latency does not recover within the limit of the drill (chaos test), if
+/// it has one.
 pub(super) fn check_recovery(
     view: &HistoryView<'_>,
     window: &Window<'_>,

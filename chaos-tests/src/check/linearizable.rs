@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_deletion_may_happen_late_or_never_but_only_once() {
+    fn deletion_with_unknown_outcome_takes_effect_at_most_once() {
         let mut history = deleted(Phase::Unknown);
         for (exists, verdict) in
             [(true, Verdict::Pass), (false, Verdict::Pass), (true, Verdict::Fail)]
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_that_failed_never_happens() {
+    fn failed_deletion_must_not_take_effect() {
         let mut history = deleted(Phase::Fail);
         history.admin(3, "topic", "x", "read", Some(false));
         assert_eq!(history.check(Linearizable).verdict, Verdict::Fail);

@@ -9,8 +9,8 @@
 //! A delayed message counts once it is due, unless it may have been recalled. A half message counts
 //! once its commit is acknowledged.
 //!
-//! With `flush = async`, power loss may legitimately lose messages, so such drills skip this
-//! checker.
+//! With `flush = async`, power loss may legitimately lose messages, so such drills (chaos tests)
+//! skip this checker.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -71,7 +71,8 @@ pub struct Finding {
     pub note: String,
 }
 
-/// The result of a checker, a drill or a suite. The variants are ordered by severity.
+/// The result of a checker, a drill (chaos test) or a suite of drills. The variants are ordered by
+/// severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {

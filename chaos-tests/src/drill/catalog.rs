@@ -1,4 +1,4 @@
-//! Looks up drills and suites by name.
+//! Looks up drills (chaos tests) and suites by name.
 //!
 //! A drill is a fault plan under its default load (`kill-leader`) or under another load
 //! (`java-kill-leader`). New plans go in [`super::plans`], and new kinds of fault in
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_keeps_the_load_that_its_fault_needs() {
+    fn plan_keeps_the_workloads_that_its_fault_requires() {
         let names = |name| {
             find(name)
                 .unwrap()

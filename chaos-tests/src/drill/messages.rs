@@ -38,11 +38,11 @@ pub(super) const EXCLUDED_PLANS: &[(&str, &str)] = &[
     ("power-cuts", "power-cut-all"),
 ];
 
-/// Adapts a drill to the `messages` load.
+/// Adapts a drill (chaos test) to the `messages` load.
 type Adjustment = fn(Drill) -> Drill;
 
 /// Broker options that retain 8 MiB of log. Pull consumers may lag by several seconds, and
-/// retention deletes every segment that is not pinned once the log reaches this size.
+/// retention deletes every segment that no in-flight message needs once the log reaches this size.
 const LONGER_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=8388608", "--retention-interval-ms=500"];
 

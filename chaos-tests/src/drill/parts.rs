@@ -1,4 +1,5 @@
-//! Building blocks for drills: broker options, plan steps, workloads and expectations.
+//! Building blocks for drills (chaos tests): broker options, plan steps, workloads and
+//! expectations.
 
 use std::time::Duration;
 
@@ -7,8 +8,8 @@ use crate::fault::{Fault, Step};
 use crate::load::{Admin, Queue, Workload};
 
 /// Broker options that keep the log so short that a follower needs a snapshot after several seconds
-/// of downtime. The downtime must exceed the invisible duration, because in-flight messages pin the
-/// log.
+/// of downtime. The downtime must exceed the invisible duration, because in-flight messages keep
+/// the log from being trimmed.
 pub(super) const SHORT_LOG: &[&str] =
     &["--segment-bytes=262144", "--retention-bytes=1048576", "--retention-interval-ms=500"];
 

@@ -1,5 +1,5 @@
-//! Runs one drill: starts the cluster and the workloads, injects the faults, heals the cluster,
-//! drains the consumers, reads every replica, and checks the history.
+//! Runs one drill (chaos test): starts the cluster and the workloads, injects the faults, heals the
+//! cluster, lets the consumers drain the backlog, reads every replica, and checks the history.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -253,8 +253,8 @@ fn finding(checker: &str, verdict: Verdict, texts: Vec<String>, note: &str) -> F
     }
 }
 
-/// Builds the client drivers that a drill's workloads need. This can take minutes, so call it
-/// before the run's clock starts.
+/// Builds the client drivers (wrappers of the official clients) that a drill's workloads need. This
+/// can take minutes, so call it before the run's clock starts.
 ///
 /// # Errors
 /// Fails if a driver cannot be built on this machine, in which case the drill has no verdict.

@@ -57,7 +57,8 @@ pub(super) async fn full(testbed: &mut Testbed, duration: Duration) -> anyhow::R
     let group = Queue::default().topic;
     eventually("consumers to drain the backlog on full disks", TIMEOUT, async || {
         let backlog = match testbed.cluster.unconsumed(&group).await {
-            // The drill runs a different workload, whose backlog the final drain checks.
+            // The drill (chaos test) runs a different workload, whose backlog the final drain
+            // checks.
             Err(error) if is_not_found(&error) => 0,
             backlog => backlog?,
         };

@@ -1,4 +1,4 @@
-//! The faults that a drill injects into a cluster under load.
+//! The faults that a drill (chaos test) injects into a cluster under load.
 //!
 //! Each [`Fault`] is implemented by one function. The function chooses nodes or links, records the
 //! start with `Testbed::record_start`, injects the fault, waits, undoes the fault, and returns
@@ -60,8 +60,9 @@ pub enum Fault {
     Downgrade,
     /// Restarts each broker, then each name server, with the binary of the current version.
     Upgrade,
-    /// Restarts each broker with the highest feature level that its binary accepts. The broker
-    /// group must reach that level, which is the test-only level in a debug build.
+    /// Restarts each broker with the highest feature level (format version) that its binary
+    /// accepts. The broker group must reach that level, which is the test-only level in a debug
+    /// build.
     RaiseLevel,
     /// Kills and immediately restarts a random broker every 0.5 to 3 seconds.
     RestartStorm,

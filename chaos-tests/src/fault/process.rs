@@ -157,7 +157,7 @@ pub(super) async fn kill_at_applied_index(
     Ok(applied_index)
 }
 
-/// Long enough for the log to be purged in the slowest drill.
+/// Long enough for the log to be purged in the slowest chaos test.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Waits until the leader has purged the entry after `applied_index`, or until a timeout. Returns

@@ -19,7 +19,8 @@ use crate::load::Surge;
 use crate::net::Proxy;
 use crate::site::ServerSite;
 
-/// Large enough for a drill, and small enough to fill.
+/// The size of a volume (a broker's own file system): large enough for a drill (chaos test), and
+/// small enough to fill.
 const VOLUME_BYTES: u64 = 512 << 20;
 
 /// The options for one run of a drill.
@@ -55,7 +56,7 @@ pub enum Requirement {
     Volumes,
     /// The preloaded library that injects disk faults and clock skew.
     Shim,
-    /// An official client and the toolchain that builds its driver.
+    /// An official client and the toolchain that builds its driver, the program that wraps it.
     Client(Client),
     /// The binary of an older version, named by `RAFTMQ_OLD`.
     OldBinary,

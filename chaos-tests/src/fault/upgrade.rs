@@ -18,7 +18,8 @@ const BROKER_PAUSE: Duration = Duration::from_secs(10);
 /// The pause before each name server restarts. It is shorter, because clients rarely query name
 /// servers.
 const NAME_SERVER_PAUSE: Duration = Duration::from_secs(3);
-/// The timeout for the leader to record the feature level of the last restarted broker.
+/// The timeout for the leader to record the feature level (format version) of the last restarted
+/// broker.
 const FEATURE_LEVEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn downgrade(testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_does_one_operation_at_a_time() {
+    fn process_has_at_most_one_pending_operation() {
         let mut next_process = 7;
         let events = to_events(
             vec![operation(30, 40), operation(0, 20), operation(10, 30)],

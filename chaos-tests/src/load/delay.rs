@@ -112,7 +112,7 @@ async fn send_all(rate_per_s: f64, context: Context, pending: PendingMessages) {
         senders.spawn(send(sender, pace.clone(), random, pending.clone()));
     }
     while senders.join_next().await.is_some() {}
-    // Wait for all due messages, so that none is pending when the drill checks the backlog.
+    // Wait for all due messages, so that none is pending when the chaos test checks the backlog.
     let timeout = Duration::from_millis(DELAY_MS_MAX) + DELIVERY_TIMEOUT;
     let all_delivered = async {
         while !pending.is_empty() {

@@ -122,7 +122,7 @@ impl Failures {
 
 /// A generator of client operations.
 pub trait Workload: Send + Sync {
-    /// Returns the workload's name, which is unique within a drill.
+    /// Returns the workload's name, which is unique within a drill (chaos test).
     fn name(&self) -> &'static str;
 
     /// Returns the topics that the workload needs. Defaults to `chaos-<name>`.
@@ -157,7 +157,8 @@ pub trait Workload: Send + Sync {
         self.groups().into_iter().map(request).collect()
     }
 
-    /// Builds any client driver that the workload needs, before the run's clock starts.
+    /// Builds any client driver (wrapper of an official client) that the workload needs, before the
+    /// run's clock starts.
     ///
     /// # Errors
     /// Fails if the driver cannot be built on this machine.

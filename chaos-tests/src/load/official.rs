@@ -68,8 +68,8 @@ impl Workload for Official {
     fn start(&self, context: &Context) -> JoinSet<()> {
         let (official, context) = (*self, context.clone());
         let mut tasks = JoinSet::new();
-        // Take the tokens before spawning, so that the drill cannot see the workload as ready or
-        // finished too early.
+        // Take the tokens before spawning, so that the drill (chaos test) cannot see the workload
+        // as ready or finished too early.
         let (starting, sending) = (context.starting.token(), context.sending.token());
         tasks.spawn(async move {
             let mut drivers = Drivers::new(official);
@@ -90,7 +90,7 @@ impl Workload for Official {
     }
 }
 
-/// The driver processes of one client.
+/// The driver processes, which wrap one client library.
 struct Drivers {
     official: Official,
     producer: Option<Producer>,

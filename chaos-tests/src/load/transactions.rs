@@ -161,7 +161,7 @@ async fn send_all(rate_per_s: f64, context: Context) {
         senders.spawn(send(producers[number % PRODUCERS].fork(), random, pace.clone()));
     }
     while senders.join_next().await.is_some() {}
-    // Wait for all transactions, so that none is pending when the drill checks the backlog.
+    // Wait for all transactions, so that none is pending when the chaos test checks the backlog.
     let start = Instant::now();
     for admin in context.admin.iter().cycle() {
         let unresolved = record_undecided(&context.recorder, admin, TOPIC).await;

@@ -24,7 +24,7 @@ const LEGEND: &str = "Sends: <b class=\"ok\">acknowledged</b>, <b class=\"failed
     <b class=\"leader\">Leader</b>, as reported by the node. Shaded: the numbered faults. \
     <b class=\"violation\">Vertical lines</b>: violations. Hover for details.";
 
-/// The result of running one drill with one seed.
+/// The result of running one drill (chaos test) with one seed.
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
     /// The name of the drill.

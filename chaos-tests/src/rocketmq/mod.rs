@@ -145,9 +145,9 @@ impl Cluster {
     }
 
     /// Creates a topic and a consumer group with the same name on the master.
-    pub async fn create(&self, topic: &str) -> anyhow::Result<()> {
+    pub async fn create_topic_and_group(&self, topic: &str) -> anyhow::Result<()> {
         let port = self.ports.brokers[self.leader().await?];
-        create(port, &self.ports.name_servers, topic).await
+        create_topic_and_group(port, &self.ports.name_servers, topic).await
     }
 
     fn log_tails(&self) -> String {
@@ -162,8 +162,8 @@ impl SystemUnderTest for Cluster {
         Self::endpoint(self)
     }
 
-    async fn create(&self, topic: &str) -> anyhow::Result<()> {
-        Self::create(self, topic).await
+    async fn create_topic_and_group(&self, topic: &str) -> anyhow::Result<()> {
+        Self::create_topic_and_group(self, topic).await
     }
 
     /// Waits until the controllers report a master, and returns its number.
@@ -211,7 +211,7 @@ impl SystemUnderTest for Cluster {
     }
 
     /// Reads all messages of a topic from the master, as consumers do.
-    async fn stored(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
+    async fn stored_messages(&self, topic: &str) -> anyhow::Result<Vec<StoredMessage>> {
         let port = self.ports.brokers[self.leader().await?];
         let mut all = Vec::new();
         for queue in 0..QUEUES {
@@ -228,7 +228,11 @@ impl SystemUnderTest for Cluster {
 
 /// Creates a topic and a consumer group with the same name on the broker at `port`, and waits until
 /// every name server has a route for the topic.
-async fn create(port: u16, name_servers: &[u16], topic: &str) -> anyhow::Result<()> {
+async fn create_topic_and_group(
+    port: u16,
+    name_servers: &[u16],
+    topic: &str,
+) -> anyhow::Result<()> {
     let request = Frame::request(codes::UPDATE_AND_CREATE_TOPIC)
         .with("topic", topic)
         .with("defaultTopic", "TBW102")

@@ -6,7 +6,7 @@ use tokio::net::TcpStream;
 
 use super::config::render;
 use super::servers::{Kind, Servers};
-use super::{START_TIMEOUT, broker_ports, create, free_port};
+use super::{START_TIMEOUT, broker_ports, create_topic_and_group, free_port};
 use crate::eventually;
 use crate::process::Process;
 
@@ -56,7 +56,7 @@ impl RocketMq {
         let endpoint = format!("127.0.0.1:{grpc_port}");
         eventually("the proxy", START_TIMEOUT, async || Ok(TcpStream::connect(&endpoint).await?))
             .await?;
-        create(ports.0, &[name_server_port], topic).await?;
+        create_topic_and_group(ports.0, &[name_server_port], topic).await?;
         Ok((Self { name_server, _processes: [name_server_process, broker_process] }, endpoint))
     }
 }

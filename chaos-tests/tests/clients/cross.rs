@@ -111,7 +111,9 @@ pub async fn messages_cross_protocols(ctx: &TestContext<'_>) -> anyhow::Result<(
 }
 
 /// Checks that a gRPC consumer cannot join a group that has a remoting consumer.
-pub async fn a_group_has_members_of_one_protocol(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn group_rejects_members_of_a_second_protocol(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
     driver.consumer(&ctx.name("consumer"), &group, &topic, json!({})).await?;
     let receive = [topic.as_str(), "--group", &group, "--wait", "1s"];

@@ -19,7 +19,7 @@ const INVISIBLE_DURATION: Duration = Duration::from_secs(15);
 const SHORT_INVISIBLE_DURATION: Duration = Duration::from_secs(10);
 
 /// Checks that tag filters and SQL filters select the right messages.
-pub async fn tags_and_conditions_select(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn tag_and_sql_filters_select_messages(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     // With one queue, a wrongly delivered message would arrive before the expected ones.
     let (driver, topic, producer) = (ctx.driver, ctx.topic(1).await?, ctx.name("producer"));
     driver.producer(&producer, &topic, json!({})).await?;
@@ -57,7 +57,7 @@ pub async fn tags_and_conditions_select(ctx: &TestContext<'_>) -> anyhow::Result
 
 /// Checks that a push consumer retries failed messages with backoff, and dead-letters them after
 /// the last attempt.
-pub async fn failed_messages_come_again_and_end_as_dead_letters(
+pub async fn failed_messages_are_retried_then_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
@@ -98,7 +98,7 @@ pub async fn failed_messages_come_again_and_end_as_dead_letters(
 
 /// Checks that an unacknowledged message is redelivered after its invisible duration, and
 /// dead-lettered after the last attempt.
-pub async fn what_is_not_acknowledged_comes_again_and_ends_as_dead_letter(
+pub async fn unacked_messages_are_redelivered_then_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     const COUNT: usize = 20;
@@ -163,7 +163,7 @@ pub async fn the_invisible_time_can_be_changed(ctx: &TestContext<'_>) -> anyhow:
 
 /// Checks that every consumer group receives all messages, and that the members of a group share
 /// them.
-pub async fn groups_get_everything_and_members_share_it(
+pub async fn each_group_gets_all_messages_and_members_split_them(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     const COUNT: usize = 60;
@@ -192,7 +192,7 @@ pub async fn groups_get_everything_and_members_share_it(
 }
 
 /// Checks that 2,000 concurrently sent messages are each delivered exactly once.
-pub async fn thousands_of_messages_come_once(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn bulk_messages_are_delivered_exactly_once(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 2000;
     const MAX_INFLIGHT_SENDS: usize = 64;
     /// Runs this scenario for one client at a time. On two slow cores, concurrent runs exceed the
@@ -207,7 +207,7 @@ pub async fn thousands_of_messages_come_once(ctx: &TestContext<'_>) -> anyhow::R
     // caches its first route.
     driver.send(&producer, &topic, &["first"], json!({})).await?;
     // Remoting clients retry only synchronous sends when a busy broker rejects them. Their drivers
-    // use one thread per send.
+    // (wrapper processes) use one thread per send.
     let send_mode = if ctx.client.is_remoting() { "sync" } else { "async" };
     let begin = Instant::now();
     let sends = futures::stream::iter(1..COUNT).map(async |number| {
@@ -231,7 +231,7 @@ pub async fn thousands_of_messages_come_once(ctx: &TestContext<'_>) -> anyhow::R
     Ok(())
 }
 
-pub async fn higher_priorities_come_first(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn higher_priorities_are_delivered_first(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 12;
     let types = [MessageType::Priority];
     let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &types).await?);
@@ -264,10 +264,12 @@ pub async fn higher_priorities_come_first(ctx: &TestContext<'_>) -> anyhow::Resu
 
 /// Checks that clients in two namespaces are isolated, although they use the same topic and group
 /// names.
-pub async fn namespaces_are_kept_apart(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn namespaces_are_isolated(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const NAMESPACES: [&str; 2] = ["prod", "staging"];
     let (driver, topic, group) = (ctx.driver, ctx.name("topic"), ctx.name("group"));
-    ctx.cluster.create(&NAMESPACES.map(|namespace| format!("{namespace}%{topic}")), &[]).await?;
+    ctx.cluster
+        .create_topics_and_groups(&NAMESPACES.map(|namespace| format!("{namespace}%{topic}")), &[])
+        .await?;
     for namespace in NAMESPACES {
         let producer = ctx.name(&format!("{namespace}-producer"));
         driver.producer(&producer, &topic, json!({ "namespace": namespace })).await?;

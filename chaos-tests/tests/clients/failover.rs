@@ -39,7 +39,7 @@ const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// machine.
 const QUEUE_OUTAGE_MAX: Duration = Duration::from_secs(45);
 
-/// Starts a dedicated cluster and driver for one scenario.
+/// Starts a dedicated cluster and driver (client wrapper process) for one scenario.
 async fn start(ctx: &TestContext<'_>) -> anyhow::Result<(Cluster, Driver)> {
     let directory = ctx.directory.join(ctx.name("cluster"));
     std::fs::create_dir_all(&directory)?;
@@ -56,12 +56,12 @@ async fn start_producer(driver: &Driver, topic: &str) -> anyhow::Result<()> {
 
 /// Kills the leader repeatedly, and checks that no send fails and that clustering, broadcast and
 /// orderly consumers receive every message.
-pub async fn nobody_notices_that_the_leader_died(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn sends_and_consumers_survive_leader_kills(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (topic, group) = (ctx.name("topic"), ctx.name("group"));
     let (broadcast_group, orderly_group) = (ctx.name("everybody"), ctx.name("in-order"));
     let (mut cluster, driver) = start(ctx).await?;
     let groups = [group.clone(), broadcast_group.clone(), orderly_group.clone()];
-    cluster.create(std::slice::from_ref(&topic), &groups).await?;
+    cluster.create_topics_and_groups(std::slice::from_ref(&topic), &groups).await?;
     driver.consumer("consumer", &group, &topic, json!({})).await?;
     driver.consumer("broadcast", &broadcast_group, &topic, json!({ "kind": "broadcast" })).await?;
     for member in ORDERLY {
@@ -119,7 +119,7 @@ pub async fn nobody_notices_that_the_leader_died(ctx: &TestContext<'_>) -> anyho
         distinct.len()
     );
     ensure_order_of_queues(&merged_events(&driver, &ORDERLY)).context("orderly consumers")?;
-    let stored = cluster.stored(&topic).await?;
+    let stored = cluster.stored_messages(&topic).await?;
     let ids: BTreeSet<_> = stored.iter().map(|message| &message.id).collect();
     ensure!(ids.len() == stored.len(), "{} messages are stored twice", stored.len() - ids.len());
     Ok(())
@@ -127,9 +127,7 @@ pub async fn nobody_notices_that_the_leader_died(ctx: &TestContext<'_>) -> anyho
 
 /// Checks that FIFO sends survive the loss of the leader, although clients retry a message group at
 /// one queue only. The leader stays down, so that no client can depend on its return.
-pub async fn message_groups_do_not_notice_that_the_leader_died(
-    ctx: &TestContext<'_>,
-) -> anyhow::Result<()> {
+pub async fn fifo_sends_survive_a_leader_kill(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (mut cluster, driver) = start(ctx).await?;
     let topic = CreateTopicRequest {
         name: ctx.name("topic"),
@@ -214,12 +212,14 @@ async fn send_to_all_names(
 
 /// Measures how long the queues of a dead follower are unavailable: until the clients' next route
 /// poll, about 30 s.
-pub async fn queues_of_a_dead_follower_rest_for_half_a_minute(
+pub async fn dead_followers_queues_recover_after_a_route_refresh(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let (topic, group) = (ctx.name("topic"), ctx.name("group"));
     let (mut cluster, driver) = start(ctx).await?;
-    cluster.create(std::slice::from_ref(&topic), std::slice::from_ref(&group)).await?;
+    cluster
+        .create_topics_and_groups(std::slice::from_ref(&topic), std::slice::from_ref(&group))
+        .await?;
     let follower = follower_of_first_name(&cluster).await?;
     driver.consumer("consumer", &group, &topic, json!({})).await?;
     start_producer(&driver, &topic).await?;

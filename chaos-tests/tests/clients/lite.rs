@@ -38,7 +38,9 @@ impl TestContext<'_> {
 }
 
 /// Checks that subscribing starts the delivery from a lite topic, and that unsubscribing stops it.
-pub async fn lite_subscriptions_come_and_go(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn lite_subscribe_and_unsubscribe_control_delivery(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
     SCOPE.send(ctx, &topic, &["red-0", "blue-0"]).await?;
@@ -76,7 +78,7 @@ pub async fn lite_subscriptions_come_and_go(ctx: &TestContext<'_>) -> anyhow::Re
 }
 
 /// Checks that members receive their individual lite topics, and share a common one in order.
-pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
+pub async fn members_receive_individual_and_shared_lite_topics(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let driver = ctx.driver;
@@ -108,20 +110,22 @@ pub async fn members_have_lite_topics_of_their_own_and_shared_ones(
 }
 
 /// Checks that a lite topic with an in-flight message does not block other lite topics.
-pub async fn a_lite_topic_that_is_out_holds_up_no_other(
+pub async fn inflight_lite_topic_does_not_block_others(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     check_inflight_message_blocks_only_its_scope(ctx, SCOPE).await
 }
 
 /// Checks that a lite topic resumes once its failing message has been dead-lettered.
-pub async fn the_last_attempt_lets_a_lite_topic_go_on(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn dead_lettering_unblocks_a_lite_topic(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     check_dead_lettering_unblocks_the_scope(ctx, SCOPE).await
 }
 
 /// Checks that a suspended lite topic does not block others, and that suspending does not count as
 /// an attempt.
-pub async fn a_suspended_lite_topic_holds_up_no_other(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn suspended_lite_topic_does_not_block_others(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
     let (driver, consumer) = (ctx.driver, ctx.name("consumer"));
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
     SCOPE.send(ctx, &topic, &["red-0", "red-1"]).await?;
@@ -169,7 +173,7 @@ pub async fn lite_topics_have_quotas(ctx: &TestContext<'_>) -> anyhow::Result<()
 }
 
 /// Checks that the latest subscriber takes over an exclusive lite topic.
-pub async fn who_subscribes_last_has_an_exclusive_lite_topic(
+pub async fn latest_subscriber_owns_an_exclusive_lite_topic(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let exclusive = CreateGroupRequest { lite_exclusive: true, ..Default::default() };
@@ -203,7 +207,7 @@ pub async fn who_subscribes_last_has_an_exclusive_lite_topic(
     Ok(())
 }
 
-pub async fn illegal_names_of_lite_topics_are_refused(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn invalid_lite_topic_names_are_rejected(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let driver = ctx.driver;
     let (topic, group) = SCOPE.prepare(ctx, CreateGroupRequest::default()).await?;
     let longest = "x".repeat(NAME_LENGTH_MAX);
@@ -230,7 +234,7 @@ pub async fn illegal_names_of_lite_topics_are_refused(ctx: &TestContext<'_>) -> 
 
 /// Checks that another consumer takes over the lite topics of a killed consumer, including its
 /// in-flight message.
-pub async fn lite_topics_of_a_dead_consumer_go_to_another(
+pub async fn lite_topics_of_a_dead_consumer_are_taken_over(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let driver = ctx.driver;

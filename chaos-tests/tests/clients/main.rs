@@ -54,41 +54,41 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
 /// Only the shard `client-failover` runs them, one at a time.
 const MEASURED: [&str; 4] = [
-    "queues_move_within_a_second",
-    "message_groups_do_not_notice_that_the_leader_died",
-    "nobody_notices_that_the_leader_died",
-    "queues_of_a_dead_follower_rest_for_half_a_minute",
+    "queues_are_rebalanced_within_a_second",
+    "fifo_sends_survive_a_leader_kill",
+    "sends_and_consumers_survive_leader_kills",
+    "dead_followers_queues_recover_after_a_route_refresh",
 ];
 
 /// The scenarios that are skipped for a client, with the reason that `docs/clients.md` shows.
 const UNSUPPORTED: [(Client, &str, &[&str]); 20] = [
-    (Client::Rust, "no push consumer", &["failed_messages_come_again_and_end_as_dead_letters"]),
-    (Client::Rust, "no push consumer", &["the_last_attempt_lets_a_message_group_go_on"]),
+    (Client::Rust, "no push consumer", &["failed_messages_are_retried_then_dead_lettered"]),
+    (Client::Rust, "no push consumer", &["dead_lettering_unblocks_a_message_group"]),
     (Client::Rust, "cannot change it", &["the_invisible_time_can_be_changed"]),
     (Client::Rust, "cannot recall", &["delayed_messages_can_be_recalled"]),
-    (Client::Rust, "no priorities", &["higher_priorities_come_first"]),
+    (Client::Rust, "no priorities", &["higher_priorities_are_delivered_first"]),
     (Client::Rust, "no lite topics", &LITE),
-    (Client::Java, "cannot suspend", &["a_suspended_lite_topic_holds_up_no_other"]),
-    (Client::Python, "cannot suspend", &["a_suspended_lite_topic_holds_up_no_other"]),
+    (Client::Java, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
+    (Client::Python, "cannot suspend", &["suspended_lite_topic_does_not_block_others"]),
     (Client::Java, "push consumer only", &[SIMPLE_LITE]),
     (Client::Go, "push consumer only", &[SIMPLE_LITE]),
     (Client::Node, "push consumer only", &[SIMPLE_LITE]),
     (
         Client::RemotingJava4,
         "Java 5 only",
-        &["members_share_one_queue", "delayed_messages_can_be_recalled"],
+        &["pop_consumers_share_one_queue", "delayed_messages_can_be_recalled"],
     ),
     (
         Client::RemotingGo,
         "Java only",
         &[
-            "mqadmin_shows_and_changes",
-            "members_share_one_queue",
+            "mqadmin_manages_topics_and_groups",
+            "pop_consumers_share_one_queue",
             "delayed_messages_can_be_recalled",
         ],
     ),
-    (Client::RemotingGo, "no TLS", &["messages_go_through_tls"]),
-    (Client::RemotingGo, "not tested", &["consumers_read_the_queues_that_they_choose"]),
+    (Client::RemotingGo, "no TLS", &["messages_are_sent_and_received_over_tls"]),
+    (Client::RemotingGo, "not tested", &["consumers_read_manually_assigned_queues"]),
     (Client::Go, "not tested", &[NAMESPACES]),
     (Client::Python, "not tested", &[NAMESPACES]),
     (Client::Node, "not tested", &[NAMESPACES]),
@@ -96,18 +96,18 @@ const UNSUPPORTED: [(Client, &str, &[&str]); 20] = [
     (Client::RemotingGo, "not tested", &[NAMESPACES]),
 ];
 
-const NAMESPACES: &str = "namespaces_are_kept_apart";
-const SIMPLE_LITE: &str = "a_lite_topic_that_is_out_holds_up_no_other";
+const NAMESPACES: &str = "namespaces_are_isolated";
+const SIMPLE_LITE: &str = "inflight_lite_topic_does_not_block_others";
 const LITE: [&str; 9] = [
     SIMPLE_LITE,
-    "lite_subscriptions_come_and_go",
-    "members_have_lite_topics_of_their_own_and_shared_ones",
-    "the_last_attempt_lets_a_lite_topic_go_on",
-    "a_suspended_lite_topic_holds_up_no_other",
+    "lite_subscribe_and_unsubscribe_control_delivery",
+    "members_receive_individual_and_shared_lite_topics",
+    "dead_lettering_unblocks_a_lite_topic",
+    "suspended_lite_topic_does_not_block_others",
     "lite_topics_have_quotas",
-    "who_subscribes_last_has_an_exclusive_lite_topic",
-    "illegal_names_of_lite_topics_are_refused",
-    "lite_topics_of_a_dead_consumer_go_to_another",
+    "latest_subscriber_owns_an_exclusive_lite_topic",
+    "invalid_lite_topic_names_are_rejected",
+    "lite_topics_of_a_dead_consumer_are_taken_over",
 ];
 
 /// The resources that all scenarios share.
@@ -157,56 +157,56 @@ fn main() -> anyhow::Result<()> {
     });
     let grpc_scenarios = scenarios![grpc =>
         // Start the longest scenarios first.
-        lite::who_subscribes_last_has_an_exclusive_lite_topic,
-        lite::lite_topics_of_a_dead_consumer_go_to_another,
-        deliver::what_is_not_acknowledged_comes_again_and_ends_as_dead_letter,
-        order::a_message_group_that_is_out_holds_up_no_other,
-        lite::a_lite_topic_that_is_out_holds_up_no_other,
+        lite::latest_subscriber_owns_an_exclusive_lite_topic,
+        lite::lite_topics_of_a_dead_consumer_are_taken_over,
+        deliver::unacked_messages_are_redelivered_then_dead_lettered,
+        order::inflight_message_group_does_not_block_others,
+        lite::inflight_lite_topic_does_not_block_others,
         deliver::the_invisible_time_can_be_changed,
-        deliver::groups_get_everything_and_members_share_it,
-        deliver::higher_priorities_come_first,
-        reject::topics_take_messages_of_their_types,
+        deliver::each_group_gets_all_messages_and_members_split_them,
+        deliver::higher_priorities_are_delivered_first,
+        reject::topics_accept_only_their_message_types,
         order::message_groups_keep_their_order,
-        order::the_last_attempt_lets_a_message_group_go_on,
-        lite::lite_subscriptions_come_and_go,
-        lite::members_have_lite_topics_of_their_own_and_shared_ones,
-        lite::the_last_attempt_lets_a_lite_topic_go_on,
-        lite::a_suspended_lite_topic_holds_up_no_other,
+        order::dead_lettering_unblocks_a_message_group,
+        lite::lite_subscribe_and_unsubscribe_control_delivery,
+        lite::members_receive_individual_and_shared_lite_topics,
+        lite::dead_lettering_unblocks_a_lite_topic,
+        lite::suspended_lite_topic_does_not_block_others,
         lite::lite_topics_have_quotas,
-        lite::illegal_names_of_lite_topics_are_refused,
+        lite::invalid_lite_topic_names_are_rejected,
         // See `MEASURED`.
-        failover::message_groups_do_not_notice_that_the_leader_died,
+        failover::fifo_sends_survive_a_leader_kill,
     ];
     let common_scenarios = scenarios![all =>
-        produce::each_way_to_send_stores_once,
-        produce::delayed_messages_come_when_they_are_due,
+        produce::every_send_mode_stores_exactly_once,
+        produce::delayed_messages_are_delivered_when_due,
         produce::delayed_messages_can_be_recalled,
-        produce::transactions_end_as_their_producer_says,
-        deliver::tags_and_conditions_select,
-        deliver::namespaces_are_kept_apart,
-        deliver::failed_messages_come_again_and_end_as_dead_letters,
-        deliver::thousands_of_messages_come_once,
-        produce::a_message_comes_as_it_was_sent,
-        reject::what_cannot_work_is_refused,
+        produce::transactions_commit_or_roll_back_as_requested,
+        deliver::tag_and_sql_filters_select_messages,
+        deliver::namespaces_are_isolated,
+        deliver::failed_messages_are_retried_then_dead_lettered,
+        deliver::bulk_messages_are_delivered_exactly_once,
+        produce::message_fields_arrive_unchanged,
+        reject::invalid_requests_are_rejected,
     ];
     let remoting_scenarios = scenarios![remoting =>
-        produce::a_request_is_answered,
-        produce::a_send_leaves_a_trace,
-        produce::messages_go_through_tls,
-        order::ordered_messages_stay_in_order,
-        order::ordered_messages_that_always_fail_end_as_dead_letters,
+        produce::request_reply_reaches_the_producer,
+        produce::send_produces_a_message_trace,
+        produce::messages_are_sent_and_received_over_tls,
+        order::orderly_consumers_keep_queue_order,
+        order::failing_ordered_messages_are_dead_lettered,
         queues::broadcasting_reaches_every_member,
-        queues::a_consumer_can_ask_for_messages,
-        queues::a_new_group_begins_where_it_says,
-        queues::consumers_read_the_queues_that_they_choose,
-        queues::members_share_one_queue,
-        tools::mqadmin_shows_and_changes,
+        queues::lite_pull_consumer_polls_and_commits,
+        queues::new_group_starts_at_the_requested_position,
+        queues::consumers_read_manually_assigned_queues,
+        queues::pop_consumers_share_one_queue,
+        tools::mqadmin_manages_topics_and_groups,
         cross::messages_cross_protocols,
-        cross::a_group_has_members_of_one_protocol,
+        cross::group_rejects_members_of_a_second_protocol,
         // See `MEASURED`.
-        members::queues_move_within_a_second,
-        failover::nobody_notices_that_the_leader_died,
-        failover::queues_of_a_dead_follower_rest_for_half_a_minute,
+        members::queues_are_rebalanced_within_a_second,
+        failover::sends_and_consumers_survive_leader_kills,
+        failover::dead_followers_queues_recover_after_a_route_refresh,
     ];
     let mut trials = Vec::new();
     let columns: Vec<_> = all.iter().map(|client| client.name()).collect();
@@ -320,7 +320,7 @@ fn start_driver(client: Client, cluster: &Cluster, directory: &Path) -> anyhow::
 /// load its classes than its request timeout allows.
 async fn warm_up(cluster: &Cluster, driver: &Driver) -> anyhow::Result<()> {
     let topic = format!("first-{}", driver.client.name());
-    cluster.create(std::slice::from_ref(&topic), &[]).await?;
+    cluster.create_topics_and_groups(std::slice::from_ref(&topic), &[]).await?;
     let mut attempt = 0;
     eventually("a first message", EVENT_TIMEOUT, async || {
         attempt += 1;

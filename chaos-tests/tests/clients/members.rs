@@ -35,7 +35,7 @@ async fn ms_until_first_message(
 }
 
 /// Measures the rebalance time when a member joins, stops and is killed.
-pub async fn queues_move_within_a_second(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn queues_are_rebalanced_within_a_second(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
     let (producer, survivor) = (ctx.name("producer"), ctx.name("stays"));
     driver.consumer(&survivor, &group, &topic, json!({})).await?;

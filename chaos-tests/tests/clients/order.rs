@@ -154,7 +154,7 @@ pub async fn message_groups_keep_their_order(ctx: &TestContext<'_>) -> anyhow::R
 }
 
 /// Checks that a message group with an in-flight message does not block other message groups.
-pub async fn a_message_group_that_is_out_holds_up_no_other(
+pub async fn inflight_message_group_does_not_block_others(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     check_inflight_message_blocks_only_its_scope(ctx, OrderingScope::MessageGroup).await
@@ -189,9 +189,7 @@ pub async fn check_inflight_message_blocks_only_its_scope(
 }
 
 /// Checks that a message group resumes once its failing message has been dead-lettered.
-pub async fn the_last_attempt_lets_a_message_group_go_on(
-    ctx: &TestContext<'_>,
-) -> anyhow::Result<()> {
+pub async fn dead_lettering_unblocks_a_message_group(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     check_dead_lettering_unblocks_the_scope(ctx, OrderingScope::MessageGroup).await
 }
 
@@ -241,7 +239,7 @@ pub async fn check_dead_lettering_unblocks_the_scope(
     ctx.wait_for_dead_letter(&group, &topic, "red-0").await
 }
 
-pub async fn ordered_messages_stay_in_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn orderly_consumers_keep_queue_order(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 90;
     let (driver, topic, group) = (ctx.driver, ctx.topic(8).await?, ctx.name("group"));
     let producer = ctx.name("producer");
@@ -291,7 +289,7 @@ pub fn ensure_order_of_queues(events: &[Value]) -> anyhow::Result<()> {
     ensure_one_reader(events)
 }
 
-pub async fn ordered_messages_that_always_fail_end_as_dead_letters(
+pub async fn failing_ordered_messages_are_dead_lettered(
     ctx: &TestContext<'_>,
 ) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(1).await?, ctx.name("group"));

@@ -17,7 +17,7 @@ use crate::TestContext;
 const CONCURRENT_SENDS: usize = 20;
 
 /// Checks that every send mode of the client stores each message exactly once.
-pub async fn each_way_to_send_stores_once(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn every_send_mode_stores_exactly_once(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
     let (producer, vip, consumer) = (ctx.name("producer"), ctx.name("vip"), ctx.name("consumer"));
     driver.producer(&producer, &topic, json!({})).await?;
@@ -65,7 +65,7 @@ pub async fn each_way_to_send_stores_once(ctx: &TestContext<'_>) -> anyhow::Resu
         );
     }
     ensure!(
-        ctx.cluster.stored(&topic).await?.len() == expected.len(),
+        ctx.cluster.stored_messages(&topic).await?.len() == expected.len(),
         "a message was stored twice"
     );
     // The shutdown of the Rust client fails unless the name server accepts its termination
@@ -77,7 +77,7 @@ pub async fn each_way_to_send_stores_once(ctx: &TestContext<'_>) -> anyhow::Resu
 }
 
 /// Checks that the body, tag, keys and properties of a message arrive unchanged.
-pub async fn a_message_comes_as_it_was_sent(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn message_fields_arrive_unchanged(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     // The body contains every code point from 0 to 255.
@@ -125,7 +125,7 @@ fn delay_options(ctx: &TestContext<'_>, seconds: u64) -> (u64, Value) {
     (due_ms, json!({ "deliver_at_ms": due_ms }))
 }
 
-pub async fn delayed_messages_come_when_they_are_due(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn delayed_messages_are_delivered_when_due(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &[MessageType::Delay]).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     driver.consumer(&consumer, &ctx.name("group"), &topic, json!({})).await?;
@@ -186,7 +186,9 @@ pub async fn delayed_messages_can_be_recalled(ctx: &TestContext<'_>) -> anyhow::
 
 /// Checks that a transaction commits or rolls back as its producer decides, either directly or in a
 /// transaction check.
-pub async fn transactions_end_as_their_producer_says(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn transactions_commit_or_roll_back_as_requested(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
     let types = [MessageType::Transaction];
     let (driver, topic) = (ctx.driver, ctx.topic_with_types("topic", &types).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
@@ -222,7 +224,7 @@ pub async fn transactions_end_as_their_producer_says(ctx: &TestContext<'_>) -> a
 }
 
 /// Checks request-reply messaging: the consumer's reply reaches the producer.
-pub async fn a_request_is_answered(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn request_reply_reaches_the_producer(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     let replies = json!({ "replies": true });
@@ -234,7 +236,7 @@ pub async fn a_request_is_answered(ctx: &TestContext<'_>) -> anyhow::Result<()> 
     Ok(())
 }
 
-pub async fn a_send_leaves_a_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn send_produces_a_message_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic, producer) = (ctx.driver, ctx.topic(3).await?, ctx.name("producer"));
     driver.producer(&producer, &topic, json!({ "trace": true })).await?;
     let mut sent = Vec::new();
@@ -256,7 +258,7 @@ pub async fn a_send_leaves_a_trace(ctx: &TestContext<'_>) -> anyhow::Result<()> 
     .await
 }
 
-pub async fn messages_go_through_tls(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn messages_are_sent_and_received_over_tls(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     // The first handshake loads many classes, which counts against the request timeout.

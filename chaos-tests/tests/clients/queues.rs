@@ -28,7 +28,7 @@ pub async fn broadcasting_reaches_every_member(ctx: &TestContext<'_>) -> anyhow:
 }
 
 /// Checks that a lite pull consumer polls messages and commits its offsets.
-pub async fn a_consumer_can_ask_for_messages(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn lite_pull_consumer_polls_and_commits(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic, group) = (ctx.driver, ctx.topic(3).await?, ctx.name("group"));
     let (producer, consumers) = (ctx.name("producer"), [ctx.name("one"), ctx.name("other")]);
     driver.producer(&producer, &topic, json!({})).await?;
@@ -49,9 +49,7 @@ pub async fn a_consumer_can_ask_for_messages(ctx: &TestContext<'_>) -> anyhow::R
 }
 
 /// Checks that consumers can read manually assigned queues, and seek back in them.
-pub async fn consumers_read_the_queues_that_they_choose(
-    ctx: &TestContext<'_>,
-) -> anyhow::Result<()> {
+pub async fn consumers_read_manually_assigned_queues(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(4).await?);
     let sent = ["a", "b", "c", "d", "e"];
     ctx.send_each(&topic, &sent).await?;
@@ -87,7 +85,7 @@ async fn poll_until(
 }
 
 /// Checks that pop consumers (POP mode in RocketMQ) share a single queue.
-pub async fn members_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn pop_consumers_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const COUNT: usize = 60;
     let (driver, topic, group) = (ctx.driver, ctx.topic(1).await?, ctx.name("group"));
     let consumers = [ctx.name("one"), ctx.name("other")];
@@ -126,13 +124,15 @@ pub async fn members_share_one_queue(ctx: &TestContext<'_>) -> anyhow::Result<()
 
 /// Checks that a new group starts at the first offset, the last offset or a timestamp, as its
 /// consumer requests.
-pub async fn a_new_group_begins_where_it_says(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn new_group_starts_at_the_requested_position(
+    ctx: &TestContext<'_>,
+) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(3).await?);
     let (producer, first, last) = (ctx.name("producer"), ctx.name("first"), ctx.name("last"));
     let timed = ctx.name("timed");
     // Create the groups after the topic, because a group reads a newer topic from the start.
     let groups = [&first, &last, &timed].map(|consumer| format!("{consumer}-group"));
-    ctx.cluster.create(&[], &groups).await?;
+    ctx.cluster.create_topics_and_groups(&[], &groups).await?;
     driver.producer(&producer, &topic, json!({})).await?;
     driver.send(&producer, &topic, &["old"], json!({})).await?;
     for (consumer, from) in [(&first, "FIRST"), (&last, "LAST")] {

@@ -35,7 +35,7 @@ pub fn ensure_rejected<T>(
 }
 
 /// Checks that an oversized body, a malformed filter and an unknown topic are rejected.
-pub async fn what_cannot_work_is_refused(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn invalid_requests_are_rejected(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let (driver, topic) = (ctx.driver, ctx.topic(8).await?);
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));
     driver.producer(&producer, &topic, json!({})).await?;
@@ -86,7 +86,7 @@ fn send_options(name: &str) -> Value {
 }
 
 /// Checks that a topic accepts the message types that it was created with, and rejects all others.
-pub async fn topics_take_messages_of_their_types(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn topics_accept_only_their_message_types(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     let driver = ctx.driver;
     for (name, message_type) in TYPES {
         let (topic, producer) =

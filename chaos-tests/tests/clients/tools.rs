@@ -24,7 +24,7 @@ fn sum(printed: &str, column: usize) -> u64 {
 }
 
 /// Creates, inspects, updates and deletes a topic and a group with `mqadmin`.
-pub async fn mqadmin_shows_and_changes(ctx: &TestContext<'_>) -> anyhow::Result<()> {
+pub async fn mqadmin_manages_topics_and_groups(ctx: &TestContext<'_>) -> anyhow::Result<()> {
     const SENT: usize = 9;
     let (driver, topic, group) = (ctx.driver, ctx.name("topic"), ctx.name("group"));
     let (producer, consumer) = (ctx.name("producer"), ctx.name("consumer"));

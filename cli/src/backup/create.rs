@@ -31,7 +31,7 @@ pub async fn create(
     mut meter: TransferMeter,
 ) -> Result<Manifest, Failure> {
     let begun_ms = parse::now_ms();
-    // The node pins the snapshot and the log after it while this stream is open.
+    // The node retains the snapshot and the log after it while this stream is open.
     let (node, mut guard) = begin(admin).await?;
     let source = guard.message().await.map_err(interrupted)?;
     let source =

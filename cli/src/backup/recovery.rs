@@ -1,5 +1,5 @@
-//! Runs an offline recovery and describes its result, for `backup restore`, `backup verify` and
-//! `cluster recover`.
+//! Runs an offline recovery, which builds a new broker group from a backup or from stopped nodes,
+//! and describes its result, for `backup restore`, `backup verify` and `cluster recover`.
 
 use std::fs::DirBuilder;
 use std::io::ErrorKind;

@@ -3,8 +3,8 @@
 //! A restore to a time between two backups combines the earlier backup's snapshot with the later
 //! backup's log entries.
 //!
-//! The offline recovery in `raft-store` performs the merge, as it does for
-//! `raftmq cluster recover`.
+//! The offline recovery in `raft-store`, which builds a new broker group from existing data,
+//! performs the merge, as it does for `raftmq cluster recover`.
 
 use std::path::Path;
 
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_before_the_first_backup_needs_the_whole_log() {
+    fn restore_to_a_time_before_the_first_backup_needs_the_whole_log() {
         let plan = RestorePlan::new(&[backup(0, &[5])], 30).unwrap();
         assert!(plan.base.is_none() && parts(&plan) == [5]);
         assert!(RestorePlan::new(&[backup(1, &[5])], 30).is_err());

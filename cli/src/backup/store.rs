@@ -1,8 +1,8 @@
 //! Content-addressed storage for backups, in a directory or an object store bucket.
 //!
-//! A backup exists once its manifest exists, so the manifest is written last. All other content is
-//! stored in `files/` under its MD5 hash. Backups therefore share identical files, and `md5sum` can
-//! verify them.
+//! A backup exists once its backup manifest (the list of its files) exists, so the manifest is
+//! written last. All other content is stored in `files/` under its MD5 hash. Backups therefore
+//! share identical files, and `md5sum` can verify them.
 
 use std::io;
 use std::path::Path;

@@ -39,7 +39,8 @@ Examples:
   raftmq cluster snapshot --admin 127.0.0.1:8283
   raftmq cluster recover --data-dir ./data/node-1   after permanent loss of the quorum";
 
-/// The interval between progress polls during a membership change or a drain.
+/// The interval between progress polls during a membership change or a drain (moving traffic off a
+/// node before it stops).
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which `drain-node` renews the leader's permission to stop, which lasts 15 s.
 const RENEW_INTERVAL: Duration = Duration::from_secs(4);
@@ -459,7 +460,7 @@ struct BrokerGroupView {
     #[serde(rename = "group_id")]
     id: String,
     voter_count: u32,
-    /// The lowest feature level among the members.
+    /// The lowest feature level (format version) among the members.
     feature_level: u32,
     /// The leader's node id, or 0 if no reachable member knows a leader or a quorum is unreachable.
     leader_id: u64,

@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_checked() {
+    fn invalid_member_lists_are_rejected() {
         for (members, problem) in [
             ("1", "ID=HOST:PORT"),
             ("x=a:1", "ID=HOST:PORT"),

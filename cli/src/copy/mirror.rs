@@ -271,7 +271,7 @@ mod tests {
     use crate::copy::fake::cluster;
 
     #[tokio::test]
-    async fn a_topic_that_began_with_fewer_queues_in_one_cluster_is_reported() {
+    async fn mismatched_initial_queue_counts_are_reported() {
         // Both brokers have two queues.
         let with = |attributes: serde_json::Value| {
             let settings = json!({ "attributes": attributes, "readQueueNums": 2 }).to_string();

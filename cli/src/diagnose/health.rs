@@ -130,7 +130,8 @@ fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
     Some(&*status.not_ready).filter(|reason| !reason.is_empty())
 }
 
-/// Reports versions, feature levels and settings that differ between the nodes of a broker group.
+/// Reports versions, feature levels (format versions) and settings that differ between the nodes of
+/// a broker group.
 fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     let versions = status::statuses(broker_group).map(|status| (status.node_id, &*status.version));
@@ -364,7 +365,8 @@ fn check_endpoints(topology: &Topology) -> Vec<Finding> {
 /// again while its broker group is down and the name servers have restarted.
 fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
     let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
-    // Topics move off a draining broker group, so a temporary duplicate is expected.
+    // Topics move off a draining broker group (one being emptied for removal), so a temporary
+    // duplicate is expected.
     for route in topology.routes().filter(|route| !route.is_draining) {
         let ordered = |topic: &&RouteTopic| {
             is_ordered(&topic.message_types, topic.compacted)

@@ -157,7 +157,7 @@ fn tiered_messages_are_restored_without_the_tiered_storage() {
     restored.wait_for_voters(&[1]);
     assert!(all(&restored) == sent, "messages are missing");
 
-    // The restored group uploads the segments again, under its new group id.
+    // The restored group uploads the segments again, under its new broker group id.
     let first_segment = restored.nodes[0].dir.join(format!("log/{:020}.log", 0));
     restored.ok("topic create more");
     let more = format!("message send more {} --count 25", "x".repeat(50_000));

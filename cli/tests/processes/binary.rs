@@ -132,7 +132,7 @@ fn port_in_use_is_reported() {
 }
 
 #[test]
-fn the_echo_server_can_be_measured() {
+fn bench_runs_against_the_echo_server() {
     let mut echo =
         Server::start(&mut command(&["bench", "echo-server", "--listen", "127.0.0.1:0"]));
     let line = echo.wait_for("--endpoint ");
@@ -166,7 +166,7 @@ fn the_echo_server_can_be_measured() {
 }
 
 #[test]
-fn the_disk_can_be_measured() {
+fn bench_disk_reports_measurements() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().to_str().unwrap();
     let measured = raftmq(&["bench", "disk", "--dir", path, "--seconds", "0", "--output", "json"]);

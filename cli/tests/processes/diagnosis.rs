@@ -1,7 +1,7 @@
 //! Checks that `raftmq doctor`, `raftmq why` and the metrics report faults injected into real
 //! processes.
 //!
-//! A full disk needs a dedicated volume, and is tested in `chaos-tests/tests/disk.rs`.
+//! A full disk needs a dedicated file system, and is tested in `chaos-tests/tests/disk.rs`.
 
 mod score;
 

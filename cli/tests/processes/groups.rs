@@ -1,5 +1,5 @@
 //! Tests of clusters with several broker groups: metadata changes propagate to all groups, and a
-//! group can be drained.
+//! group can be drained (emptied for removal).
 
 use std::collections::BTreeSet;
 

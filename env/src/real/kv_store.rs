@@ -30,8 +30,8 @@ const FILE_BYTES: u64 = 8 << 20;
 /// level first. Under typical load each file has at most 1 MiB, and RocksDB's default of four would
 /// rewrite the base level too often.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
-/// The maximum size of the manifest, which grows with every new file, is read on every start and is
-/// copied into every snapshot. RocksDB's default is 1 GiB.
+/// The maximum size of the RocksDB manifest, which grows with every new file, is read on every
+/// start and is copied into every snapshot. RocksDB's default is 1 GiB.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of open files. A low descriptor limit reduces it.
 const OPEN_FILES_MAX: u64 = 256;

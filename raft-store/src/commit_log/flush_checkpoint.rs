@@ -66,14 +66,15 @@ pub(super) struct CheckpointFile {
     /// Set from a start without a checkpoint until peers confirm that no acknowledged entries were
     /// lost. Writes are skipped meanwhile, because a new checkpoint would hide the possible loss
     /// from the next start.
-    is_lost: Arc<AtomicBool>,
+    has_unverified_tail: Arc<AtomicBool>,
 }
 
 impl CheckpointFile {
-    pub(super) fn open(directory: &Path, is_lost: Arc<AtomicBool>) -> io::Result<Self> {
+    pub(super) fn open(directory: &Path, has_unverified_tail: Arc<AtomicBool>) -> io::Result<Self> {
         let path = directory.join(FILE_NAME);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-        let synced = Self { file: file.map_err(|error| with_path(&path, error))?, is_lost };
+        let synced =
+            Self { file: file.map_err(|error| with_path(&path, error))?, has_unverified_tail };
         if synced.file.metadata()?.len() == 0 {
             synced.reset()?;
             File::open(directory)?.sync_all()?;
@@ -88,7 +89,7 @@ impl CheckpointFile {
     }
 
     pub(super) fn write(&self, checkpoint: FlushCheckpoint) -> io::Result<()> {
-        if self.is_lost.load(Ordering::Acquire) {
+        if self.has_unverified_tail.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut bytes = [0; 24];

@@ -5,6 +5,7 @@
 //! A *repair* rewrites a missing or corrupt segment with entries from peers or the object store. An
 //! *offline recovery* builds a new broker group from a backup or the data of a stopped group. The
 //! *group id* is generated when a broker group is created, and distinguishes groups with one name.
+//! A *placeholder* is an empty frame that stands in for a missing entry.
 //!
 //! Segment header, 64 bytes:
 //!
@@ -257,7 +258,7 @@ pub fn decode_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
         let (_, index) = frame_position(bytes);
         return Err(FrameError::Checksum { expected, found, index });
     }
-    decode_checked_frame(bytes)
+    decode_frame_without_checksum(bytes)
 }
 
 /// Decodes concatenated frames and returns each one with its encoded bytes.
@@ -275,7 +276,7 @@ pub fn decode_frames(mut bytes: Bytes) -> Result<Vec<(Frame, Bytes)>, FrameError
 }
 
 /// Like [`decode_frame`], but for a frame whose checksum has already been verified.
-pub(super) fn decode_checked_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
+pub(super) fn decode_frame_without_checksum(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     let length = frame_length(bytes)?;
     if bytes.len() < length {
         return Err(FrameError::Incomplete);

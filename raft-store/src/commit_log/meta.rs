@@ -2,7 +2,10 @@
 //!
 //! They share one file so that none can be lost alone: a node that loses its vote also loses its
 //! identity and must rejoin as a new node (Raft thesis, section 3.8). The writer replaces the file
-//! atomically, so a vote is durable before any later operation. Layout, little-endian, 104 bytes:
+//! atomically, so a vote is durable before any later operation.
+//!
+//! A *volume* is one data directory. Its *epoch* is a counter that grows while the node runs, which
+//! exposes stale copies. Layout, little-endian, 104 bytes:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -14,7 +17,7 @@
 //! | 32 | 8 | term of `purged` |
 //! | 40 | 8 | index of `purged` |
 //! | 48 | 8 | volume id |
-//! | 56 | 8 | group id; 0: not known yet |
+//! | 56 | 8 | broker group id; 0: not known yet |
 //! | 64 | 8 | first index of the newest segment |
 //! | 72 | 8 | epoch of the volume |
 //! | 100 | 4 | CRC32C of bytes 0..100 |

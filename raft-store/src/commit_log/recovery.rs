@@ -2,8 +2,8 @@
 //!
 //! Each segment starts at the index in its file name and ends where the next one starts. Only the
 //! active segment is scanned, so startup time does not grow with the log; `segments` later detects
-//! and repairs corrupt or missing closed segments. A torn write was never acknowledged and is
-//! truncated.
+//! corrupt or missing closed segments and repairs them from other copies. A torn write was never
+//! acknowledged and is truncated.
 //!
 //! Any other data lost from the active segment may have counted toward a quorum, so the node must
 //! not vote or accept appends under its old identity (Raft thesis, section 3.8). If it has peers

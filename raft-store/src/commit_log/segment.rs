@@ -41,7 +41,7 @@ pub(super) struct Extent {
     pub(super) frames_end: u64,
     /// The log index after the last frame.
     pub(super) next_index: u64,
-    /// Whether the last frame seals the segment. Only known for the active segment.
+    /// Whether the last frame seals (ends) the segment. Only known for the active segment.
     is_sealed: bool,
 }
 
@@ -365,7 +365,8 @@ pub enum ReadError {
         /// The requested index.
         index: u64,
     },
-    /// The data on disk is corrupt. It is never served or skipped; `segments` repairs it.
+    /// The data on disk is corrupt. It is never served or skipped; `segments` repairs it from
+    /// another copy.
     #[error("{} is corrupt at offset {offset}: {error}", path.display())]
     Corrupt {
         /// The corrupt file.

@@ -28,7 +28,8 @@ impl StagedSegment {
         self.0.append(&frames.collect::<Vec<_>>())
     }
 
-    /// Appends placeholders up to `end` (exclusive). One at `segment_end - 1` seals the segment.
+    /// Appends placeholders (empty frames for missing entries) up to `end` (exclusive). One at
+    /// `segment_end - 1` seals (ends) the segment.
     pub(crate) fn fill_placeholders(&self, end: u64, segment_end: u64) -> io::Result<()> {
         let placeholder = |index| Frame::placeholder(index, index + 1 == segment_end);
         (self.next_index()..end).try_for_each(|index| self.append(&[placeholder(index)]))

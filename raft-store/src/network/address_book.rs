@@ -1,11 +1,11 @@
-//! Tracks each member's address, volume and reachability.
+//! Tracks each member's address, volume (data directory) and reachability.
 //!
 //! Addresses come from the membership. A member that has moved announces its new address directly
 //! until the membership is updated, because that update needs a leader. Otherwise a group whose
 //! members have all moved could never elect one.
 //!
 //! Only the leader is in contact with all members, so its heartbeats list the unreachable members
-//! and the draining node.
+//! and the draining node, which is about to stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -95,8 +95,8 @@ enum Purpose {
     Snapshot,
 }
 
-/// A connection to one peer. It follows changes of the peer's address or volume, because openraft
-/// keeps a connection for as long as the peer is a member.
+/// A connection to one peer. It follows changes of the peer's address or volume (data directory),
+/// because openraft keeps a connection for as long as the peer is a member.
 pub(crate) struct Connection {
     network: Network,
     node_id: NodeId,
@@ -415,7 +415,7 @@ impl Connection {
 struct CoalesceCommits<S> {
     input: Fuse<S>,
     /// The commit index last sent with entries, and its time. It is `None` before the first
-    /// request, which is never deferred because it may probe where the logs diverge.
+    /// request, which is never delayed because it may probe where the logs diverge.
     last_sent: Option<(Option<LogId>, Instant)>,
     /// The newest deferred commit-only request and its deadline.
     deferred: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,

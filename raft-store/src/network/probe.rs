@@ -18,8 +18,8 @@ pub(crate) async fn fetch_status(address: &str) -> Result<wire::NodeStatusRespon
     status.map_err(|error| format!("{:?}: {}", error.code(), error.message()))
 }
 
-/// Requests a peer's status. A gRPC error may name the volume of a starting peer; see
-/// `startup_log_server::volume_from_error`.
+/// Requests a peer's status. A gRPC error may name the volume (data directory) of a starting peer;
+/// see `startup_log_server::volume_from_error`.
 pub(crate) async fn request_status(
     address: &str,
     timeout: Duration,

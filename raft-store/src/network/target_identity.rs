@@ -1,9 +1,9 @@
 //! The intended recipient of a Raft message, which is sent with each request and checked on
 //! receipt.
 //!
-//! Another node, another group, or the same node with a new volume can appear at an old address.
-//! Its acknowledgements would be credited to a node that lacks the entries, and a vote from another
-//! group would depose this group's leader.
+//! Another node, another group, or the same node with a new volume (data directory) can appear at
+//! an old address. Its acknowledgements would be credited to a node that lacks the entries, and a
+//! vote from another group would depose this group's leader.
 //!
 //! This is not authentication; `raftmq_env::net` authenticates peers if TLS is configured.
 
@@ -14,7 +14,7 @@ use tonic::{Request, Status};
 
 const TARGET_HEADER: &str = "raftmq-to";
 
-/// The group id, node id and volume id of a recipient.
+/// The broker group id, node id and volume id of a recipient.
 #[derive(Clone, Debug)]
 pub(crate) struct TargetIdentity {
     value: MetadataValue<Ascii>,

@@ -7,8 +7,9 @@
 //! steps can be retried:
 //!
 //! 1. The creator starts when no initial member belongs to a group or is joining one. It stores the
-//!    new group id, then the first entry, which lists each initial member with its volume, and
-//!    becomes a member. If it is lost before a peer joins, the other nodes start over.
+//!    new broker group id, then the first entry, which lists each initial member with its volume
+//!    (data directory), and becomes a member. If it is lost before a peer joins, the other nodes
+//!    start over.
 //! 2. Every other initial member gets the group id and the first entry from any member, and stores
 //!    both before it votes. The group then survives its creator, and late nodes can find it.
 //!
@@ -49,8 +50,8 @@ const FIRST_JOIN_DELAY: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The time without leader contact after which a node verifies that it is still a member.
 const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The interval at which a running node increments its volume epoch. A copy of a live volume is
-/// detected once it is older than this.
+/// The interval at which a running node increments its volume epoch, a counter on disk. A copy of a
+/// live volume is detected once it is older than this.
 const EPOCH_INTERVAL: Duration = Duration::from_secs(3600);
 /// The key of this module's problem in the node status.
 const PROBLEM_SOURCE: &str = "membership";

@@ -3,8 +3,9 @@
 //! An operator's intent (`leaving`, `replaces`) is stored in the membership, and so in the log. The
 //! leader works towards it one step at a time, so a change survives a leader change.
 //!
-//! A node that lost its disk returns with its old node id and a new volume id. It has forgotten its
-//! votes and entries, so it rejoins as a learner (Raft thesis §3.8, §4.2.1).
+//! A node that lost its disk returns with its old node id and a new volume id, which identifies its
+//! data directory. It has forgotten its votes and entries, so it rejoins as a learner (Raft thesis
+//! §3.8, §4.2.1).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -197,7 +198,7 @@ impl Member {
             _ if !is_leader => retry_later(format!("node {} is not the leader", config.node_id)),
             _ if !is_committed => retry_later("a membership change is in progress".to_owned()),
             Some(known) => self.replace_volume(known, request).await,
-            // The node has the group id, so it was a member before.
+            // The node has the broker group id, so it was a member before.
             None if request.group_id == group_id => Err(JoinError(
                 Reason::NotAMember,
                 format!(
@@ -278,7 +279,7 @@ impl Member {
         self.record_member(request).await
     }
 
-    /// Records a member's volume, addresses and feature level in the membership.
+    /// Records a member's volume, addresses and feature level (format version) in the membership.
     async fn record_member(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
         let retry_later = |error: ChangeError| JoinError(Reason::NotNow, error.to_string());
         let (_guard, metrics) = self.begin_change().await.map_err(retry_later)?;
@@ -336,7 +337,8 @@ fn updated_node(request: &wire::JoinRequest, known: &Node) -> Node {
         volume_id: request.volume_id.clone(),
         feature_level: request.feature_level,
         version: request.version.clone(),
-        // A volume's epoch never decreases, so an older copy cannot hide that it is stale.
+        // A volume's epoch, a counter that grows while its node runs, never decreases, so an older
+        // copy cannot hide that it is stale.
         epoch: if known.volume_id == request.volume_id {
             known.epoch.max(request.epoch)
         } else {

@@ -4,8 +4,9 @@
 //! handle. Both wrap a `Member`, the shared context to which the submodules add methods.
 //!
 //! Raft assumes that a node never forgets its votes and entries (Raft thesis §3.8). Because disks
-//! can be lost or copied, a node must be *admitted* with its current volume before it stores
-//! entries. It must be a *member*, and its process *confirmed* by a peer, before it votes.
+//! can be lost or copied, a node must be *admitted* with its current volume (data directory) before
+//! it stores entries. It must be a *member*, and its process *confirmed* by a peer, before it
+//! votes.
 //!
 //! Raft runs on a dedicated runtime, so that heartbeats and votes do not queue behind client work.
 
@@ -140,7 +141,7 @@ pub enum StartError {
         /// The reason why the state store cannot be read.
         reason: String,
     },
-    /// The group's feature level is higher than this node's.
+    /// The group's feature level (format version) is higher than this node's.
     #[error("{0}")]
     TooOld(String),
     /// Raft rejected its configuration or its stored state.
@@ -168,7 +169,7 @@ pub(crate) struct Member {
     pub(crate) snapshots: SnapshotDirectory,
     pub(crate) segments: Arc<Segments>,
     replica: Arc<tokio::sync::Mutex<Replica>>,
-    /// The size at which this node, as leader, seals a segment.
+    /// The size at which this node, as leader, seals (ends) a segment.
     segment_bytes: u64,
     /// On the leader, the bytes proposed since the last segment was sealed.
     unsealed_bytes: AtomicU64,
@@ -626,7 +627,8 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
         // A member that returns with a new volume keeps its node id, so its log can shrink. This is
         // safe because it rejoins as a learner and messages name their target volume. An older copy
-        // of a volume takes a new volume id once it sees that its epoch is stale (`bootstrap`).
+        // of a volume takes a new volume id once it sees that its epoch (a counter that grows while
+        // the node runs) is stale (`bootstrap`).
         allow_log_reversion: Some(true),
         ..Default::default()
     }

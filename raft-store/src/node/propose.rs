@@ -32,7 +32,7 @@ pub enum ProposeError {
          all its nodes first (see `raftmq cluster status`)"
     )]
     UnsupportedFeatureLevel {
-        /// The feature level that the proposal requires.
+        /// The feature level (format version) that the proposal requires.
         needed: u32,
         /// The feature level of the group.
         level: u32,

@@ -74,7 +74,7 @@ impl RaftHandle {
         };
         let (found, locations, mut records) = spawn_blocking_read(read).await;
         if records.iter().any(Result::is_err) {
-            Box::pin(self.obtain_records(&locations, &mut records)).await;
+            Box::pin(self.refetch_failed_records(&locations, &mut records)).await;
         }
         (found, records)
     }
@@ -89,7 +89,7 @@ impl RaftHandle {
     }
 
     /// Retries the failed reads in `records` from remote sources, with one shared deadline.
-    async fn obtain_records(
+    async fn refetch_failed_records(
         &self,
         locations: &[RecordLocation],
         records: &mut [Result<Bytes, ReadError>],
@@ -103,7 +103,7 @@ impl RaftHandle {
         for batch in indexes.chunks(CONCURRENT_FETCHES_MAX) {
             let mut reads = Vec::new();
             for &index in batch {
-                reads.push(self.obtain(index..index + 1, 0, started));
+                reads.push(self.fetch_with_timeout(index..index + 1, 0, started));
             }
             for (index, obtained) in batch.iter().zip(futures::future::join_all(reads).await) {
                 for &slot in &failed[index] {
@@ -121,7 +121,7 @@ impl RaftHandle {
 
     /// Fetches at least the first of `entries` from any source, including peers and the object
     /// store. The timeout counts from `started`.
-    async fn obtain(
+    async fn fetch_with_timeout(
         &self,
         entries: Range<u64>,
         bytes_max: usize,
@@ -171,9 +171,10 @@ impl RaftHandle {
             return local;
         }
         // Use a task, because a timer on this thread would panic during runtime shutdown.
-        let obtain =
-            async move { group.obtain(entries, bytes_max, tokio::time::Instant::now()).await };
-        raftmq_env::task::block_on(self.member.runtime.spawn(obtain)).unwrap_or_else(|_| {
+        let fetch = async move {
+            group.fetch_with_timeout(entries, bytes_max, tokio::time::Instant::now()).await
+        };
+        raftmq_env::task::block_on(self.member.runtime.spawn(fetch)).unwrap_or_else(|_| {
             Err(ReadError::Remote(format!("log entry {index} is not on this disk")))
         })
     }

@@ -50,7 +50,7 @@ pub(super) struct Opened {
     pub(super) snapshots: SnapshotDirectory,
     pub(super) shared: Arc<SharedState>,
     pub(super) segments: Arc<Segments>,
-    /// The size at which this node, as leader, seals a segment.
+    /// The size at which this node, as leader, seals (ends) a segment.
     pub(super) segment_bytes: u64,
 }
 
@@ -119,7 +119,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     } else if log.identity().group_id == 0
         && all_state_dirs.iter().any(|state_dir| group_file::read(state_dir) != 0)
     {
-        // The log is gone, so get the group id from a peer to validate the state store.
+        // The log is gone, so get the broker group id from a peer to validate the state store.
         Box::pin(restore_group_id(config, &log)).await;
     }
     snapshots.remove_foreign(log.identity().group_id)?;

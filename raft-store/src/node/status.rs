@@ -63,8 +63,8 @@ impl RaftHandle {
             .collect()
     }
 
-    /// Returns the highest feature level that all members support, or this node's level if the
-    /// membership is not known yet.
+    /// Returns the highest feature level (format version) that all members support, or this node's
+    /// level if the membership is not known yet.
     pub fn feature_level(&self) -> u32 {
         let metrics = self.member.server_metrics();
         let known = feature_level::group_level(metrics.membership_config.membership());
@@ -170,7 +170,7 @@ impl Member {
                 .map(|(node_id, matched)| (*node_id, matched.map_or(0, |id| id.index)))
                 .collect(),
             membership: match (voter, membership.get_node(&node_id).is_some()) {
-                // The stored membership predates the loss of this node's volume.
+                // The stored membership predates the loss of this node's volume (data directory).
                 _ if !self.is_admitted() => "none",
                 (true, _) => "voter",
                 (false, true) => "learner",

@@ -101,7 +101,8 @@ impl RaftHandle {
         let last = last.await.filter(|last| last.group_id == self.broker_group_id());
         let Some(last) = last else { return Ok(false) };
         let found = self.member.segments.objects.check_exists(last).await;
-        // If the object is gone and no node has its entries, an operator can accept their loss.
+        // If the object is gone and no node has its entries, an operator can accept their loss,
+        // which drops their messages.
         found.inspect_err(|_| self.member.segments.request_repair(last.first_index))?;
         Ok(true)
     }

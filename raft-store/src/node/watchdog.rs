@@ -81,7 +81,8 @@ const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 /// The key of this module's problem in the node status.
 const PROBLEM_SOURCE: &str = "disk";
 
-/// Releases the ballast when a write blocks on a full disk, and reports that in the node status.
+/// Deletes the ballast (a file that reserves disk space) when a write blocks on a full disk, and
+/// reports that in the node status.
 pub(super) async fn watch_free_space(member: Arc<Member>) {
     loop {
         tokio::time::sleep(FREE_SPACE_INTERVAL).await;

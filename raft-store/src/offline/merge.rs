@@ -172,7 +172,8 @@ impl Merge {
     }
 }
 
-/// Writes merged entries to segment files, filling gaps within a segment with placeholders.
+/// Writes merged entries to segment files, filling gaps within a segment with placeholders (empty
+/// frames).
 pub(super) struct LogWriter {
     directory: PathBuf,
     group_id: u64,
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_uncommitted_end_of_a_stale_log_is_left_out() {
+    async fn uncommitted_tail_of_a_stale_log_is_discarded() {
         assert_eq!(merged(&[&[1, 1, 1, 1, 1, 1], &[1, 2, 0, 2]]).await, [1, 2, 0, 2]);
     }
 }

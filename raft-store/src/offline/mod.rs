@@ -9,7 +9,7 @@
 //!
 //! A [`Recovery`] never modifies its sources. It works in the `recovery` subdirectory of its
 //! [`Target`], and moves the result out when complete. The result is a normal data directory with a
-//! new group id and a snapshot that covers the whole log.
+//! new broker group id and a snapshot that covers the whole log.
 
 mod merge;
 mod survivor;
@@ -50,7 +50,7 @@ pub trait Recover: Apply {
     /// Signals that unapplied entries are missing, so later entries may refer to absent state.
     fn skip_entries(&mut self);
 
-    /// Returns the body of an entry that accepts the loss of `entries`.
+    /// Returns the body of an entry that accepts the loss of `entries`, which drops their messages.
     fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes;
 
     /// Returns the messages whose loss the entry at `index` accepted.
@@ -123,7 +123,7 @@ impl Target {
     pub fn empty(directory: &Path) -> io::Result<Self> {
         files::create_directory(directory).map_err(|error| files::with_path(directory, error))?;
         for item in fs::read_dir(directory)? {
-            // The root of a freshly formatted volume contains `lost+found`.
+            // The root of a freshly formatted file system contains `lost+found`.
             if item?.file_name() != "lost+found" {
                 let text = format!("{} is not empty", directory.display());
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, text));
@@ -287,7 +287,7 @@ impl Recovery {
         report.last_index = last.index;
         report.missing = self.localize_segments(&shared, &gaps, merged_from, &mut report).await?;
 
-        // The last entry accepts the losses and seals the open segment.
+        // The last entry accepts the losses and seals (ends) the open segment.
         let (last, body) = (
             LogPosition { index: last.index + 1, ..last },
             replica.machine.accept_loss(&report.missing),

@@ -1,4 +1,5 @@
-//! The data directory of a stopped node as a source for offline recovery.
+//! The data directory of a stopped node as a source for offline recovery, which builds a new broker
+//! group from it.
 
 use std::io;
 use std::path::{Path, PathBuf};

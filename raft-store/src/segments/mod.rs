@@ -1,9 +1,10 @@
 //! Fetches log entries from the local disk, the object store or a peer.
 //!
 //! [`Segments::fetch`] is the only way to read an entry that may be missing locally. Consumers,
-//! Raft, repair, snapshot catch-up, tiered storage and backups all use it. It returns consecutive
-//! entries or an error, and never skips one. An entry whose loss an operator has accepted is
-//! returned as a placeholder, so callers that copy segments need no special case.
+//! Raft, the repair of corrupt segments, snapshot catch-up, tiered storage and backups all use it.
+//! It returns consecutive entries or an error, and never skips one. An entry that an operator has
+//! declared lost is returned as an empty placeholder frame, so callers that copy segments need no
+//! special case.
 
 mod peers;
 mod repair;

@@ -48,7 +48,7 @@ pub(crate) struct Peers {
     directory: PathBuf,
     shared: Option<Arc<SharedState>>,
     throttle: Arc<Throttle>,
-    /// Connections, keyed by group id and address.
+    /// Connections, keyed by broker group id and address.
     clients: Mutex<BTreeMap<(u64, String), RaftClient>>,
     /// The address to try first, normally the last successful one, so a dead node delays one read.
     preferred: Mutex<String>,

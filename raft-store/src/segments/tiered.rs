@@ -81,7 +81,7 @@ pub(crate) struct TieredStorage {
     objects: Option<Arc<ObjectStore>>,
     pub(super) throttle: Arc<Throttle>,
     cache_bytes_max: u64,
-    /// Downloads, keyed by group id and first index.
+    /// Downloads, keyed by broker group id and first index.
     cache: Mutex<LruCache<(u64, u64), CacheEntry>>,
     /// Listed objects, keyed by the index after their last entry. A node whose state store is older
     /// than its log needs them before they appear in its segment manifest (the replicated list of
@@ -363,7 +363,7 @@ impl TieredStorage {
         result
     }
 
-    /// Clears the read failure after an operator has accepted the loss.
+    /// Clears the read failure after an operator has accepted the loss of the unreadable entries.
     pub(crate) fn clear_read_failure(&self) {
         self.failures.lock().remove(&Operation::Read);
     }

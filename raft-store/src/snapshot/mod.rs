@@ -1,12 +1,12 @@
 //! Raft snapshots: RocksDB checkpoints of the state store (Raft thesis, section 5.2).
 //!
-//! A snapshot is a directory with `tables/` and `MANIFEST`, which is written last. `tables/` holds
-//! hard links to the immutable SST files of the live store, or copies if the group has no other
-//! node. Messages stay in the commit log; `segments` fetches them after a follower installs a
-//! snapshot.
+//! A snapshot is a directory with `tables/` and `MANIFEST`, the snapshot manifest, which lists the
+//! files and is written last. `tables/` holds hard links to the immutable SST files of the live
+//! store, or copies if the group has no other node. Messages stay in the commit log; `segments`
+//! fetches them after a follower installs a snapshot.
 //!
-//! Each reader holds a guard that pins its snapshot and the log after it. Retention requests a new
-//! snapshot before Raft purges entries.
+//! Each reader holds a guard that pins (prevents the deletion of) its snapshot and the log after
+//! it. Retention requests a new snapshot before Raft purges entries.
 
 mod incoming;
 
@@ -98,7 +98,7 @@ impl SnapshotFiles {
         snapshot_name(&self.manifest)
     }
 
-    /// Returns the path of a RocksDB file or of the manifest.
+    /// Returns the path of a RocksDB file or of the snapshot manifest.
     pub(crate) fn path_of(&self, name: &str) -> PathBuf {
         path_in(&self.directory, name)
     }
@@ -343,7 +343,8 @@ impl SnapshotDirectory {
         for path in self.list_complete()? {
             if let Err(error) = group_file::check(&path.join(STATE_DIRECTORY), group_id) {
                 tracing::error!(%error, "deleting a snapshot that failed the group id check");
-                // Delete the manifest first, or a crash could leave a snapshot without a group id.
+                // Delete the manifest first, or a crash could leave a snapshot without a broker
+                // group id.
                 remove_file_if_exists(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;
                 fs::remove_dir_all(path)?;
@@ -636,7 +637,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn building_snapshots_takes_a_small_part_of_the_time() {
+    fn snapshot_builds_are_limited_to_a_fraction_of_the_time() {
         let directory = tempfile::tempdir().unwrap();
         let snapshots = SnapshotDirectory::open(directory.path().to_owned()).unwrap();
         assert_eq!(snapshots.pause(), Duration::ZERO);

@@ -19,7 +19,7 @@ fn format_id(group_id: u64) -> String {
     format!("{group_id:016x}")
 }
 
-/// Returns the group id of the state store in `state_dir`, or 0 if it has none.
+/// Returns the broker group id of the state store in `state_dir`, or 0 if it has none.
 pub(crate) fn read(state_dir: &Path) -> u64 {
     let text = fs::read_to_string(state_dir.join(NAME)).ok().filter(|text| text.len() == DIGITS);
     text.and_then(|text| u64::from_str_radix(&text, 16).ok()).unwrap_or(0)

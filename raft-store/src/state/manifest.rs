@@ -5,9 +5,10 @@
 //!             ^ first_index()                          ^ Applied::open_segment
 //! ```
 //!
-//! Applying an entry that seals a segment adds a row in state `Local`. Commands move a row to
-//! `Remote`, `Lost` or `Expired`, never back. The manifest also lists the entry ranges whose loss
-//! an operator has accepted; a segment is `Lost` if one range covers it completely.
+//! Applying an entry that seals (ends) a segment adds a row in state `Local`. Commands move a row
+//! to `Remote`, `Lost` or `Expired`, never back. The manifest also lists the entry ranges whose
+//! loss an operator has accepted because no copy exists; a segment is `Lost` if one range covers it
+//! completely.
 //!
 //! Invariant: the rows are consecutive, and end where the open segment begins.
 

@@ -43,7 +43,7 @@ pub struct Applied {
     pub position: Option<LogPosition>,
     /// The running hash of all changes up to and including that entry.
     pub state_hash: u64,
-    /// The applied entries that are not in a sealed segment yet.
+    /// The applied entries that are not in a sealed (closed) segment yet.
     pub open_segment: OpenSegment,
 }
 
@@ -123,7 +123,7 @@ impl Batch {
         self.writes.delete_range(from, to);
     }
 
-    /// Changes the state of segments in the manifest.
+    /// Changes the state of segments in the segment manifest (the replicated list of segments).
     pub fn update_manifest(&mut self, update: wire::UpdateManifest) {
         self.manifest_changes.push(Change::Update(update));
     }

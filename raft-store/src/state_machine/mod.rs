@@ -115,7 +115,8 @@ impl SharedState {
     }
 }
 
-/// Applies entries to the state store, for Raft, state rebuilds and offline recovery.
+/// Applies entries to the state store, for Raft, state rebuilds and offline recovery (building a
+/// new broker group from a backup or from stopped nodes).
 pub(crate) struct Replica<M: ?Sized = dyn Apply> {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) machine: Box<M>,
@@ -208,8 +209,8 @@ impl StateMachine {
         Self { log: Some(log), ..self }
     }
 
-    /// Stops at a membership whose feature level exceeds the level of `node`, and stores the reason
-    /// in `exit_reason`.
+    /// Stops at a membership whose feature level (format version) exceeds the level of `node`, and
+    /// stores the reason in `exit_reason`.
     pub(crate) fn for_node(
         self,
         node_id: NodeId,
@@ -243,7 +244,8 @@ impl StateMachine {
                 entry.log_id
             );
             match (&entry.payload, &self.log) {
-                // Each leader starts its term with a blank entry; the group id is known by then.
+                // Each leader starts its term with a blank entry; the broker group id is known by
+                // then.
                 (EntryPayload::Blank, Some(log)) => {
                     group_file::write_if_missing(&self.shared.directory, log.identity().group_id)
                 }

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_topic_stays_until_its_delayed_messages_are_delivered() {
+    async fn topic_is_not_moved_until_its_delayed_messages_are_delivered() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         propose(&node, &fifo_topic("t")).await.unwrap();

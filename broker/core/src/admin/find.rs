@@ -392,7 +392,8 @@ fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
 }
 
 /// Returns the other index entries that point to the same record as `entry`, such as dead letters
-/// and redriven messages. Only requeued entries are found, not an entry created by the send itself.
+/// and redriven messages. Only requeued entries (those created after the record was written) are
+/// found, not an entry created by the send itself.
 pub(super) fn copies(
     node: &Node,
     own_position: (u32, u32, u64),

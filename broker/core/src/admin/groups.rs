@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn backoffs_are_checked() {
+    fn invalid_backoffs_are_rejected() {
         let good = [
             exponential(1, 1, 1.0),
             exponential(5_000, DELAY_MAX_MS, 2.0),

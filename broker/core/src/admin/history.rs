@@ -92,7 +92,8 @@ struct SendInfo {
     position: Option<QueuePosition>,
 }
 
-/// Finds the send command that stored a message, following relocations of its record backwards.
+/// Finds the send command that stored a message, following its record back through any relocations
+/// (copies to the tail of the log).
 fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
     let mut location = (position.entry.log_index, position.entry.offset);
     let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
@@ -147,7 +148,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
 }
 
 /// Returns the queue position that the send created: `known` itself, or the original position if
-/// `known` was requeued.
+/// `known` was requeued (enqueued by a later log entry, as for a dead letter).
 fn original_position(
     node: &Node,
     topic_id: u32,

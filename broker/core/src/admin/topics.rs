@@ -129,7 +129,8 @@ async fn update_local(
     let queue_count = update.queue_count;
     if let Some(count) = queue_count {
         check_queue_count(&topic, count)?;
-        // In an ordered topic, new queues stay empty unless a split assigns message groups to them.
+        // In an ordered topic, new queues stay empty unless a split moves message groups to them
+        // from older queues.
         if route::is_ordered(&topic.message_types, topic.compacted) {
             split_queues(node, &topic, count).await?;
         }

@@ -172,8 +172,8 @@ impl DiskBudget {
         u64::try_from(disk.reserve_bytes().saturating_sub(disk.spare_bytes())).unwrap_or(0)
     }
 
-    /// Returns the number of bytes that may be relocated before the originals are deleted, or zero
-    /// if less than a quarter of the reserve is left.
+    /// Returns the number of bytes that may be relocated (copied to the tail of the log) before the
+    /// originals are deleted, or zero if less than a quarter of the reserve is left.
     pub(crate) fn relocation_bytes_max(&self) -> u64 {
         let disk = self.fullest_disk.read();
         match disk.total_bytes {

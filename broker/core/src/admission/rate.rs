@@ -50,7 +50,7 @@ impl RateLimiter {
     pub(crate) fn try_acquire_send(&self, topic_id: u32, rate_max: u32, count: usize) -> bool {
         rate_max == 0 || {
             let (mut sends, now) = (self.sends.lock(), Instant::now());
-            sends.bucket(topic_id, rate_max, now).take_all(count)
+            sends.bucket(topic_id, rate_max, now).try_take_exact(count)
         }
     }
 
@@ -69,7 +69,7 @@ impl RateLimiter {
             return Ok(count);
         }
         let (mut receives, now) = (self.receives.lock(), Instant::now());
-        receives.bucket(group_id, rate_max, now).take_some(count)
+        receives.bucket(group_id, rate_max, now).take_up_to(count)
     }
 
     /// Refunds the unused tokens of a receive that was granted `allowed` messages and delivered
@@ -117,7 +117,7 @@ impl Bucket {
         self.refilled_at = now;
     }
 
-    fn take_all(&mut self, count: usize) -> bool {
+    fn try_take_exact(&mut self, count: usize) -> bool {
         let count = count as f64;
         let is_allowed = self.tokens >= count.min(f64::from(self.rate_max));
         if is_allowed {
@@ -126,7 +126,7 @@ impl Bucket {
         is_allowed
     }
 
-    fn take_some(&mut self, count: usize) -> Result<usize, Duration> {
+    fn take_up_to(&mut self, count: usize) -> Result<usize, Duration> {
         if self.tokens < 1.0 {
             return Err(Duration::from_secs_f64((1.0 - self.tokens) / f64::from(self.rate_max)));
         }
@@ -149,33 +149,36 @@ mod tests {
         // Send as fast as the limit allows for five seconds.
         for ms in 0..5000 {
             let now = start + Duration::from_millis(ms);
-            while buckets.bucket(ID, 100, now).take_all(1) {
+            while buckets.bucket(ID, 100, now).try_take_exact(1) {
                 taken += 1;
             }
         }
         assert!((590..=600).contains(&taken), "expected a burst of 100 plus 5 s at 100/s: {taken}");
         let later = start + Duration::from_secs(3600);
-        assert_eq!(buckets.bucket(ID, 100, later).take_some(1000), Ok(100), "the burst is capped");
+        assert_eq!(buckets.bucket(ID, 100, later).take_up_to(1000), Ok(100), "the burst is capped");
     }
 
     #[test]
     fn oversized_batch_is_admitted_and_leaves_a_debt() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
-        assert!(buckets.bucket(ID, 10, start).take_all(35));
+        assert!(buckets.bucket(ID, 10, start).try_take_exact(35));
         let at = |s: f64| start + Duration::from_secs_f64(s);
-        assert!(!buckets.bucket(ID, 10, at(2.4)).take_all(1));
-        assert!(buckets.bucket(ID, 10, at(2.7)).take_all(1));
-        assert!(!buckets.bucket(ID, 10, at(3.0)).take_all(11), "the bucket must be full first");
+        assert!(!buckets.bucket(ID, 10, at(2.4)).try_take_exact(1));
+        assert!(buckets.bucket(ID, 10, at(2.7)).try_take_exact(1));
+        assert!(
+            !buckets.bucket(ID, 10, at(3.0)).try_take_exact(11),
+            "the bucket must be full first"
+        );
     }
 
     #[test]
     fn receive_gets_the_remaining_tokens_or_a_wait_time() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
-        assert_eq!(buckets.bucket(ID, 10, start).take_some(8), Ok(8));
-        assert_eq!(buckets.bucket(ID, 10, start).take_some(8), Ok(2));
-        let wait = buckets.bucket(ID, 10, start).take_some(8).unwrap_err();
+        assert_eq!(buckets.bucket(ID, 10, start).take_up_to(8), Ok(8));
+        assert_eq!(buckets.bucket(ID, 10, start).take_up_to(8), Ok(2));
+        let wait = buckets.bucket(ID, 10, start).take_up_to(8).unwrap_err();
         assert_eq!(wait, Duration::from_millis(100));
-        assert_eq!(buckets.bucket(ID, 10, start + wait).take_some(8), Ok(1));
+        assert_eq!(buckets.bucket(ID, 10, start + wait).take_up_to(8), Ok(1));
     }
 
     #[test]
@@ -201,7 +204,7 @@ mod tests {
     fn full_buckets_are_dropped() {
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         for id in 0..SWEEP_THRESHOLD_MIN as u32 {
-            buckets.bucket(id, 10, start).take_all(1);
+            buckets.bucket(id, 10, start).try_take_exact(1);
         }
         buckets.bucket(u32::MAX, 10, start + Duration::from_secs(1));
         assert_eq!(buckets.by_id.len(), 1);
@@ -212,7 +215,7 @@ mod tests {
         const COUNT: u32 = SWEEP_THRESHOLD_MIN as u32;
         let (mut buckets, start) = (Buckets::default(), Instant::now());
         for id in 0..=COUNT {
-            buckets.bucket(id, 10, start).take_all(1);
+            buckets.bucket(id, 10, start).try_take_exact(1);
         }
         // All buckets are full again by now, so a sweep would evict them.
         let later = start + Duration::from_secs(1);

@@ -82,8 +82,8 @@ fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
     requested.min(caller.remaining().saturating_sub(RESPONSE_MARGIN))
 }
 
-/// Records metrics for delivered messages. `ids` is (group id, topic id), and `messages` yields the
-/// size of each message in bytes.
+/// Records metrics for delivered messages. `ids` is (consumer group id, topic id), and `messages`
+/// yields the size of each message in bytes.
 fn record_delivery_metrics(
     node: &Node,
     ids: (u32, u32),

@@ -321,7 +321,7 @@ impl Pull {
             .then_some((pulled, report))
     }
 
-    /// Returns the group id and the queue if both exist and the group has no rate limit.
+    /// Returns the consumer group id and the queue if both exist and the group has no rate limit.
     fn resolve_if_unthrottled(&self, node: &Node) -> Option<(u32, ResolvedQueue)> {
         let group_id =
             node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id;

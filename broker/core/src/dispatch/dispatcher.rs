@@ -42,8 +42,8 @@ pub(crate) struct Dispatcher {
     /// they wait for the holder to finish its selection and then select again. In a group of
     /// remoting clients, the member that stores the group's initial offsets holds the permit.
     pub(crate) index_read_permit: Semaphore,
-    /// The nonces of the deliveries that were sent to their client in this term, by (queue id,
-    /// offset).
+    /// The nonces (unique receipt numbers) of the deliveries that were sent to their client in this
+    /// term, by (queue id, offset).
     confirmed: Mutex<BTreeMap<(u32, u64), u64>>,
     /// A single permit for evaluating SQL92 filters. See `Dispatchers::acquire_filter_permits`.
     pub(crate) filter_permit: Arc<Semaphore>,

@@ -23,8 +23,8 @@ pub(super) const SCANNED_MAX: usize = 2048;
 pub(crate) enum CacheMiss {
     /// The index entry at a queue id and offset.
     Entry(u32, u64),
-    /// The deferred messages that are queued behind a message: (queue id, message group hash,
-    /// offset of that message).
+    /// The deferred messages (passed by the cursor but not delivered yet) that are queued behind a
+    /// message: (queue id, message group hash, offset of that message).
     DeferredBehind(u32, u64, u64),
     /// A range of new messages: (queue id, offsets, number of entries in the previous read). The
     /// next read may fetch twice that number.
@@ -70,7 +70,7 @@ impl IndexCache {
 
     /// Reads the cache misses of a request for `count` messages from the state store. Stops after
     /// `matches_max` entries that may match the filter, or later for new messages (see
-    /// [`CacheMiss::New`]). `ids` is (group id, topic id).
+    /// [`CacheMiss::New`]). `ids` is (consumer group id, topic id).
     pub fn read(
         store: &StateStore,
         ids: (u32, u32),

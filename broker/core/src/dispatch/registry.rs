@@ -60,7 +60,7 @@ impl Default for Dispatchers {
 #[derive(Default)]
 struct Registry {
     term: u64,
-    /// The dispatchers, by topic id and then by group id.
+    /// The dispatchers, by topic id and then by consumer group id.
     by_topic: HashMap<u32, HashMap<u32, Arc<Dispatcher>>>,
 }
 

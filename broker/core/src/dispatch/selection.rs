@@ -21,7 +21,7 @@ pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
 
 /// The parameters of one selection.
 pub(crate) struct SelectQuery<'a> {
-    /// The group id and the topic id.
+    /// The consumer group id and the topic id.
     pub ids: (u32, u32),
     pub filter: &'a Filter,
     /// The hash of `filter`, as stored with the group's deliveries.
@@ -87,7 +87,8 @@ pub(super) struct Reservation {
     pub(super) queue_ids: Vec<u32>,
     /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
     pub(super) advanced_queue_ids: Vec<u32>,
-    /// The (queue id, offset) of each expired or deferred message in the pop.
+    /// The (queue id, offset) of each message in the pop that is expired or deferred (passed by the
+    /// cursor but not delivered yet).
     pub(super) redeliveries: Vec<(u32, u64)>,
     /// The hash of the request's attempt id, or 0 if it has none.
     pub(super) attempt_hash: u64,

@@ -18,7 +18,7 @@ pub struct Lag {
     /// An upper bound on the number of messages that the queue cursors have not reached yet.
     pub ready: u64,
     /// The number of messages that the cursors have passed but that are not acknowledged yet,
-    /// including deferred ones.
+    /// including deferred ones, which are not delivered yet.
     pub inflight: u64,
     /// The number of messages that the queue cursors have passed.
     pub passed: u64,

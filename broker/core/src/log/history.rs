@@ -4,8 +4,9 @@
 //! only when it is applied. This module therefore applies the rules of [`Delivery`] to a
 //! single message. `admin::history` reads the log.
 //!
-//! The replay has one blind spot: the leader may select a FIFO message that the applier then
-//! defers, because another leader has already delivered from the same message group.
+//! The replay has one blind spot: the leader may select a FIFO message that the applier then defers
+//! (leaves for later delivery), because another leader has already delivered from the same message
+//! group.
 
 use std::collections::BTreeMap;
 
@@ -155,7 +156,8 @@ impl History {
         }
     }
 
-    /// Adds an event for each position at which the current entry requeued the message.
+    /// Adds an event for each position at which the current entry requeued the message, that is,
+    /// enqueued its existing record.
     fn record_requeues(&mut self, commands: &[(u64, Command)]) {
         let arrived =
             |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
@@ -423,7 +425,8 @@ impl History {
         }
     }
 
-    /// Returns the position index and the group state that a receipt refers to, ignoring its nonce.
+    /// Returns the position index and the group state that a receipt refers to, ignoring the nonce
+    /// that identifies the delivery.
     fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
         let index = self.positions.iter().position(|position| {
             (position.topic_id, position.queue_id, position.offset)

@@ -46,8 +46,9 @@ pub(crate) struct TopicMoveGuard<'a> {
 }
 
 impl ClusterView {
-    /// Records a metadata sync, which allows the leader of `term` to register routes and accept
-    /// sends to shared topics for `valid_for`.
+    /// Records a metadata sync (of topics, consumer groups and users with the other broker groups),
+    /// which allows the leader of `term` to register routes and accept sends to shared topics for
+    /// `valid_for`.
     pub(crate) fn record_synced(&self, term: u64, valid_for: Duration) {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
@@ -186,7 +187,7 @@ impl Node {
     pub(crate) async fn metadata_sync_targets(&self) -> Result<Vec<wire::BrokerGroup>, String> {
         let (own, others) = self.broker_groups(Default::default()).await?;
         let is_own = |own: wire::BrokerGroup| {
-            // The group ID is not enough, because a copy of the group has the same ID.
+            // The broker group ID is not enough, because a copy of the group has the same ID.
             let mut members = self.raft.members().into_iter();
             own.group_id == self.raft.broker_group_id()
                 && members.any(|member| member.peer_address == own.leader_peer_address)

@@ -51,9 +51,9 @@ use raftmq_state as state;
 use raftmq_state::acl::AccessControl;
 use raftmq_state::{IndexEntry, SharedState, State};
 
-/// The maximum number of placeholder retry topics in a route, which make consumer groups without
-/// retries visible to RocketMQ's tools. Name servers store a limited number of topics in total, and
-/// every broker group lists every consumer group.
+/// The maximum number of placeholder retry topics, which a route lists although they do not exist.
+/// They make consumer groups without retries visible to RocketMQ's tools. Name servers store a
+/// limited number of topics in total, and every broker group lists every consumer group.
 const RETRY_PLACEHOLDERS_MAX: usize = 1000;
 /// The time that a new leader waits for the client lists of reachable nodes.
 pub(crate) const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -189,7 +189,8 @@ impl Node {
         let leader_peer_address =
             leader.map_or_else(String::new, |member| member.peer_address.clone());
         // A route with fewer than two reachable nodes lists all nodes, even a dead one. A draining
-        // node is therefore hidden only if at least two other nodes remain.
+        // node (one that is about to stop) is therefore hidden only if at least two other nodes
+        // remain.
         let staying = members
             .iter()
             .filter(|member| member.voter && !member.unreachable && !member.draining)

@@ -665,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_have_limits() {
+    fn invalid_or_oversized_properties_are_rejected() {
         let put = |value: &str| {
             let value = value.to_owned();
             violation(move |message| drop(message.properties.insert("k".into(), value)))

@@ -1,7 +1,8 @@
 //! Receipt handles and recall handles: opaque strings that clients echo back to the broker.
 //!
 //! A handle consists of hexadecimal numbers joined by `-`, followed by a checksum that
-//! distinguishes a corrupt handle from an expired one:
+//! distinguishes a corrupt handle from an expired one. In a receipt, `group_id` is the consumer
+//! group, and `nonce` identifies the delivery:
 //!
 //! ```text
 //! receipt: <group_id>-<topic_id>-<queue_id>-<offset>-<nonce>-<broker_group_id>-<checksum>

@@ -124,7 +124,7 @@ impl RequestName {
 
     /// Returns whether the request modifies topics, groups or nodes, or is restricted to super
     /// users. These requests are written to the audit log.
-    pub(crate) fn is_change(self) -> bool {
+    pub(crate) fn is_audited(self) -> bool {
         let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
         let changes = |actions: &[Action]| {
             actions.iter().any(|action| matches!(action, Create | Update | Delete))

@@ -62,7 +62,7 @@ impl BrokerRequest for GetSendLatency {
     }
 }
 
-/// A request for the volume delivered to each of `groups` in the last minute, from one topic or
+/// A request for the traffic delivered to each of `groups` in the last minute, from one topic or
 /// from all topics.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetConsumed {

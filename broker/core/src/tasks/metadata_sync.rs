@@ -736,7 +736,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_topic_that_moved_away_and_was_deleted_there_can_be_created_again() {
+    async fn topic_deleted_after_a_move_can_be_recreated() {
         let (node, raft, _directory) = single_node_fixture().await;
         node.wait_for_leadership().await;
         let message_types = vec![wire::MessageType::Fifo.into()];

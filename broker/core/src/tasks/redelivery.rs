@@ -57,8 +57,8 @@ const FIRST_RENEWAL_DELAY: Duration = Duration::from_secs(1);
 const FIRST_RENEWALS_MAX: usize = 256;
 /// The interval between cleanups of stale client and delivery records.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// The time for which messages are deferred for a filter that no consumer uses. A long poll lasts
-/// up to 20 s, and a busy consumer may need a while to poll again.
+/// The time for which messages are deferred (kept for later delivery) for a filter that no consumer
+/// uses. A long poll lasts up to 20 s, and a busy consumer may need a while to poll again.
 const SUBSCRIPTION_TTL: Duration = Duration::from_secs(120);
 /// The maximum time for which a delivery is renewed for its owner.
 const RENEWAL_LIMIT_MS: u64 = 3 * 3_600_000;

@@ -10,7 +10,7 @@
 //!
 //! A new broker group adopts the cluster ID and the metadata of the other groups before it
 //! registers, so that clients routed to it find their topics and consumer groups. Any other leader
-//! waits a bounded time for its metadata sync (see `metadata_sync`).
+//! waits a bounded time to sync its metadata with the other groups (see `metadata_sync`).
 
 use std::time::Duration;
 

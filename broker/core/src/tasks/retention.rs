@@ -11,13 +11,13 @@
 //! their segments. With tiered storage (`tiering`), segments that exceed the disk limits are
 //! uploaded instead of deleted.
 //!
-//! Pending delayed and half messages may wait for years, so they are relocated to the tail of the
-//! log, as are the messages of compacted topics. Any other message that is still needed keeps its
-//! segment for at most one more retention period.
+//! Pending delayed and half messages may wait for years, so they are relocated (copied) to the tail
+//! of the log, as are the messages of compacted topics. Any other message that is still needed
+//! keeps its segment for at most one more retention period.
 //!
 //! # Invariants
 //!
-//! - In-flight messages are pinned, and are never deleted. Neither are pending delayed and half
+//! - In-flight messages are pinned: they are never deleted. Neither are pending delayed and half
 //!   messages.
 //! - A message is deleted by age only if it was not in flight during the last retention period.
 //! - A reader that has opened a segment can read it to the end.
@@ -221,8 +221,8 @@ async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> w
         let candidates = state::trim_candidates_by_index(&node.state.read(), step);
         read_ahead(node, step, &candidates).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
-            // One command removes a limited number of deliveries and requeued entries, so repeat
-            // it.
+            // One command removes a limited number of deliveries and requeued index entries (those
+            // that point to an older record), so repeat it.
             Ok(CommandReply::Processed { .. }) => continue,
             Ok(_) => (),
             Err(error) => {
@@ -353,7 +353,8 @@ impl Usage {
     }
 }
 
-/// Computes the cutoffs for this round. Segments sealed at or before `expired_ms` are too old.
+/// Computes the cutoffs for this round. Segments sealed (closed) at or before `expired_ms` are too
+/// old.
 fn compute_cutoffs(
     node: &Node,
     expired_ms: Option<u64>,
@@ -514,8 +515,8 @@ pub(super) async fn relocate(
                     !node.state.read().topics.contains_key(&record.topic_id)
                 })
             };
-            // An unreadable record keeps its segment until it is repaired or an admin intervenes,
-            // unless its topic is deleted.
+            // An unreadable record keeps its segment until it is repaired from another copy or an
+            // admin intervenes, unless its topic is deleted.
             let record = record.ok().or_else(|| is_deleted().then(Default::default))?;
             Some(RelocatedRecord { timer, record, record_offset: 0 })
         });

@@ -1,13 +1,13 @@
 //! Tiered storage: moves old segments from the local disks to the object store (`tier_to`).
 //!
-//! The leader uploads sealed segments, oldest first, and marks each as remote in the segment
-//! manifest (the replicated list of segments). Every node then deletes its local file and reads the
-//! entries from the object store. A recovered broker group also copies the old group's objects into
-//! its own folder.
+//! The leader uploads sealed (closed) segments, oldest first, and marks each as remote in the
+//! segment manifest (the replicated list of segments). Every node then deletes its local file and
+//! reads the entries from the object store. A recovered broker group also copies the old group's
+//! objects into its own folder.
 //!
-//! Before an upload, pending delayed and half messages are normally relocated to the tail of the
-//! log, so that their delivery does not depend on the object store. Messages of compacted topics
-//! stay in the object store until retention relocates them.
+//! Before an upload, pending delayed and half messages are normally relocated (copied) to the tail
+//! of the log, so that their delivery does not depend on the object store. Messages of compacted
+//! topics stay in the object store until retention relocates them.
 //!
 //! The leader also deletes the objects of expired segments, and orphans left by previous leaders.
 //!

@@ -67,7 +67,7 @@ fn check(table: &[(&str, Outcome)]) {
 }
 
 #[test]
-fn equality() {
+fn equality_operators_compare_values() {
     check(&[
         ("word = 'hello'", True),
         ("'hello' = word", True),
@@ -122,7 +122,7 @@ fn strings_are_coerced_to_the_numeric_type_of_the_other_operand() {
 }
 
 #[test]
-fn ordering() {
+fn ordering_operators_compare_numbers() {
     check(&[
         ("five < 10", True),
         ("ten < 10", False),
@@ -185,7 +185,7 @@ fn truth_values_of_properties() {
 }
 
 #[test]
-fn kleene_tables() {
+fn boolean_operators_follow_three_valued_logic() {
     let value = [("TRUE", True), ("FALSE", False), ("NULL", Unknown)];
     let rank = |outcome| match outcome {
         False => 0,
@@ -206,7 +206,7 @@ fn kleene_tables() {
 }
 
 #[test]
-fn null_tests() {
+fn is_null_detects_missing_properties() {
     check(&[
         ("missing IS NULL", True),
         ("word IS NULL", False),
@@ -222,7 +222,7 @@ fn null_tests() {
 }
 
 #[test]
-fn between() {
+fn between_includes_both_bounds() {
     check(&[
         ("five BETWEEN 5 AND 10", True),
         ("ten BETWEEN 5 AND 10", True),
@@ -249,7 +249,7 @@ fn between() {
 }
 
 #[test]
-fn lists() {
+fn in_tests_list_membership() {
     check(&[
         ("word IN ('x', 'hello')", True),
         ("word IN ('x')", False),
@@ -289,7 +289,7 @@ fn substring_operators() {
 }
 
 #[test]
-fn precedence() {
+fn operators_bind_by_precedence() {
     check(&[
         ("TRUE OR TRUE AND FALSE", True),
         ("(TRUE OR TRUE) AND FALSE", False),
@@ -325,7 +325,7 @@ fn whitespace_comments_and_keyword_case_are_ignored() {
 }
 
 #[test]
-fn numbers() {
+fn only_valid_numeric_literals_are_accepted() {
     let accepted = ["0", "0L", "7l", "9223372036854775807", "5.", "5.5", ".5", "5E3", "5.e-3"];
     for number in accepted.into_iter().chain(["5.5e+1", "00.5", "07e1", "-9223372036854775808"]) {
         assert!(Expression::parse(&format!("a = {number}")).is_ok(), "{number}");

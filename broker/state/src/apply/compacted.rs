@@ -1,8 +1,8 @@
 //! Compacted topics, which keep only the latest message for each key.
 //!
-//! Each live message has a timer, like a delayed message, so retention relocates its record before
-//! deleting the segment. The timer of a tombstone fires after a grace period and removes the key.
-//! All other timers never fire.
+//! Each live message has a timer, like a delayed message, so retention relocates (copies) its
+//! record to the tail of the log before deleting the segment. The timer of a tombstone fires after
+//! a grace period and removes the key. All other timers never fire.
 //!
 //! A consumer may still acknowledge a message that was replaced while in flight. Otherwise the
 //! delivery ends with its invisible time, because removing it on replacement would take time
@@ -90,8 +90,8 @@ impl ApplyContext<'_> {
         self.put_queue(record.topic_id, record.queue_id, queue);
     }
 
-    /// Drops the deferred message of a message group (here, a key) if compaction has replaced it.
-    /// Call this before deferring a newer message with the same key.
+    /// Drops the deferred (passed but undelivered) message of a message group (here, a key) if
+    /// compaction has replaced it. Call this before deferring a newer message with the same key.
     pub(super) fn drop_replaced_deferred(
         &mut self,
         state: &mut State,

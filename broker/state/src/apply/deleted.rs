@@ -17,7 +17,7 @@ const MIN_KEYS_PER_STATE: usize = 5;
 /// states use point deletions, because there may be thousands of them and every range tombstone
 /// slows later reads.
 const STATE_POINT_DELETES_MAX: usize = 2000;
-/// The tables whose keys start with a group ID and a topic ID.
+/// The tables whose keys start with a consumer group ID and a topic ID.
 const CONSUMER_STATE_TABLES: [u8; 6] = [
     table::CURSOR,
     table::INFLIGHT,

@@ -7,8 +7,8 @@ use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, ta
 
 impl ApplyContext<'_> {
     /// Acquires or renews the requested locks for a client, or releases them if the duration is 0.
-    /// A queue cannot be acquired while another client holds it or while it waits for its parent
-    /// queue after a split.
+    /// A queue cannot be acquired while another client holds it or while it waits for its parent,
+    /// the queue from which it took over message groups in a split.
     pub(super) fn lock_queues(
         &mut self,
         state: &mut State,

@@ -181,9 +181,10 @@ impl ApplyContext<'_> {
         found
     }
 
-    /// Adapts a command that follows entries skipped by offline recovery. The skipped entries may
-    /// have assigned offsets and IDs, so the numbers in `command` may now mean something else.
-    /// Returns `None` if the command must be ignored.
+    /// Adapts a command that follows entries skipped by offline recovery (the rebuild of a broker
+    /// group from a backup or from stopped nodes). The skipped entries may have assigned offsets
+    /// and IDs, so the numbers in `command` may now mean something else. Returns `None` if the
+    /// command must be ignored.
     pub(super) fn adapt_after_gap(
         &mut self,
         state: &mut State,

@@ -138,8 +138,9 @@ impl ApplyContext<'_> {
         CommandReply::Done
     }
 
-    /// Records whether this broker group is draining, and which broker group stores new messages of
-    /// a topic. A topic does not move while it has unconsumed messages in this group.
+    /// Records whether this broker group is draining (being emptied for removal), and which broker
+    /// group stores new messages of a topic. A topic does not move while it has unconsumed messages
+    /// in this group.
     pub(super) fn drain(&mut self, state: &mut State, command: &wire::Drain) -> CommandReply {
         let wire::Drain { draining, topic_id, to_broker_group_id } = *command;
         let mut is_changed = std::mem::replace(&mut state.is_draining, draining) != draining;

@@ -75,8 +75,8 @@ pub struct Applier {
     queues_to_wake: Vec<(u32, u32)>,
     lite_topics_to_wake: Vec<(u32, u32)>,
     is_metadata_changed: bool,
-    /// Whether offline recovery has skipped entries that were missing from all sources. Never set
-    /// on a running node.
+    /// Whether offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
+    /// has skipped entries that were missing from all sources. Never set on a running node.
     has_skipped: bool,
 }
 

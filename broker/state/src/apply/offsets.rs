@@ -5,9 +5,10 @@ use raftmq_proto::raftmq as wire;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 impl ApplyContext<'_> {
-    /// Resets the cursors of the listed queues. Their in-flight and deferred messages are
-    /// discarded: receipts become invalid, and messages after the new cursor are delivered as if
-    /// for the first time. Other queues get a cursor when the group first receives from them.
+    /// Resets the cursors of the listed queues. Their in-flight and deferred (passed but
+    /// undelivered) messages are discarded: receipts become invalid, and messages after the new
+    /// cursor are delivered as if for the first time. Other queues get a cursor when the group
+    /// first receives from them.
     pub(super) fn set_offsets(
         &mut self,
         state: &mut State,
@@ -73,7 +74,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Persists a group's cursor in a queue, together with its number of blocked messages.
+    /// Persists a group's cursor in a queue, together with its number of blocked messages, which
+    /// wait behind a deferred message of their message group.
     pub(super) fn put_cursor(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
         let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
         let mut value = cursor.next_offset.to_be_bytes().to_vec();

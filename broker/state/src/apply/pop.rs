@@ -88,7 +88,7 @@ impl ApplyContext<'_> {
 
     /// Pops messages that the cursor has already passed. First come in-flight messages for a
     /// request that is retried after a lost response; these keep their attempt number. Then come
-    /// expired and deferred messages.
+    /// expired deliveries and deferred messages, which were never delivered.
     fn pop_existing(
         &mut self,
         state: &mut State,

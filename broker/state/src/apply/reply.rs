@@ -46,7 +46,7 @@ pub enum CommandReply {
     Locked(Vec<bool>),
     /// The invisible time was changed.
     InvisibleTimeChanged {
-        /// The new nonce of the [`wire::Receipt`].
+        /// The new nonce of the [`wire::Receipt`], which invalidates earlier receipts.
         nonce: u64,
     },
     /// The command completed and has no result.

@@ -261,8 +261,8 @@ impl ApplyContext<'_> {
         self.skip_trimmed(state, topic_id, queue_id, min);
     }
 
-    /// Deletes a bounded number of stale rows from the table of requeued index entries. Returns
-    /// their number if more may remain for the next trim.
+    /// Deletes a bounded number of stale rows from the table of requeued index entries (those that
+    /// point to an older record). Returns their number if more may remain for the next trim.
     ///
     /// The scan stops at the first live row. The log is retained from that row's record onward (see
     /// [`State::first_needed_index`]), and later rows are retained equally long.
@@ -397,9 +397,9 @@ fn trim_candidates_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = T
         .filter_map(move |ids| TrimCandidate::by_age(state, ids, time_ms, &mut hint))
 }
 
-/// The ID of the consumer group that was last found to pin the first message of a queue. A slow
-/// group pins many queues, so checking it first avoids checking the topic's other groups. The hint
-/// never affects results.
+/// The ID of the consumer group that was last found to pin the first message of a queue, that is,
+/// to keep it from being trimmed. A slow group pins many queues, so checking it first avoids
+/// checking the topic's other groups. The hint never affects results.
 #[derive(Default)]
 pub struct PinHint(u32);
 

@@ -1,8 +1,8 @@
 //! Timers, which enqueue delayed messages and trigger transaction checks.
 //!
 //! Timers exist only in the state store, so a million of them cost only disk space. Their message
-//! records are in the log. A record whose timer would outlive its segment is relocated to the tail
-//! of the log.
+//! records are in the log. A record whose timer would outlive its segment is relocated (copied) to
+//! the tail of the log.
 
 use prost::Message;
 use raftmq_proto::raftmq as wire;

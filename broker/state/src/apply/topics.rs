@@ -18,8 +18,8 @@ const CURSORS_ADDED_MAX: usize = 500;
 /// topics that never had a message.
 const DELETED_TOPICS_MAX: usize = 1000;
 
-/// Returns the queue for a message. The leader may have chosen its queue before a split that
-/// precedes the send in the log.
+/// Returns the queue for a message. The leader may have chosen its queue before a split (a move of
+/// message groups to new queues) that precedes the send in the log.
 pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
     if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
         return message.queue_id;
@@ -103,8 +103,8 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Topic(record))
     }
 
-    /// Wakes waiting consumers if a split queue was blocked by the message at this offset, which a
-    /// consumer group has now passed.
+    /// Wakes waiting consumers if a new queue of a split was waiting for the message at this
+    /// offset, which a consumer group has now passed.
     pub(super) fn wake_after_split(
         &mut self,
         state: &State,

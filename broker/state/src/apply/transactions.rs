@@ -182,7 +182,8 @@ impl ApplyContext<'_> {
         });
     }
 
-    /// Updates the index entry of a half message whose record was relocated.
+    /// Updates the index entry of a half message whose record was relocated (copied to the tail of
+    /// the log).
     pub(super) fn relocate_half_message(&mut self, record: &wire::TimerRecord, entry: &[u8]) {
         if let Some(half) = self.half_message(record.topic_id, &record.message_id) {
             let half = wire::HalfMessageRecord { entry: entry.to_vec().into(), ..half };

@@ -39,7 +39,8 @@ fn send(ids: &[&str]) -> Command {
     commands::send(ids.iter().map(message).collect())
 }
 
-/// Relocates every record that has a timer, as the leader does before it deletes segments.
+/// Relocates (copies) every record that has a timer to the tail of the log, as the leader does
+/// before it deletes segments.
 fn relocate_all(replica: &mut Replica, time_ms: u64) {
     let timers = replica.state.read().view(&replica.store).timers();
     let relocated = |(timer, _, entry): &(wire::Timer, wire::TimerRecord, _)| RelocatedRecord {

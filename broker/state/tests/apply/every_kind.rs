@@ -228,7 +228,8 @@ impl Writer {
             .await;
     }
 
-    /// Relocates the records of delayed messages, half messages and compacted messages.
+    /// Relocates (copies to the tail of the log) the records of delayed messages, half messages and
+    /// compacted messages.
     async fn write_relocation(&mut self, state: &SharedState) {
         let timers = state.read().view(self.node.store()).timers();
         let relocated =

@@ -54,7 +54,7 @@ fn lock_does_not_create_cursor() {
 fn split_queue_is_lockable_only_after_earlier_messages_are_consumed() {
     let mut replica = setup::replica_with_group(commands::group("g", 3));
     // Both messages target queue 0, because the leader chose the second message's queue before the
-    // split.
+    // split that added a queue.
     let send =
         |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
     let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });

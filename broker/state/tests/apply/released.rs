@@ -96,7 +96,7 @@ async fn released_data_opens_and_replays_to_same_state_hash() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "archives the data of this version; see docs/upgrades.md"]
-async fn keep_data_of_this_version() {
+async fn write_data_fixture_for_this_release() {
     let directory = tempfile::tempdir().unwrap();
     let (group, state) = start(directory.path()).await;
     let node = group.handle();

@@ -9,7 +9,7 @@ use crate::replica::{Replica, commands};
 use crate::setup;
 
 /// Returns a replica with `group` and four messages in two message groups. Two messages are in
-/// flight and two are deferred.
+/// flight and two are deferred (waiting behind them).
 fn replica_with_inflight(group: Command) -> Replica {
     let mut replica = setup::replica_with_group(group);
     setup::send_fifo(&mut replica, 2, &["a1", "b1", "a2", "b2"]);

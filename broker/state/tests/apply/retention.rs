@@ -251,7 +251,7 @@ fn deleted_topic_does_not_pin_log() {
 
 #[test]
 fn abandoned_inflight_messages_are_eventually_trimmed() {
-    // The first message is in flight until 1003 ms, and the second is deferred.
+    // The first message is in flight until 1003 ms, and the second is deferred (waiting behind it).
     let trim_with_cutoff = |since_ms: u64| {
         let mut replica = setup::replica_with_group(commands::fifo_group("g", 3));
         setup::send_fifo(&mut replica, 2, &["a1", "a2"]);
@@ -372,8 +372,8 @@ fn topic_with_many_groups_is_trimmed_in_batches() {
 fn inflight_message_is_pinned_against_topic_retention() {
     let mut replica = short_retention_replica();
     setup::send(&mut replica, 1000, &["a", "b", "c"]);
-    // The message is in flight until 2500 ms, and stays pinned for another second to allow
-    // redelivery.
+    // The message is in flight until 2500 ms, and stays pinned (exempt from trimming) for another
+    // second to allow redelivery.
     let popped = setup::pop(&mut replica, 1500, commands::new_messages(0, 2, &[1]));
     trim_expired(&mut replica, 3500);
     assert_eq!(setup::bounds(&replica, 1), (1, 3));

@@ -90,7 +90,7 @@ pub fn bounds(replica: &Replica, topic_id: u32) -> (u64, u64) {
     (queue.min, queue.max)
 }
 
-/// Returns every consumer state with its (group ID, topic ID).
+/// Returns every consumer state with its (consumer group ID, topic ID).
 pub fn consumer_states(replica: &Replica) -> Vec<((u32, u32), ConsumerStateView)> {
     replica.state.read().view(&replica.store).consumer_states()
 }
@@ -105,7 +105,8 @@ pub fn cursor(replica: &Replica) -> QueueCursorView {
     consumer_state(replica).queues.remove(0).1
 }
 
-/// Returns the offsets of the deferred messages in topic 1 that are ready for delivery to group 1.
+/// Returns the offsets of the deferred (passed but undelivered) messages in topic 1 that are ready
+/// for delivery to group 1.
 pub fn ready_offsets(replica: &Replica) -> Vec<u64> {
     consumer_state(replica).ready.into_iter().map(|(_, offset)| offset).collect()
 }

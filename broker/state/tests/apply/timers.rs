@@ -42,7 +42,7 @@ fn is_already_delivered(reply: &CommandReply) -> bool {
     reason.contains("was already delivered")
 }
 
-/// Returns a command that relocates the record of `timer` to the tail of the log.
+/// Returns a command that relocates (copies) the record of `timer` to the tail of the log.
 fn relocate(timer: wire::Timer, record: &'static str) -> Command {
     let records = vec![RelocatedRecord { timer, record: record.into(), record_offset: 0 }];
     Command::Relocate(Relocate { records })

@@ -106,7 +106,8 @@ pub fn new_messages(from: u64, to: u64, taken: &[u64]) -> wire::QueuePop {
     wire::QueuePop { from_offset: from, next_offset: to, taken, ..Default::default() }
 }
 
-/// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred messages.
+/// Selects messages of queue 0 that are behind the cursor: expired deliveries or deferred (not yet
+/// delivered) messages.
 pub fn redeliveries(offsets: &[u64]) -> wire::QueuePop {
     wire::QueuePop { again: offsets.to_vec(), ..Default::default() }
 }

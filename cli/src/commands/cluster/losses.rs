@@ -1,5 +1,5 @@
 //! `raftmq cluster losses` and `raftmq cluster accept-loss`: list log entries that have no intact
-//! copy, and accept their loss.
+//! copy, and accept their loss, which drops the messages in them.
 
 use clap::Args;
 use raftmq_client::Admin;

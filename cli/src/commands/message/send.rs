@@ -132,7 +132,7 @@ struct AttemptView {
 
 impl From<SendReceipt> for SentView {
     fn from(sent: SendReceipt) -> Self {
-        let attempt = |attempt: raftmq_client::Attempt| AttemptView {
+        let attempt = |attempt: raftmq_client::FailedAttempt| AttemptView {
             broker_name: attempt.broker_name,
             latency_us: attempt.elapsed.as_micros(),
             error: attempt.error.to_string(),

@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovered_site_keeps_the_consumer_group_of_the_mirror() {
+    fn mirror_consumer_group_name_survives_a_cluster_recovery() {
         let ids = |topic: &str, site: &str| TopicIds { topic: topic.into(), site: site.into() };
         let west = ids("b.1", "west");
         let before = group_name(&ids("a.1", "east"), &west).ok();

@@ -155,7 +155,8 @@ const PRODUCERS: &[Case] = &[
     Case {
         fault: "a node holds the feature level back",
         inject: |scenario| {
-            // A group's feature level never decreases, so this case needs a new group.
+            // A group's feature level (format version) never decreases, so this case needs a new
+            // group.
             *scenario = Scenario::new(2);
             scenario.cluster.options = vec![format!("--feature-level={TEST_FEATURE_LEVEL}")];
             scenario.cluster.run(0);
@@ -269,7 +270,7 @@ const fn healthy_case(command: &'static str, cause: &'static str) -> Case {
 
 #[test]
 #[ignore = "starts many clusters at once: make extended SHARD=large"]
-fn at_least_18_of_20_faults_are_named() {
+fn at_least_18_of_20_faults_are_diagnosed() {
     let (faults, control) = std::thread::scope(|scope| {
         let scenarios = SCENARIOS.map(|(nodes, cases)| {
             scope.spawn(move || run_scenario(nodes, cases, DIAGNOSIS_TIMEOUT))

@@ -4,7 +4,7 @@
 //! data would deadlock unless a third node is up, but serving entries requires only the log.
 //!
 //! All other peer requests are rejected until Raft runs. The rejection of a status request names
-//! this node's volume, so that no other process takes over its node id.
+//! this node's volume (data directory), so that no other process takes over its node id.
 
 use std::io;
 use std::pin::Pin;

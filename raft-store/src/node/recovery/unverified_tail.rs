@@ -69,7 +69,7 @@ async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosi
     ends.try_fold(LogPosition { term: 0, index: 0 }, |end, other| Some(end.max(other?)))
 }
 
-/// Returns the last log position of `node`, unless it has lost its volume.
+/// Returns the last log position of `node`, unless it has lost its volume (data directory).
 fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosition> {
     let end = LogPosition { term: status.last_log_term, index: status.last_log_index };
     (status.is_member && status.volume_id == node.volume_id).then_some(end)

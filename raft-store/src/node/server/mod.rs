@@ -1,8 +1,8 @@
 //! The gRPC service that handles requests from the other nodes of the group.
 //!
-//! A node rejects all Raft messages until it is admitted with its current volume, and does not vote
-//! until it is a confirmed member. It always rejects messages for another node, volume or group,
-//! and messages with an implausibly high term.
+//! A node rejects all Raft messages until it is admitted with its current volume (data directory),
+//! and does not vote until it is a confirmed member. It always rejects messages for another node,
+//! volume or group, and messages with an implausibly high term.
 
 pub(super) mod snapshot;
 

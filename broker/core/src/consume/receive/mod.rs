@@ -184,7 +184,7 @@ impl Drop for EndGuard<'_> {
 
 /// The resolved group and topic of a receive request.
 struct ReceiveTarget {
-    /// The group id and the topic id.
+    /// The consumer group id and the topic id.
     ids: (u32, u32),
     /// The group's rate limit in messages per second, or 0 for no limit.
     rate_max: u32,

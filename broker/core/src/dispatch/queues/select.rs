@@ -660,7 +660,8 @@ fn select_reread(view: &SelectContext<'_>, positions: Vec<(u32, u64)>, selection
         .candidates(positions)
         .filter(|candidate| candidate.status != DeliveryStatus::None)
     {
-        // Look up every entry, even for blocked messages, so that all misses are read in one batch.
+        // Look up every entry, even for messages that wait for their message group, so that all
+        // misses are read in one batch.
         let entry = view.request.index_cache.entry(&mut selection.misses, &candidate);
         if let Some(entry) =
             entry.flatten().filter(|_| view.is_next_in_order(selection, &candidate))

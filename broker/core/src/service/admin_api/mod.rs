@@ -130,7 +130,7 @@ impl AdminService {
     {
         Box::pin(async move {
             let access = self.admit(&spec, &request).await?;
-            let Some(access) = access.filter(|access| access.request.is_change()) else {
+            let Some(access) = access.filter(|access| access.request.is_audited()) else {
                 return self.execute(spec, request).await;
             };
             let (service, description) = (self.clone(), format!("{:?}", request.get_ref()));
@@ -313,7 +313,7 @@ fn map_transport_error<T>(method: &'static str, result: AdminResult<T>) -> Admin
         let text = format!("the target node is unreachable: {error}");
         return Err(Status::unavailable(text));
     }
-    if RequestName::Method(method).is_change() {
+    if RequestName::Method(method).is_audited() {
         let text = "the target node stopped responding; check whether the change was applied \
                     before retrying";
         return Err(Status::unknown(text));

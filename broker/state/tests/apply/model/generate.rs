@@ -410,7 +410,8 @@ fn discard(applied: &Model, _: &Model, rng: &mut SeededRng) -> Option<Command> {
 }
 
 fn trim(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {
-    // Records with pending timers must be relocated before they are trimmed, so stop at the oldest.
+    // Records with pending timers must be relocated (copied to the tail of the log) before they are
+    // trimmed, so stop at the oldest.
     let oldest = applied.timers.iter().map(|timer| timer.message.written_batch).min();
     let before = oldest.unwrap_or(projected.batch).min(projected.batch);
     let before = before.saturating_sub(rng.below(8)).max(applied.trimmed_before);

@@ -30,8 +30,8 @@ pub struct Harness {
     entries: Vec<(u64, Vec<Command>)>,
 }
 
-/// A replica, and the mapping between the model's numbers and the replica's nonces, timers and log
-/// indexes.
+/// A replica, and the mapping between the model's numbers and the replica's nonces (which identify
+/// deliveries), timers and log indexes.
 struct MappedReplica {
     replica: Replica,
     nonces: HashMap<u64, u64>,
@@ -189,7 +189,8 @@ impl MappedReplica {
         command
     }
 
-    /// Translates a relocation by matching each record's content to a timer of this replica.
+    /// Translates a relocation (a copy of records to the tail of the log) by matching each record's
+    /// content to a timer of this replica.
     fn relocate(&self, relocate: &Relocate) -> Relocate {
         let state = self.replica.state.read();
         let timers = state.view(&self.replica.store).timers();

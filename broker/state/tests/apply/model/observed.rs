@@ -35,7 +35,8 @@ pub struct ObservedMessage {
     pub dead_letter: bool,
 }
 
-/// The queue ID, next offset, commit offset, and the in-flight or deferred messages by offset.
+/// The queue ID, next offset, commit offset, and the in-flight or deferred (passed but undelivered)
+/// messages by offset.
 pub type ObservedCursor = (u32, u64, u64, Vec<(u64, Inflight)>);
 
 #[derive(Debug, PartialEq)]
@@ -164,8 +165,8 @@ fn consumer_state_from_model(
     }
 }
 
-/// Returns the observable state of a replica. `deliveries` maps its nonces to the model's delivery
-/// numbers.
+/// Returns the observable state of a replica. `deliveries` maps the nonces in its receipts to the
+/// model's delivery numbers.
 pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> ObservedState {
     let state = replica.state.read();
     let view = state.view(&replica.store);

@@ -1,8 +1,8 @@
 //! The reference model: the simplest possible implementation of each command.
 //!
-//! The model uses its own numbers instead of nonces, timers and log indexes. It identifies a
-//! delivery by the number of the command that made it, a timer by the number of its message, and a
-//! log entry by the number of its batch.
+//! The model uses its own numbers instead of receipt nonces, timers and log indexes. It identifies
+//! a delivery by the number of the command that made it, a timer by the number of its message, and
+//! a log entry by the number of its batch.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub struct Topic {
     pub queues: Vec<Queue>,
 }
 
-/// An in-flight message, or a deferred message if `attempt` is 0.
+/// An in-flight message, or a deferred (passed but undelivered) message if `attempt` is 0.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inflight {
     pub attempt: u32,
@@ -795,7 +795,8 @@ impl Model {
         }
     }
 
-    /// Relocates the record of a timer, if the timer is still pending.
+    /// Relocates (copies) the record of a timer to the tail of the log, if the timer is still
+    /// pending.
     fn relocate(&mut self, timer: &wire::Timer) {
         self.record_count += 1;
         let is_target = |candidate: &Timer| {
