@@ -153,8 +153,8 @@ impl CommitLog {
         None
     }
 
-    /// Returns the indexes in `range` at which a repair must start: the entry that an earlier repair
-    /// could not fetch for each file, and the first gap. It reads only headers and footers.
+    /// Returns the indexes in `range` from which entries must be fetched again: the first gap, and
+    /// for each file the entry that an earlier attempt missed. It reads only headers and footers.
     pub(crate) fn repair_starts(&self, range: Range<u64>) -> Vec<u64> {
         let files = std::iter::successors(Some(range.start), |index| self.file_after(*index));
         let marked = files.take_while(|index| *index < range.end).filter_map(|index| {

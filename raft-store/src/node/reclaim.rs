@@ -16,6 +16,8 @@ use crate::{ballast, types};
 
 /// The maximum wait for a snapshot in one periodic run of retention.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for the repairs that follow an accepted loss.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader keeps the entries needed by any follower that advanced within this time. Otherwise a
 /// follower that installs a snapshot under load would immediately need another.
 const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,11 +26,23 @@ const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
 impl RaftHandle {
-    /// Retries all failed repairs now. They succeed once their entries have expired or their loss
-    /// was accepted.
-    pub fn retry_repairs(&self) {
-        self.member.segments.objects.clear_read_failure();
-        self.member.segments.request_scan();
+    /// Rewrites the segment files with unavailable entries that have expired or whose loss was
+    /// accepted, which makes the intact entries behind them readable. It waits for that briefly.
+    pub async fn retry_repairs(&self) {
+        let segments = &self.member.segments;
+        let remaining = self.unavailable_entries().await.len();
+        if remaining >= segments.unavailable().len() {
+            return;
+        }
+        segments.objects.clear_read_failure();
+        segments.request_scan();
+        let repaired = async {
+            while segments.unavailable().len() > remaining {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        // After the timeout, the repairs continue in the background.
+        let _ = tokio::time::timeout(REPAIR_TIMEOUT, repaired).await;
     }
 
     /// Builds a snapshot now and returns its last index.
@@ -145,9 +159,7 @@ impl RaftHandle {
     /// them receives a snapshot instead.
     async fn purge_past_gaps(&self) -> Result<(), String> {
         let raft_first = self.member.log.first_unpurged_index();
-        if self.unavailable_entries().await.len() < self.member.segments.unavailable().len() {
-            self.retry_repairs();
-        }
+        self.retry_repairs().await;
         let unavailable = self.member.segments.missing_end();
         let end = self.query_state(move |store| {
             let mut end = raft_first.max(unavailable);

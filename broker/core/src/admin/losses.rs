@@ -59,7 +59,7 @@ pub async fn accept(
         tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });
         while matches!(propose(node, &command).await?, CommandReply::Processed { .. }) {}
-        node.raft.retry_repairs();
+        node.raft.retry_repairs().await;
     }
     list(node, wire::ListLossesRequest {}).await
 }
