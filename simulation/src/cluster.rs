@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_broker::{Config, FlushMode, Member, StartError, Tls};
 use raftmq_env::disk::FAILED_FLUSH;
-use raftmq_env::net::Quality;
+use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, trace};
 use raftmq_raft_store::commit_log::VoteRecord;
 use tokio::time::Instant;
@@ -473,7 +473,7 @@ async fn monitor(cluster: Arc<Cluster>, process: Process, broker: Arc<SimulatedB
 pub fn heal_links(cluster: &Cluster) {
     each_link(cluster, |from, to| {
         let delay_us = cluster.plan.delay_us;
-        net::set_quality(from, to, Quality { delay_us, ..Quality::default() });
+        net::set_quality(from, to, LinkQuality { delay_us, ..LinkQuality::default() });
         net::set_cut(from, to, false);
     });
     cluster.ids().for_each(|node_id| cluster.set_impaired(node_id, false));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmq_broker::simulation::SimulatedBroker;
 use raftmq_env::disk::Faults;
-use raftmq_env::net::Quality;
+use raftmq_env::net::LinkQuality;
 use raftmq_env::{Disk, Process, draw, net, trace};
 use tokio::time::Instant;
 
@@ -54,7 +54,7 @@ pub async fn run_fault_phase(operator: &Operator) -> u64 {
 
 /// Throttles the links to a node to 10 ms per KiB.
 fn slow_links_to(cluster: &Cluster, node_id: u64) {
-    let quality = Quality { delay_us: cluster.plan.delay_us, kib_us: 10_000, lost_permille: 0 };
+    let quality = LinkQuality { delay_us: cluster.plan.delay_us, kib_us: 10_000, lost_permille: 0 };
     let others = cluster.ids().filter(|other| *other != node_id);
     others.for_each(|other| net::set_quality(other, node_id, quality));
 }
@@ -147,7 +147,7 @@ async fn inject(operator: &Operator, fault: Fault) {
             let high = draw().between(1_000, 80_000);
             let lost_permille = draw().between(0, 100);
             let delay_us = (cluster.plan.delay_us.0, high);
-            let quality = Quality { delay_us, lost_permille, ..Quality::default() };
+            let quality = LinkQuality { delay_us, lost_permille, ..LinkQuality::default() };
             each_link(cluster, |from, to| {
                 if draw().one_in(2) {
                     net::set_quality(from, to, quality);
