@@ -10,9 +10,9 @@ use std::time::Duration;
 #[cfg(feature = "object-store")]
 use futures::TryStreamExt as _;
 #[cfg(feature = "object-store")]
-use object_store::ObjectStoreExt as _;
+use object_store::ObjectStore as BucketClient;
 #[cfg(feature = "object-store")]
-use object_store::TieredStorage as BucketClient;
+use object_store::ObjectStoreExt as _;
 use raftmq_env::fs::File;
 use raftmq_env::{fs, time};
 use raftmq_proto::raftmq as wire;
