@@ -103,8 +103,8 @@ impl Cluster {
 
     /// Starts a cluster with logs in `directory`, and waits until every server is ready.
     ///
-    /// `place` returns the site for each server name, such as `namesrv-1` or `broker-1`.
-    /// `broker_options` are appended to the command line of each broker.
+    /// `site_for` returns the address, data directory and environment for each server name, such as
+    /// `namesrv-1` or `broker-1`. `broker_options` are appended to the command line of each broker.
     pub async fn start_at(
         directory: &Path,
         size: ClusterSize,
@@ -676,7 +676,7 @@ fn broker_name(node_id: usize) -> String {
     format!("broker-{node_id}")
 }
 
-/// The site of a broker, and the port that its peers connect to.
+/// The address, data directory and environment of a broker, and the port that its peers connect to.
 struct Member {
     site: ServerSite,
     peer_port: u16,

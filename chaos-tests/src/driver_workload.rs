@@ -118,7 +118,7 @@ impl Producer {
         self.sender.driver.ensure_alive()
     }
 
-    /// Returns the number of sends that were acknowledged within the last `time`.
+    /// Returns the number of sends that were acknowledged within the last `window`.
     pub fn acknowledged_within(&self, window: Duration) -> usize {
         let since_ns = monotonic_ns().saturating_sub(window.as_nanos() as u64);
         let is_acknowledged =

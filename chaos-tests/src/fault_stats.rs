@@ -29,8 +29,8 @@ pub struct FaultStats {
 
 /// Returns the statistics for each fault name.
 ///
-/// `begun` lists the name and start time of each fault in order, and `end_ns` is the end of the
-/// last fault, both on the monotonic clock. `received` is the result of `Consumer::operations`.
+/// `fault_starts` lists the name and start time of each fault in order, and `end_ns` is the end of
+/// the last fault, both on the monotonic clock. `received` is the result of `Consumer::operations`.
 pub fn by_fault(
     fault_starts: &[(&'static str, u64)],
     end_ns: u64,

@@ -21,7 +21,8 @@ pub struct ServerSite {
 }
 
 impl ServerSite {
-    /// Returns a site with a unique address in 127.0.0.0/8 and the data directory `directory/name`.
+    /// Places a server at a unique address in 127.0.0.0/8, with the data directory
+    /// `directory/name`.
     pub fn loopback(directory: &Path, name: &str) -> Self {
         Self {
             host: unique_host(),

@@ -15,8 +15,8 @@ use raftmq_chaos_tests::{eventually, paths};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Fills the disk down to its reserve and then completely, checks the diagnostics at each step, and
-/// frees the space.
+/// Fills the disk down to its reserve (the free space at which the broker rejects sends) and then
+/// completely, checks the diagnostics at each step, and frees the space.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     if let Err(missing) = volume::supported() {
@@ -65,8 +65,8 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
         }
     };
     let stalled = eventually("the broker to wait for free space", TEST_TIMEOUT, async || {
-        // Also fill the space that the broker frees by deleting its ballast file, a reserve for
-        // full disks.
+        // Also fill the space that the broker frees by deleting its ballast file, which exists only
+        // to be deleted when the disk is full.
         volume.fill(0)?;
         let not_ready = cluster.broker_status(0).await?.not_ready;
         ensure!(not_ready.contains("is full: this node stores nothing"), "{not_ready}");

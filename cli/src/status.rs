@@ -132,7 +132,8 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
 /// The messages that a consumer group has not consumed yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct LagView {
-    /// The sum of the ready, in-flight and deferred (passed but undelivered) messages.
+    /// The sum of the ready, in-flight and deferred (skipped for now, to be delivered later)
+    /// messages.
     pub lag_count: u64,
     pub ready_count: u64,
     pub inflight_count: u64,

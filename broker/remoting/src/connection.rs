@@ -221,7 +221,8 @@ async fn request_close(
     tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
 }
 
-/// Returns the address that routes advertise for a broker name on this node.
+/// Returns the address that routes advertise for one of the broker group's broker names on this
+/// node.
 ///
 /// The connection may have arrived on a different port, such as a forwarded port or the VIP channel
 /// that the Dashboard uses. The admin tools connect to the address in a message ID, and report a

@@ -1,5 +1,8 @@
 //! Handlers for pull consumers: pulls, offsets, send-backs and queue locks.
 //!
+//! A broker group appears to remoting clients as several brokers, each with its own broker name and
+//! a share of every topic's queues.
+//!
 //! RocketMQ implements most of these in `PullMessageProcessor`, `ConsumerManageProcessor` and
 //! `AdminBrokerProcessor`.
 

@@ -36,8 +36,8 @@ const CLIENT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The state of one connection, shared by the tasks that handle its requests.
 pub(super) struct Session {
     pub(super) service: Service,
-    /// The index of the broker name whose port accepted the connection, or `None` for the shared
-    /// gRPC port.
+    /// The index, among the broker group's broker names, of the one whose port accepted the
+    /// connection, or `None` for the shared gRPC port.
     pub(super) broker_index: Option<u32>,
     /// The client's address.
     pub(super) peer_address: SocketAddr,

@@ -90,8 +90,8 @@ pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 /// The offset reported for a delayed message or half message that is not enqueued yet.
 pub const NO_OFFSET: u64 = u64::MAX;
 
-/// The maximum number of requeued index entries (those that point to an older record) to scan while
-/// holding the state lock.
+/// The maximum number of requeued index entries (see [`RequeuedEntry`]) to scan while holding the
+/// state lock.
 const REQUEUED_SCAN_MAX: usize = 1000;
 /// The number of index entries to read sequentially before seeking instead. Reading this many costs
 /// about as much as one seek.
@@ -443,8 +443,8 @@ impl State {
     /// caller must already have removed its name from `topic_ids`.
     fn hide_topic(&mut self, topic_id: u32) {
         let Some(topic) = self.topics.get(&topic_id) else { return };
-        // A topic may have millions of lite topics. Unlist a bounded number now; later trims drop
-        // the rest as they encounter them.
+        // A topic may have millions of lite topics. Remove a bounded number from `queues_by_age`
+        // now; later trims drop the rest as they encounter them.
         let queues = topic.queues_from(0).take(topic.queues.len() + RELEASE_BATCH_MAX);
         for queue_id in queues.map(|(queue_id, _)| queue_id).collect::<Vec<_>>() {
             self.set_queue_head(topic_id, queue_id, None);
@@ -794,8 +794,10 @@ pub fn index_entries(
     store.scan(&start, &end, |key, value| visit(keys::u64_at(key, 9), IndexEntry::decode(value)));
 }
 
-/// Returns up to `count` offsets, starting at `from`, of the messages that are blocked (waiting)
-/// behind a deferred (passed but undelivered) message of the given message group.
+/// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
+///
+/// To preserve FIFO order, a consumer group's cursor may skip messages and deliver them later. In
+/// each message group, all skipped messages after the first are *blocked*.
 pub fn blocked_offsets(
     store: &StateStore,
     ids: (u32, u32),
@@ -903,7 +905,8 @@ pub fn timer(store: &StateStore, timer: &wire::Timer) -> Option<(wire::TimerReco
 }
 
 /// Calls `visit`, in due time order, for each timer that is due at or after `from_ms`, until it
-/// returns `false`. Skips timers that never fire.
+/// returns `false`. Skips timers that never fire, which exist only to protect the messages of
+/// compacted topics from retention.
 pub fn timers_from(
     store: &StateStore,
     from_ms: u64,

@@ -66,8 +66,8 @@ impl<'a> Splits<'a> {
         self.offsets.get(queue_id.checked_sub(self.initial_count)? as usize).copied()
     }
 
-    /// Returns the largest `first_count * 2^n` that does not exceed `count`, which must be at least
-    /// `initial_count`.
+    /// Returns the largest `initial_count * 2^n` that does not exceed `count`, which must be at
+    /// least `initial_count`.
     fn level_size(self, count: u32) -> u32 {
         self.initial_count << (count / self.initial_count).ilog2()
     }

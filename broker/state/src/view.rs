@@ -44,7 +44,8 @@ pub struct LiteView {
 /// The position of a consumer group in one queue.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueueCursorView {
-    /// The first offset that has been neither delivered nor deferred (passed for later delivery).
+    /// The first offset that has been neither delivered nor deferred (skipped for now, to be
+    /// delivered later).
     pub next_offset: u64,
     /// The offset below which all messages are consumed.
     pub commit_offset: u64,

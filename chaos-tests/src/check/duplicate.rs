@@ -149,7 +149,7 @@ impl<'a> DeliveryChain<'a> {
         }
     }
 
-    /// Describes the violation, if any, between a delivery and the preceding delivery `before`.
+    /// Describes the violation, if any, between `delivery` and the preceding delivery `previous`.
     fn redelivery_violation(
         &self,
         previous: &TimedDelivery<'_>,

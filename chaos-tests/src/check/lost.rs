@@ -21,8 +21,9 @@ use super::view::{HistoryView, Positions, SendOp, dead_letter_group};
 use super::{Checker, Expectations, Finding};
 use crate::history::Action;
 
-/// Checks that every acknowledged send is in the final read of every replica, and was received and
-/// acknowledged by each group that receives from its topic.
+/// Checks that every acknowledged send is on every replica, and was received and acknowledged by
+/// each group that receives from its topic. The *final read* lists the contents of each replica at
+/// the end of the run.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {
     let mut report = FindingBuilder::new(Checker::Lost);
     let mut acknowledged = acknowledged(view);

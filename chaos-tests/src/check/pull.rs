@@ -15,7 +15,8 @@ use super::{Checker, Finding};
 use crate::history::{Action, Delivery};
 
 /// Checks that no pull has gaps, that offset queries return the committed offsets, and that every
-/// message in the final read of a pulled queue was pulled.
+/// message of a pulled queue was pulled. The *final read*, which lists the contents of each replica
+/// at the end of the run, determines which messages a queue has.
 pub fn check(view: &HistoryView<'_>) -> Finding {
     let mut report = FindingBuilder::new(Checker::Pull);
     let mut queues: BTreeMap<Key<'_>, QueueOperations<'_>> = BTreeMap::new();

@@ -258,7 +258,7 @@ impl<'a> HistoryView<'a> {
     }
 
     /// Returns the `drained` mark if an `end` mark follows it. At that mark, all messages have been
-    /// consumed and the final read starts.
+    /// consumed and the final read, which lists the contents of each replica, starts.
     pub(super) fn drained(&self) -> Option<&'a Event> {
         let (drained, end) = (self.mark("drained")?, self.mark("end")?);
         (drained.time_ns <= end.time_ns && drained.index < end.index).then_some(drained)

@@ -96,8 +96,8 @@ impl Consumer {
         }
     }
 
-    /// Acknowledges after `time` from a separate history process, so that the next receive does not
-    /// wait.
+    /// Acknowledges after `delay` from a separate history process, so that the next receive does
+    /// not wait.
     fn ack_later(&mut self, delivery: Delivery, delay: Duration) {
         let member = self.member.fork();
         self.delayed_acks.spawn(async move {

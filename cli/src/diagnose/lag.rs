@@ -173,8 +173,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
             ),
         );
     }
-    // In FIFO consumer groups and lite topics, messages are deferred (passed for later delivery) to
-    // preserve order. Elsewhere, only a filter mismatch defers them.
+    // In FIFO consumer groups and lite topics, messages are deferred (skipped for now, to be
+    // delivered later) to preserve order. Elsewhere, only a filter mismatch defers them.
     let in_order = group.fifo || described.progress.iter().any(|queue| queue.lite_topic_count > 0);
     if !in_order && lag.held_count * 2 >= lag.lag_count {
         let cause = format!(

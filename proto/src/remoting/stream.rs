@@ -12,11 +12,11 @@ const PREALLOCATED_BYTES_MAX: usize = 64 << 10;
 
 /// Reads the next frame, or returns `None` if the peer has closed the connection.
 ///
-/// After each read, `take` is called with the number of bytes received. It returns whether they fit
-/// in the memory budget.
+/// After each read, `try_reserve` is called with the number of bytes received. It returns whether
+/// they fit in the memory budget.
 ///
 /// # Errors
-/// Returns `InvalidData` for a malformed or oversized frame, `OutOfMemory` if `take` returns
+/// Returns `InvalidData` for a malformed or oversized frame, `OutOfMemory` if `try_reserve` returns
 /// `false`, `UnexpectedEof` for a truncated frame, and any I/O error of the stream.
 pub async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),

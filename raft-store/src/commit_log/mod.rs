@@ -810,7 +810,8 @@ mod tests {
         assert_eq!(open(directory.path()).last(), Some(applied));
     }
 
-    /// Without the checkpoint, a log truncated at an entry boundary appears complete.
+    /// Without the flush checkpoint (the last offset known to be durable), a log truncated at an
+    /// entry boundary appears complete.
     #[tokio::test]
     async fn lost_checkpoint_leaves_tail_unverified_until_confirmed() {
         let directory = tempfile::tempdir().unwrap();

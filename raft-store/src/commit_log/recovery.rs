@@ -3,7 +3,8 @@
 //! Each segment starts at the index in its file name and ends where the next one starts. Only the
 //! active segment is scanned, so startup time does not grow with the log; `segments` later detects
 //! corrupt or missing closed segments and repairs them from other copies. A torn write was never
-//! acknowledged and is truncated.
+//! acknowledged and is truncated. The *flush checkpoint*, a file that records up to which offset
+//! the active segment is durable, helps to tell a torn write from corruption.
 //!
 //! Any other data lost from the active segment may have counted toward a quorum, so the node must
 //! not vote or accept appends under its old identity (Raft thesis, section 3.8). If it has peers
@@ -174,7 +175,8 @@ fn open_active(
             let torn = !checkpoint.covers(first_index, extent.frames_end + 1)
                 && (!is_followed || format::has_zeroed_page(&rest, extent.frames_end));
             if torn && is_followed {
-                // The frame may instead contain a zeroed page legitimately and have been corrupted
+                // Record that acknowledged entries may be lost. A zeroed page suggests a torn
+                // write, but the zeros may also be message data in a frame that was corrupted
                 // after a flush that the checkpoint does not cover yet.
                 FlushCheckpoint::invalidate(directory)?;
             }

@@ -306,7 +306,7 @@ impl Writer {
     /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
     fn truncate(&mut self, from_index: u64) -> io::Result<()> {
         self.shared.set_written_next(from_index);
-        // Reset the checkpoint even if no segment is active: it may refer to a closed one.
+        // Reset the flush checkpoint even if no segment is active: it may refer to a closed one.
         self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
         let holds =
             |segment: &Segment| (segment.first_index..=segment.next_index()).contains(&from_index);

@@ -69,7 +69,7 @@ impl RaftHandle {
             .ok_or_else(|| "the group has no entries yet".to_owned())
     }
 
-    /// Waits up to `wait` for a snapshot that covers `index`, starting a build if necessary.
+    /// Waits up to `timeout` for a snapshot that covers `index`, starting a build if necessary.
     pub(super) async fn wait_for_snapshot(
         &self,
         index: u64,

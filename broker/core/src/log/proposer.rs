@@ -43,7 +43,7 @@ const QUEUE_LENGTH: usize = 65_536;
 /// not counted.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
 /// The cost at which a command counts as large. An entry counts as large at this size, or when it
-/// has half the maximum number of changes.
+/// has half the maximum number of changes (messages, deliveries or names that it modifies).
 const LARGE_BYTES: usize = 64 << 10;
 /// The head start, in bytes, that each client gets over commands that are not assigned to a client.
 const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;

@@ -21,9 +21,9 @@ use raftmq_state::command::Command;
 use raftmq_state::metadata::AUTO_CREATED_VERSION;
 use raftmq_state::{ApplyError, CommandReply};
 
-/// The topic count at which automatic creation of topics and consumer groups stops. A client that
-/// generates names must not exhaust the memory of every node or bloat the routes sent to name
-/// servers.
+/// The topic count at which automatic creation of topics and consumer groups stops; each consumer
+/// group counts as two topics. A client that generates names must not exhaust the memory of every
+/// node or bloat the routes sent to name servers.
 const AUTO_CREATE_MAX: usize = 100_000;
 /// The maximum wait for this node to apply a creation that the leader has made.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(2);

@@ -26,7 +26,8 @@ pub async fn watch(node: Node, stop: CancellationToken) {
     }
 }
 
-/// Returns whether the free space on the local disk is less than twice the reserve.
+/// Returns whether the free space on the local disk is less than twice the reserve, the free space
+/// at which the broker rejects sends.
 pub(super) fn is_low_on_space(node: &Node) -> bool {
     let local = DiskUsage::from_status(node.raft.status());
     local.spare_bytes() < local.reserve_bytes()

@@ -12,8 +12,9 @@
 //! uploaded instead of deleted.
 //!
 //! Pending delayed and half messages may wait for years, so they are relocated (copied) to the tail
-//! of the log, as are the messages of compacted topics. Any other message that is still needed
-//! keeps its segment for at most one more retention period.
+//! of the log, as are the messages of compacted topics. Each of these messages has a timer in the
+//! state store, through which retention finds its record (a *timer record*). Any other message that
+//! is still needed keeps its segment for at most one more retention period.
 //!
 //! # Invariants
 //!
@@ -59,8 +60,8 @@ const URGENT_INTERVAL: Duration = Duration::from_secs(1);
 /// again. After that, the message counts as abandoned.
 const REDELIVERY_WINDOW: Duration = Duration::from_secs(30);
 
-/// The cost of trimming one queue, in changes and excluding its cursors: one search and up to 64
-/// key deletions.
+/// The share of a command's work limit, `CHANGES_MAX`, that trimming one queue uses. It covers one
+/// search and up to 64 key deletions; each consumer group of the topic adds 1.
 const QUEUE_TRIM_COST: usize = 10;
 /// The number of queues that one thread prefetches before a trim.
 const PREFETCH_BATCH_SIZE: usize = 8;
@@ -188,7 +189,8 @@ async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
         });
         loop {
             match node.proposer.propose(&command).await {
-                // One command removes a limited number of deliveries, so repeat it.
+                // One command drops the delivery state of a limited number of unacknowledged
+                // messages, so repeat it.
                 Ok(CommandReply::Processed { .. }) => (),
                 Ok(_) => break,
                 Err(_) => return,
@@ -221,8 +223,9 @@ async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> w
         let candidates = state::trim_candidates_by_index(&node.state.read(), step);
         read_ahead(node, step, &candidates).await;
         match node.proposer.propose(&Command::Trim(trim(step))).await {
-            // One command removes a limited number of deliveries and requeued index entries (those
-            // that point to an older record), so repeat it.
+            // Repeat the command, because it removes a limited number of unacknowledged deliveries
+            // and requeued index entries. An entry is requeued if it was enqueued after its record
+            // was written, as for a delayed message.
             Ok(CommandReply::Processed { .. }) => continue,
             Ok(_) => (),
             Err(error) => {
@@ -251,8 +254,8 @@ async fn read_ahead(node: &Node, before: u64, candidates: &[TrimCandidate]) {
 /// which the applier is blocked.
 fn next_cut(node: &Node, before: u64) -> u64 {
     let state = node.state.read();
-    // Skip queues listed before the last trim: their first messages were removed in another way,
-    // and they are empty.
+    // Start where the last trim ended. A queue that still sorts before that point is empty: its
+    // messages were removed individually, not by a trim.
     let mut queues = state.queues_older_than(before, (state.trimmed_before, 0, 0));
     let mut budget = TrimBudget::default();
     let next = queues.find(|(_, topic_id, _)| !budget.charge(&state, *topic_id));
@@ -324,7 +327,8 @@ pub(super) struct Usage {
     pub(super) local: Vec<SegmentRecord>,
     /// The total size of the local segments in bytes, including the open segment.
     pub(super) total: u64,
-    /// The number of bytes that a disk still lacks after all non-local segment files are deleted.
+    /// The number of bytes that the fullest disk of the broker group must still free after deleting
+    /// the files of segments that have already expired or moved to tiered storage.
     pub(super) shortfall: u64,
 }
 
@@ -486,9 +490,9 @@ fn unconsumed_offsets(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range
     (next < queue.max).then_some(next..queue.max)
 }
 
-/// Relocates up to `bytes_max` bytes of timer records from `entries` to the tail of the log.
-/// Includes compacted topics only if `with_compacted` is set. Returns whether more records may
-/// remain.
+/// Relocates up to `bytes_max` bytes of pending delayed and half messages from the log index range
+/// `entries` to the tail of the log. Includes the messages of compacted topics only if
+/// `with_compacted` is set. Returns whether more records may remain.
 pub(super) async fn relocate(
     node: &Node,
     mut entries: Range<u64>,
@@ -621,9 +625,10 @@ fn first_pinned_by_group(
 
 /// Marks trimmed segments as expired once no queue refers to any of their records.
 ///
-/// A requeued record keeps only its segment; the other messages in that segment are still trimmed.
-/// Otherwise each requeued record would pull the cutoff back past other messages, and a steady
-/// stream of delayed messages would stop retention entirely.
+/// A message that was enqueued after its record was written, such as a delayed message, delays the
+/// deletion of segment files but not the trimming of other messages. Otherwise each such record
+/// would pull the cutoff back past other messages, and a steady stream of delayed messages would
+/// stop retention entirely.
 async fn expire_segments(node: &Node) {
     let find = |node: &Node| {
         let (store, manifest) = (node.raft.store(), node.raft.store().manifest());

@@ -1,5 +1,8 @@
 //! Handlers that find messages by key or ID (`QueryMessageProcessor` in RocketMQ) and report the
 //! age of a queue.
+//!
+//! A broker group appears to the admin tools as several brokers, each with its own broker name and
+//! a share of every topic's queues.
 
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;

@@ -1,4 +1,7 @@
 //! Admin handlers for consumer groups: configuration, offsets and connected clients.
+//!
+//! A broker group appears to the admin tools as several brokers, each with its own broker name and
+//! a share of every topic's queues.
 
 use std::collections::BTreeMap;
 
@@ -359,8 +362,9 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Remot
 /// offsets in a topic backward or forward. The members resume at the new offsets after a few
 /// seconds.
 ///
-/// The tools send the request to every broker name, and the first one resets all queues. The others
-/// avoid repeating the reset, because members pause for 10 s on each notification.
+/// The tools send the request to every broker name, and the request to the first name resets the
+/// queues of all names. The other requests avoid repeating the reset, because members pause for
+/// 10 s on each notification.
 pub(super) async fn reset(
     session: &Session,
     caller: &RequestContext,

@@ -1,9 +1,10 @@
 //! Handlers for the RocketMQ admin tools: `mqadmin`, the Dashboard and the Prometheus exporter.
 //! They mirror RocketMQ's `AdminBrokerProcessor`.
 //!
-//! The tools query every broker name and merge the responses, so each broker name reports only its
-//! own queues and its share of any total. They also send each change to every broker name, so
-//! changes must be idempotent.
+//! A broker group appears to the tools as several brokers, each with its own broker name. They
+//! query every broker name and merge the responses, so each broker name reports only its own queues
+//! and its share of any total. They also send each change to every broker name, so changes must be
+//! idempotent.
 //!
 //! Reads are served from the state that this node has applied. Changes are forwarded to the leader.
 

@@ -1,4 +1,7 @@
 //! Admin handlers for the statistics and configuration of a broker name.
+//!
+//! A broker group appears to the admin tools as several brokers, each with its own broker name and
+//! a share of every topic's queues.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
 //! Admin handlers for topics.
 //!
+//! A broker group appears to the admin tools as several brokers, each with its own broker name and
+//! a share of every topic's queues.
+//!
 //! By default, a topic created through the remoting protocol has the same number of queues under
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 

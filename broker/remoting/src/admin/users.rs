@@ -72,8 +72,8 @@ fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
     serde_json::from_slice(&request.body).map_err(|_| bad_request("the body is not a valid user"))
 }
 
-/// Handles `AUTH_CREATE_USER`. The tools send it to every broker name, so the request also succeeds
-/// if an identical user exists.
+/// Handles `AUTH_CREATE_USER`. The tools send it to each of the broker group's broker names, so the
+/// request also succeeds if an identical user exists.
 pub(super) async fn create(
     session: &Session,
     caller: &RequestContext,

@@ -90,8 +90,9 @@ impl ApplyContext<'_> {
         self.put_queue(record.topic_id, record.queue_id, queue);
     }
 
-    /// Drops the deferred (passed but undelivered) message of a message group (here, a key) if
-    /// compaction has replaced it. Call this before deferring a newer message with the same key.
+    /// Drops the deferred (skipped for now, to be delivered later) message of a message group
+    /// (here, a key) if compaction has replaced it. Call this before deferring a newer message with
+    /// the same key.
     pub(super) fn drop_replaced_deferred(
         &mut self,
         state: &mut State,

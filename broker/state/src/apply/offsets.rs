@@ -5,9 +5,9 @@ use raftmq_proto::raftmq as wire;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 impl ApplyContext<'_> {
-    /// Resets the cursors of the listed queues. Their in-flight and deferred (passed but
-    /// undelivered) messages are discarded: receipts become invalid, and messages after the new
-    /// cursor are delivered as if for the first time. Other queues get a cursor when the group
+    /// Resets the cursors of the listed queues. Their in-flight and deferred (skipped for now, to
+    /// be delivered later) messages are discarded: receipts become invalid, and messages after the
+    /// new cursor are delivered as if for the first time. Other queues get a cursor when the group
     /// first receives from them.
     pub(super) fn set_offsets(
         &mut self,

@@ -123,7 +123,8 @@ impl ApplyContext<'_> {
         {
             let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
             let Some(queue) = queue.copied() else {
-                // This is a lite topic of a deleted topic. Unlist it so that later trims skip it.
+                // This is a lite topic of a deleted topic. Remove it from `queues_by_age` so that
+                // later trims skip it.
                 state.queues_by_age.remove(&(index, topic_id, queue_id));
                 continue;
             };
@@ -261,8 +262,9 @@ impl ApplyContext<'_> {
         self.skip_trimmed(state, topic_id, queue_id, min);
     }
 
-    /// Deletes a bounded number of stale rows from the table of requeued index entries (those that
-    /// point to an older record). Returns their number if more may remain for the next trim.
+    /// Deletes a bounded number of stale rows from the table of requeued index entries (those
+    /// enqueued after their record was written, as for a delayed message). Returns their number if
+    /// more may remain for the next trim.
     ///
     /// The scan stops at the first live row. The log is retained from that row's record onward (see
     /// [`State::first_needed_index`]), and later rows are retained equally long.
@@ -515,8 +517,9 @@ pub(super) fn prefetch_trim(
     });
 }
 
-/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries.
-/// Returns the number of deliveries to remove if any cut was shortened.
+/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries, the
+/// per-group records of unacknowledged messages. Returns the number of deliveries to remove if any
+/// cut was shortened.
 fn limit_cuts(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
     limit_cuts_to(state, cuts, RELEASE_BATCH_MAX)
 }

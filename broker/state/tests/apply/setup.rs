@@ -105,8 +105,8 @@ pub fn cursor(replica: &Replica) -> QueueCursorView {
     consumer_state(replica).queues.remove(0).1
 }
 
-/// Returns the offsets of the deferred (passed but undelivered) messages in topic 1 that are ready
-/// for delivery to group 1.
+/// Returns the offsets of the deferred (skipped for now, to be delivered later) messages in topic 1
+/// that are ready for delivery to group 1.
 pub fn ready_offsets(replica: &Replica) -> Vec<u64> {
     consumer_state(replica).ready.into_iter().map(|(_, offset)| offset).collect()
 }

@@ -1,7 +1,7 @@
 //! Model-based test: applies random commands to the state machine and to a reference model.
 //!
 //! After each log entry, the test compares replies, readable messages, cursors, in-flight, deferred
-//! (passed but undelivered) and due messages, timers and pending transactions.
+//! (skipped for now, to be delivered later) and due messages, timers and pending transactions.
 //!
 //! Log indexes, nonces (which identify deliveries) and timers depend on how commands are batched
 //! into log entries. The model therefore numbers them independently, and `Harness` translates

@@ -35,8 +35,8 @@ pub struct ObservedMessage {
     pub dead_letter: bool,
 }
 
-/// The queue ID, next offset, commit offset, and the in-flight or deferred (passed but undelivered)
-/// messages by offset.
+/// The queue ID, next offset, commit offset, and the in-flight or deferred (skipped for now, to be
+/// delivered later) messages by offset.
 pub type ObservedCursor = (u32, u64, u64, Vec<(u64, Inflight)>);
 
 #[derive(Debug, PartialEq)]

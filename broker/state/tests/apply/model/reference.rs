@@ -45,7 +45,8 @@ pub struct Topic {
     pub queues: Vec<Queue>,
 }
 
-/// An in-flight message, or a deferred (passed but undelivered) message if `attempt` is 0.
+/// An in-flight message, or a deferred (skipped for now, to be delivered later) message if
+/// `attempt` is 0.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Inflight {
     pub attempt: u32,
