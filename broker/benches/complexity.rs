@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use cluster::{Cluster, TEST_TIMEOUT, code, message, request, resource};
 use raftmq_env::time;
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::{raftmq as wire, v2};
@@ -72,7 +73,7 @@ fn trim_cost_is_independent_of_consumers_of_other_topics() {
         let index = replica.next_index();
         let message = |queue_id| {
             let id = format!("{index}-{queue_id}");
-            NewMessage { queue_id, ..commands::message(&id) }
+            NewMessage { queue_id: QueueId(queue_id), ..commands::message(&id) }
         };
         apply(replica, [commands::send((0..QUEUES).map(message).collect())]);
         apply(replica, [commands::trim(index + 1)])
@@ -190,7 +191,7 @@ fn with_messages(count: u64) -> Replica {
 
 /// Pops all messages. If `client_id` is not empty, that client owns the deliveries.
 fn pop_all(replica: &mut Replica, client_id: &str) {
-    let count = replica.state.read().view(&replica.store).queues(1)[0].max;
+    let count = replica.state.read().view(&replica.store).queues(TopicId(1))[0].max.get();
     let part = commands::new_messages(0, count, &(0..count).collect::<Vec<_>>());
     let renew_client_id = client_id.to_owned();
     let pop = wire::Pop { renew_client_id, ..commands::pop(1000, vec![part]) };

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use raftmq_env::{net, task};
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::v2::messaging_service_server::MessagingService as Messaging;
 use raftmq_proto::{Codec, raftmq as wire, v2};
 use raftmq_raft_store::commit_log::FatalHandler;
@@ -119,9 +120,9 @@ pub struct StoredMessage {
     /// The topic name.
     pub topic: String,
     /// The queue ID within the topic.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset within the queue.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The message ID that the producer assigned.
     pub message_id: String,
     /// The message body, or the error that occurred while reading it.
@@ -197,7 +198,7 @@ impl SimulatedBroker {
 
     /// Returns the log index before which retention has deleted all messages.
     pub fn trimmed_before(&self) -> u64 {
-        self.node.state.read().trimmed_before
+        self.node.state.read().trimmed_before.get()
     }
 
     /// Returns whether any timer is pending, such as the delivery of a delayed message.
@@ -211,7 +212,7 @@ impl SimulatedBroker {
         let store = self.node.raft.store();
         let mut contents = Vec::new();
         for topic in topics {
-            for (queue_id, queue) in topic.queues_from(0) {
+            for (queue_id, queue) in topic.queues_from(QueueId(0)) {
                 let visit = |offset, entry: state::IndexEntry| {
                     let (message_id, body) = match self.node.read(&entry) {
                         Ok(message) => (message.message_id.clone(), Ok(message.body.to_vec())),
@@ -221,7 +222,7 @@ impl SimulatedBroker {
                     contents.push(StoredMessage { topic, queue_id, offset, message_id, body });
                     true
                 };
-                state::index_entries(store, topic.record.id, queue_id, queue.min, queue.max, visit);
+                state::index_entries(store, topic.id(), queue_id, queue.min, queue.max, visit);
             }
         }
         contents

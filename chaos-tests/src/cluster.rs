@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::process::Process;
-use crate::site::ServerSite;
+use crate::site::ServerPlacement;
 use crate::{ClusterFailure, eventually, launch, must, paths};
 
 /// The timeout for operations that take a healthy cluster a second or two, with a margin for a busy
@@ -82,7 +82,7 @@ struct Node {
     name: String,
     args: Vec<String>,
     directory: PathBuf,
-    site: ServerSite,
+    site: ServerPlacement,
     client_port: u16,
     /// The peer port, or 0 for a name server.
     peer_port: u16,
@@ -98,7 +98,8 @@ impl Cluster {
     /// Starts a cluster on loopback addresses, with data and logs in `directory`, and waits until
     /// every server is ready.
     pub async fn start(directory: &Path, size: ClusterSize) -> anyhow::Result<Self> {
-        Self::start_at(directory, size, &[], |name| ServerSite::loopback(directory, name)).await
+        Self::start_at(directory, size, &[], |name| ServerPlacement::loopback(directory, name))
+            .await
     }
 
     /// Starts a cluster with logs in `directory`, and waits until every server is ready.
@@ -109,7 +110,7 @@ impl Cluster {
         directory: &Path,
         size: ClusterSize,
         broker_options: &[&str],
-        site_for: impl Fn(&str) -> ServerSite,
+        site_for: impl Fn(&str) -> ServerPlacement,
     ) -> anyhow::Result<Self> {
         let name_servers: Vec<Node> = (1..=size.name_servers)
             .map(|number| format!("namesrv-{number}"))
@@ -678,18 +679,18 @@ fn broker_name(node_id: usize) -> String {
 
 /// The address, data directory and environment of a broker, and the port that its peers connect to.
 struct Member {
-    site: ServerSite,
+    site: ServerPlacement,
     peer_port: u16,
 }
 
 impl Member {
-    fn new(site: ServerSite) -> anyhow::Result<Self> {
+    fn new(site: ServerPlacement) -> anyhow::Result<Self> {
         let peer_port = site.public_port(PEER_PORT)?;
         Ok(Self { site, peer_port })
     }
 }
 
-fn name_server(directory: &Path, name: &str, site: ServerSite) -> anyhow::Result<Node> {
+fn name_server(directory: &Path, name: &str, site: ServerPlacement) -> anyhow::Result<Node> {
     let client_port = site.public_port(CLIENT_PORT)?;
     Ok(Node {
         name: name.to_owned(),

@@ -8,7 +8,7 @@ use crate::net::HostProxy;
 
 /// The environment in which one server runs.
 #[derive(Clone, Debug)]
-pub struct ServerSite {
+pub struct ServerPlacement {
     /// The address that the server listens on and advertises. It is unique, so all servers can use
     /// the same port numbers.
     pub host: Ipv4Addr,
@@ -20,7 +20,7 @@ pub struct ServerSite {
     pub proxy: Option<HostProxy>,
 }
 
-impl ServerSite {
+impl ServerPlacement {
     /// Places a server at a unique address in 127.0.0.0/8, with the data directory
     /// `directory/name`.
     pub fn loopback(directory: &Path, name: &str) -> Self {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::volume::{self, Volume};
-use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,7 +26,7 @@ async fn a_full_disk_is_diagnosed_and_the_broker_resumes_once_space_is_freed() {
     let directory = paths::scratch("disk-full-broker").unwrap();
     let volume = Volume::create(&directory, "broker.disk", 512 << 20).unwrap();
     let site_for = |name: &str| {
-        let mut site = ServerSite::loopback(&directory, name);
+        let mut site = ServerPlacement::loopback(&directory, name);
         if name.starts_with("broker") {
             site.data_directory = volume.path().join("data");
         }

@@ -10,7 +10,7 @@ use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT};
-use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths};
 use serde_json::{Value, json};
 
@@ -76,7 +76,7 @@ async fn mqadmin_manages_users_and_policies() -> anyhow::Result<()> {
 async fn start(directory: &Path) -> anyhow::Result<Cluster> {
     let first_user = format!("--first-user=admin:{SECRET}");
     let options = ["--require-auth=true", &first_user];
-    let site_for = |name: &str| ServerSite::loopback(directory, name);
+    let site_for = |name: &str| ServerPlacement::loopback(directory, name);
     let cluster = Cluster::start_at(directory, ClusterSize::default(), &options, site_for).await?;
     // A node learns about the first user shortly after it becomes ready.
     eventually("the topic", EVENT_TIMEOUT, async || raftmq(&cluster, "topic create orders"))

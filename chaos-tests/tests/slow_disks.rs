@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::disk::shim::{Settings, Shim};
-use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths, report_measurement};
 use raftmq_client::{
     Consumer, ConsumerOptions, OutgoingMessage, Producer, ProducerOptions, ReceiveOptions,
@@ -162,7 +162,7 @@ impl SlowDiskGroup {
         let shims: Vec<Shim> =
             (0..size.brokers).map(|_| Shim::create()).collect::<Result<_, _>>()?;
         let site_for = |server: &str| {
-            let mut site = ServerSite::loopback(&directory, server);
+            let mut site = ServerPlacement::loopback(&directory, server);
             let number = server.strip_prefix("broker-").and_then(|id| id.parse::<usize>().ok());
             if let Some(shim) = number.and_then(|id| shims.get(id - 1)) {
                 site.environment.extend(shim.environment());

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::process::Process;
-use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/spring-boot");
@@ -25,7 +25,7 @@ async fn the_application_sends_and_receives_its_orders() -> anyhow::Result<()> {
     ensure!(copied.success() && built.success(), "failed to build the example");
 
     let options = ["--auto-create-topics=true", "--auto-create-groups=true"];
-    let site_for = |name: &str| ServerSite::loopback(&directory, name);
+    let site_for = |name: &str| ServerPlacement::loopback(&directory, name);
     let cluster = Cluster::start_at(&directory, ClusterSize::default(), &options, site_for).await?;
     let mut application = start(&directory, &cluster.endpoint())?;
     eventually("all orders", RECEIVE_TIMEOUT, async || {

@@ -3,6 +3,7 @@
 //! - [`v2`]: the generated types of the RocketMQ 5 gRPC client API.
 //! - [`raftmq`]: the generated types of the peer, admin and name server protocols, and of stored
 //!   data.
+//! - [`ids`]: typed identifiers, and accessors that read them from the generated types.
 //! - [`remoting`]: the codecs of the RocketMQ remoting protocol.
 //! - [`route`]: the topic routes that gRPC clients receive.
 //! - [`names`] and [`limits`]: the validation of names and field sizes.
@@ -16,6 +17,7 @@
 
 pub mod checksum;
 mod codec;
+pub mod ids;
 pub mod limits;
 pub mod names;
 pub mod remoting;

@@ -13,6 +13,7 @@
 //!
 //! The caller supplies the topics and the current leader.
 
+use crate::ids::QueueId;
 use crate::names;
 use crate::raftmq::{GroupRoute, RouteMember, RouteTopic};
 use crate::v2::{
@@ -67,23 +68,23 @@ pub struct RemotingQueue {
 
 impl RemotingQueue {
     /// Converts a topic-wide queue ID.
-    pub fn from_queue_id(queue_id: u32) -> Self {
+    pub fn from_queue_id(QueueId(queue_id): QueueId) -> Self {
         Self { broker_index: queue_id % BROKER_NAME_COUNT, id: queue_id / BROKER_NAME_COUNT }
     }
 
     /// Returns the topic-wide queue ID, which may exceed the topic's queue count.
-    pub fn queue_id(self) -> u32 {
-        self.id.saturating_mul(BROKER_NAME_COUNT).saturating_add(self.broker_index)
+    pub fn queue_id(self) -> QueueId {
+        QueueId(self.id.saturating_mul(BROKER_NAME_COUNT).saturating_add(self.broker_index))
     }
 
     /// Returns the topic-wide queue ID, wrapped to a topic with `queue_count` queues.
     ///
     /// An out-of-range queue maps to another queue of the same broker name if there is one, because
     /// clients know only the queue IDs within a broker name.
-    pub fn queue_id_within(self, queue_count: u32) -> u32 {
+    pub fn queue_id_within(self, queue_count: u32) -> QueueId {
         match self.id.checked_rem(queue_count_for_broker(queue_count, self.broker_index)) {
             Some(id) => Self { id, ..self }.queue_id(),
-            None => self.queue_id() % queue_count,
+            None => QueueId(self.queue_id().get() % queue_count),
         }
     }
 }

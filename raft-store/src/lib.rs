@@ -58,6 +58,7 @@ mod config;
 mod feature_level;
 mod files;
 mod group_id;
+mod log_index;
 pub mod log_store;
 mod network;
 mod node;
@@ -72,6 +73,7 @@ mod types;
 
 pub use commit_log::FlushMode;
 pub use config::RaftConfig;
+pub use log_index::LogIndex;
 pub use node::{
     AddNodeProgress, ChangeError, FatalError, Leadership, MemberInfo, ProposeError, RaftGroup,
     RaftHandle, RecordLocation, StartError,

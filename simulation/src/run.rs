@@ -300,7 +300,7 @@ impl Scenario {
         let history = self.load.history.lock();
         check_contents(node_id, contents, &history);
         let held: BTreeMap<&str, i64> =
-            contents.iter().map(|m| (m.message_id.as_str(), m.offset as i64)).collect();
+            contents.iter().map(|m| (m.message_id.as_str(), m.offset.get() as i64)).collect();
         // For each key, the log index of its newest message that is present or accepted as lost.
         let mut newest = BTreeMap::new();
         for (id, key) in &history.unread {

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -192,7 +193,7 @@ impl wire::console_server::Console for ConsoleHandler {
     ) -> AdminResult<wire::LagHistory> {
         let name = &request.get_ref().group;
         self.authorize(Resources::group(name))?;
-        let group_id = self.node().state.read().group(name).map(|group| group.id);
+        let group_id = self.node().state.read().group(name).map(|group| group.id());
         let group_id = group_id.ok_or_else(|| admin::group_not_found(name))?;
         let samples = self.console.stats.lags(group_id);
         let drawn = run_blocking(self.node(), move |_| {
@@ -218,7 +219,7 @@ impl wire::console_server::Console for ConsoleHandler {
             let topic_id = match topic.as_str() {
                 "" => None,
                 name => {
-                    Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id)
+                    Some(state.topic(name).ok_or_else(|| admin::topic_not_found(name))?.record.id())
                 }
             };
             (topic_id, state.next_due_ms)
@@ -230,7 +231,7 @@ impl wire::console_server::Console for ConsoleHandler {
                 // Skip transaction checks, and the timers of compacted topics, whose messages are
                 // already in their queues.
                 let is_delayed = !record.check && record.newest.is_none();
-                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id) {
+                if is_delayed && topic_id.is_none_or(|topic_id| topic_id == record.topic_id()) {
                     found.push((timer, record, entry.stored_ms));
                 }
                 scanned += 1;
@@ -241,15 +242,17 @@ impl wire::console_server::Console for ConsoleHandler {
             let messages =
                 node.state.flat_map_in_steps(&found, |state, (timer, record, stored_ms)| {
                     Some(wire::DelayedMessage {
-                        topic: state.topics.get(&record.topic_id)?.record.name.clone(),
+                        topic: state.topics.get(&record.topic_id())?.record.name.clone(),
                         message_id: String::from_utf8_lossy(&record.message_id).into_owned(),
                         stored_ms: *stored_ms,
                         due_ms: timer.due_ms,
-                        recall_handle: handle::encode_recall(record.topic_id, timer),
+                        recall_handle: handle::encode_recall(record.topic_id(), timer),
                     })
                 });
             let stopped_at_ms = stopped_at.map(|timer| timer.due_ms);
-            let next = stopped_at.map(|timer| handle::encode_recall(0, &timer)).unwrap_or_default();
+            let next = stopped_at
+                .map(|timer| handle::encode_recall(TopicId(0), &timer))
+                .unwrap_or_default();
             Ok(wire::ListDelayedResponse { messages, stopped_at_ms, next })
         });
         listed.await.map(Response::new)

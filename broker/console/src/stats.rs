@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::page_request::Order;
 use raftmq_raft_store::Leadership;
@@ -56,7 +57,7 @@ struct Sample {
     /// The cumulative number of dead letters.
     dead_letters: u64,
     /// The lag by consumer group ID, as (unconsumed messages, age of the oldest in milliseconds).
-    lags: HashMap<u32, (u64, u64)>,
+    lags: HashMap<GroupId, (u64, u64)>,
 }
 
 /// The cumulative numbers of messages that the broker group had accepted and delivered at
@@ -79,18 +80,18 @@ impl Totals {
 /// A snapshot of the statistics of all topics and consumer groups, sorted by name.
 pub(super) struct StatsSnapshot {
     taken_at: Instant,
-    pub(super) topics: Vec<Row<wire::TopicFigures>>,
-    pub(super) groups: Vec<Row<wire::GroupFigures>>,
+    pub(super) topics: Vec<Row<TopicId, wire::TopicFigures>>,
+    pub(super) groups: Vec<Row<GroupId, wire::GroupFigures>>,
     dead_letters: u64,
     passed: PassedCounts,
 }
 
-/// The number of messages that the cursors have passed, by (consumer group ID, topic ID).
-type PassedCounts = HashMap<(u32, u32), u64>;
+/// The number of messages that the cursors have passed.
+type PassedCounts = HashMap<GroupTopic, u64>;
 
 /// The statistics of one topic or consumer group.
-pub(super) struct Row<T> {
-    id: u32,
+pub(super) struct Row<Id, T> {
+    id: Id,
     /// The cumulative number of messages stored in the topic. Zero for a consumer group.
     total: u64,
     pub(super) stats: T,
@@ -127,8 +128,9 @@ impl Stats {
         let lagging = snapshot.groups.iter().filter(|row| row.stats.lag_count > 0);
         let mut lagging = lagging.collect::<Vec<_>>();
         lagging.sort_by_key(|row| Reverse(row.stats.lag_count));
-        let lag =
-            |row: &&Row<wire::GroupFigures>| (row.id, (row.stats.lag_count, row.stats.lag_ms));
+        let lag = |row: &&Row<GroupId, wire::GroupFigures>| {
+            (row.id, (row.stats.lag_count, row.stats.lag_ms))
+        };
         let sample = Sample {
             totals: Totals::from_node(node),
             dead_letters: snapshot.dead_letters,
@@ -209,7 +211,7 @@ impl Stats {
     }
 
     /// Returns the lag history of a consumer group, oldest sample first.
-    pub(super) fn lags(&self, group_id: u32) -> Vec<wire::LagSample> {
+    pub(super) fn lags(&self, group_id: GroupId) -> Vec<wire::LagSample> {
         let history = self.history.lock();
         let sample = |sample: &Sample| {
             let (lag_count, lag_ms) = match sample.lags.get(&group_id) {
@@ -249,16 +251,16 @@ fn group_rows(
     node: &Node,
     baseline: Option<&StatsSnapshot>,
     seconds: f64,
-) -> (Vec<Row<wire::GroupFigures>>, PassedCounts) {
+) -> (Vec<Row<GroupId, wire::GroupFigures>>, PassedCounts) {
     let mut groups = BTreeMap::from_iter(node.state.map_groups(|group| {
         let stats = wire::GroupFigures { name: group.name.clone(), ..Default::default() };
-        (group.id, Row { id: group.id, total: 0, stats })
+        (group.id(), Row { id: group.id(), total: 0, stats })
     }));
     let (now_ms, mut passed) = (now_ms(), HashMap::new());
     for ids in node.state.consumer_state_ids() {
         let Some(lag) = Lag::compute(node, ids) else { continue };
         passed.insert(ids, lag.passed);
-        let Some(row) = groups.get_mut(&ids.0) else { continue };
+        let Some(row) = groups.get_mut(&ids.group) else { continue };
         // Count nothing without a baseline: the group may have just started at the end of a topic
         // with millions of messages.
         let previous = baseline.and_then(|baseline| baseline.passed.get(&ids));
@@ -267,7 +269,7 @@ fn group_rows(
         row.stats.topic_count += 1;
         row.stats.lag_count += lag.ready + lag.inflight;
         row.stats.inflight_count += lag.inflight;
-        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.1, now_ms));
+        row.stats.lag_ms = row.stats.lag_ms.max(lag.oldest_age_ms(node, ids.topic, now_ms));
     }
     let mut groups: Vec<_> = groups.into_values().collect();
     groups.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
@@ -280,17 +282,17 @@ fn topic_rows(
     baseline: Option<&StatsSnapshot>,
     seconds: f64,
     passed: &PassedCounts,
-) -> (Vec<Row<wire::TopicFigures>>, u64) {
-    let mut consumers = HashMap::<u32, u32>::new();
-    for (_, topic_id) in passed.keys() {
-        *consumers.entry(*topic_id).or_default() += 1;
+) -> (Vec<Row<TopicId, wire::TopicFigures>>, u64) {
+    let mut consumers = HashMap::<TopicId, u32>::new();
+    for ids in passed.keys() {
+        *consumers.entry(ids.topic).or_default() += 1;
     }
     let rows = baseline.into_iter().flat_map(|baseline| &baseline.topics);
-    let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<u32, u64>>();
+    let totals = rows.map(|row| (row.id, row.total)).collect::<HashMap<TopicId, u64>>();
     let mut dead_letters = 0;
     let mut topics = node.state.filter_map_topics(|topic| {
         let (record, queues) = (&topic.record, &topic.queues);
-        let total = queues.iter().map(|queue| queue.max).sum::<u64>();
+        let total = queues.iter().map(|queue| queue.max.get()).sum::<u64>();
         if topic.is_dead_letter_topic() {
             dead_letters += total;
         }
@@ -300,7 +302,7 @@ fn topic_rows(
         let message_count: u64 = queues.iter().map(|queue| queue.count_from(queue.min)).sum();
         // If the topic is not in the baseline, all its messages are new.
         let new = totals
-            .get(&record.id)
+            .get(&record.id())
             .map_or(message_count, |previous| total.saturating_sub(*previous));
         let stats = wire::TopicFigures {
             name: record.name.clone(),
@@ -308,10 +310,10 @@ fn topic_rows(
             queue_count: record.queue_count,
             message_count,
             sent_per_second: new as f64 / seconds,
-            group_count: consumers.get(&record.id).copied().unwrap_or_default(),
+            group_count: consumers.get(&record.id()).copied().unwrap_or_default(),
             lite_topic_count: topic.lite.len() as u64,
         };
-        Some(Row { id: record.id, total, stats })
+        Some(Row { id: record.id(), total, stats })
     });
     topics.sort_by(|left, right| left.stats.name.cmp(&right.stats.name));
     (topics, dead_letters)
@@ -319,8 +321,8 @@ fn topic_rows(
 
 /// Filters, sorts and paginates `rows`, which must be sorted by name. Returns the page and the
 /// total number of matches. `key` returns a row's (name, count, rate).
-pub(super) fn page<T: Clone>(
-    rows: &[Row<T>],
+pub(super) fn page<Id, T: Clone>(
+    rows: &[Row<Id, T>],
     request: &wire::PageRequest,
     count: u32,
     key: impl Fn(&T) -> (&str, u64, f64),
@@ -396,12 +398,12 @@ mod tests {
     fn unrecorded_lag_is_not_reported_as_zero() {
         let stats = Stats::default();
         for (time_ms, groups) in [(1, 1), (2, LAGGING_MAX as u32)] {
-            let lags = (0..groups).map(|group_id| (group_id, (7, 70))).collect();
+            let lags = (0..groups).map(|group_id| (GroupId(group_id), (7, 70))).collect();
             let totals = Totals { time_ms, ..Default::default() };
             stats.history.lock().samples.push_back(Sample { totals, dead_letters: 0, lags });
         }
         let lags = |group_id| {
-            let samples = stats.lags(group_id).into_iter();
+            let samples = stats.lags(GroupId(group_id)).into_iter();
             samples.map(|sample| (sample.time_ms, sample.lag_count)).collect::<Vec<_>>()
         };
         assert_eq!(lags(0), [(1, 7), (2, 7)]);

@@ -156,8 +156,8 @@ pub fn queued(queued: QueuedMessage, topic: &v2::Resource) -> v2::Message {
             message_id: properties.message_id.clone(),
         });
     }
-    properties.queue_id = queue_id as i32;
-    properties.queue_offset = Some(offset as i64);
+    properties.queue_id = queue_id.get() as i32;
+    properties.queue_offset = Some(offset.get() as i64);
     properties.store_timestamp = Some(timestamp(stored_ms));
     message.topic = Some(topic.clone());
     message

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::limits::{
     BODY_BYTES_MAX, KEYS_MAX, LABEL_BYTES_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX,
 };
@@ -104,9 +105,9 @@ pub enum RequestError {
         /// The requested offset, which may be negative.
         offset: i64,
         /// The offset of the oldest retained message.
-        min: u64,
+        min: QueueOffset,
         /// The offset that the next message will get.
-        max: u64,
+        max: QueueOffset,
     },
     /// The group has no offset in the queue, so the client must choose where to start.
     #[error("group {group} has no committed offset for queue {queue_id} of topic {topic}")]
@@ -116,11 +117,11 @@ pub enum RequestError {
         /// The topic that contains the queue.
         topic: String,
         /// The queue without a committed offset.
-        queue_id: u32,
+        queue_id: QueueId,
     },
     /// The message at this queue offset could not be read from the log.
     #[error("the message at offset {0} cannot be read on this node")]
-    Unreadable(u64),
+    Unreadable(QueueOffset),
     /// The receipt handle is malformed, or was issued for another group or topic.
     #[error("the receipt handle does not belong to this group and topic")]
     ForeignReceipt,

@@ -112,6 +112,7 @@ pub(super) fn duration(duration: prost_types::Duration) -> Option<Duration> {
 mod tests {
     use raftmq_core::api_types::{timestamp, to_client};
     use raftmq_core::consume::QueuedMessage;
+    use raftmq_proto::ids::{QueueId, QueueOffset};
 
     use super::*;
 
@@ -138,8 +139,8 @@ mod tests {
         assert_eq!(record.message_type(), wire::MessageType::Priority);
         let queued = QueuedMessage {
             message: record,
-            queue_id: 1,
-            offset: 2,
+            queue_id: QueueId(1),
+            offset: QueueOffset(2),
             stored_ms: 3_004,
             is_dead_letter: false,
         };
@@ -157,7 +158,7 @@ mod tests {
     fn born_timestamp_is_always_set() {
         let message = stored(|_, _| ()).unwrap();
         assert!(to_client(message.clone()).system_properties.unwrap().born_timestamp.is_some());
-        let (queue_id, offset, is_dead_letter) = (0, 0, false);
+        let (queue_id, offset, is_dead_letter) = (QueueId(0), QueueOffset(0), false);
         let queued = QueuedMessage { message, queue_id, offset, stored_ms: 3_000, is_dead_letter };
         let system = api_types::queued(queued, &v2::Resource::default()).system_properties.unwrap();
         assert_eq!(system.born_timestamp, Some(Timestamp { seconds: 3, nanos: 0 }));

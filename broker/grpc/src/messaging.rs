@@ -196,7 +196,7 @@ impl MessagingService {
                 String::new()
             },
             // A message that is not in a queue yet gets offset -1.
-            offset: stored.offset as i64,
+            offset: stored.offset.get() as i64,
             recall_handle: stored.recall_handle,
         };
         let entries = send.messages.iter().zip(stored).map(entry).collect();
@@ -569,7 +569,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
                 queue_id: queue.id.into(),
                 whole_if_younger: false,
             };
-            let offset = self.service.call(&caller, &get).await? as i64;
+            let offset = self.service.call(&caller, &get).await?.get() as i64;
             Ok(v2::GetOffsetResponse { status: Some(codes::ok()), offset })
         })
         .await
@@ -597,7 +597,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
             let (topic, queue_id) =
                 (qualified_name(&caller, queue.topic.as_ref()), queue.id.into());
             let query = QueryOffset { topic, queue_id, position };
-            let offset = self.service.call(&caller, &query).await? as i64;
+            let offset = self.service.call(&caller, &query).await?.get() as i64;
             Ok(v2::QueryOffsetResponse { status: Some(codes::ok()), offset })
         })
         .await

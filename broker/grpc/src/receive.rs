@@ -165,7 +165,7 @@ pub(super) fn pull_responses(
     pulled: Result<Pulled, RequestError>,
 ) -> impl Iterator<Item = v2::PullMessageResponse> {
     let (status, messages, next_offset) = match pulled {
-        Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset as i64)),
+        Ok(pulled) => (codes::ok(), pulled.messages, Some(pulled.next_offset.get() as i64)),
         Err(error) => (codes::status(&error), Vec::new(), None),
     };
     let messages = Record::decode_lazily(messages, |queued| &mut queued.message);

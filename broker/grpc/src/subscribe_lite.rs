@@ -1,6 +1,7 @@
 //! Request parsing for `SyncLiteSubscription`, with which a client subscribes to lite topics of a
 //! parent topic.
 
+use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::v2;
 use raftmq_proto::v2::LiteSubscriptionAction as Action;
 use raftmq_proto::v2::offset_option::{OffsetType, Policy};
@@ -43,7 +44,7 @@ fn start(option: Option<v2::OffsetOption>) -> Result<Option<Start>, RequestError
             Policy::Min => Start::Begin,
             Policy::Max => Start::End,
         },
-        OffsetType::Offset(offset) => Start::Offset(count(offset)?),
+        OffsetType::Offset(offset) => Start::Offset(QueueOffset(count(offset)?)),
         OffsetType::TailN(tail) => Start::Last(count(tail)?),
         OffsetType::Timestamp(time_ms) => Start::Time(count(time_ms)?),
     }))

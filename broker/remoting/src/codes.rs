@@ -119,6 +119,7 @@ pub(super) fn outcome_label(code: i32) -> &'static str {
 mod tests {
     use super::*;
     use raftmq_core::request::Limit;
+    use raftmq_proto::ids::QueueOffset;
 
     #[test]
     fn client_errors_and_limits_are_not_counted_as_broker_failures() {
@@ -130,7 +131,10 @@ mod tests {
         assert_eq!(over_limit, (SERVICE_NOT_AVAILABLE, "too_many_requests"));
         let disk_full = code_and_outcome(RequestError::DiskFull(String::new()));
         assert_eq!(disk_full, (SERVICE_NOT_AVAILABLE, "service_not_available"));
-        assert_eq!(code_and_outcome(RequestError::Unreadable(7)), (SYSTEM_ERROR, "error"));
+        assert_eq!(
+            code_and_outcome(RequestError::Unreadable(QueueOffset(7))),
+            (SYSTEM_ERROR, "error")
+        );
         let invalid = code_and_outcome(RequestError::Invalid(String::new()));
         assert_eq!(invalid, (SYSTEM_ERROR, "bad_request"));
         assert_eq!(bad_request("a namespace").outcome, "bad_request");

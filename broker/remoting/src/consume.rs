@@ -8,12 +8,14 @@
 
 use std::time::{Duration, Instant};
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::EXPRESSION_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::FilterType;
 use raftmq_proto::remoting::route::parse_broker_name;
 use raftmq_proto::remoting::{Frame, record};
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
+use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -108,7 +110,7 @@ pub(super) async fn pull(
         // Orderly Java consumers before 5.0 pull with a negative offset if they failed to fetch the
         // committed offset.
         offset = match group_offset(session, &caller, request).await {
-            Ok(committed) => committed as i64,
+            Ok(committed) => committed.get() as i64,
             Err(error) if error.code == codes::QUERY_NOT_FOUND => offset,
             Err(error) => return Err(error),
         };
@@ -132,13 +134,20 @@ pub(super) async fn pull(
         },
         topic,
         group,
-        queue_id: queue.queue_id().into(),
+        queue_id: queue.queue_id().get().into(),
         offset,
         count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
         wait,
         commit: number("commitOffset")
-            .filter(|offset| flags & FLAG_COMMIT_OFFSET != 0 && *offset > 0),
-        commit_at: session.service.node.raft.applied().position.map(|position| position.index),
+            .filter(|offset| flags & FLAG_COMMIT_OFFSET != 0 && *offset > 0)
+            .map(QueueOffset),
+        commit_at: session
+            .service
+            .node
+            .raft
+            .applied()
+            .position
+            .map(|position| LogIndex(position.index)),
     };
     let filter_changed = async {
         match &subscription {
@@ -154,7 +163,7 @@ pub(super) async fn pull(
         // The subscription changed. Continuing with the old filter would skip messages that match
         // the new one.
         () = filter_changed => {
-            let offset = pull.offset.max(0) as u64;
+            let offset = QueueOffset(pull.offset.max(0) as u64);
             let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
             return Ok(with_offsets(frame, offset, offset, offset));
         }
@@ -165,7 +174,7 @@ pub(super) async fn pull(
         Err(RequestError::OffsetOutside { offset, min, max }) => {
             // If the queue starts at 0 and ends before the consumer's offset, it was recreated, so
             // restart at the beginning.
-            let next = if offset < min as i64 || min == 0 { min } else { max };
+            let next = if offset < min.get() as i64 || min == QueueOffset(0) { min } else { max };
             Ok(with_offsets(request.response(codes::PULL_OFFSET_MOVED), next, min, max))
         }
         Err(error) => Err(error.into()),
@@ -231,7 +240,7 @@ fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
         // Messages were scanned, but none matched the filter.
-        true if next_offset as i64 > pull.offset => codes::PULL_RETRY_IMMEDIATELY,
+        true if next_offset.get() as i64 > pull.offset => codes::PULL_RETRY_IMMEDIATELY,
         true => codes::PULL_NOT_FOUND,
     };
     let frame = with_offsets(request.response(code), next_offset, min_offset, max_offset);
@@ -242,7 +251,7 @@ fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled
 pub(super) fn encode(
     session: &Session,
     topic: &str,
-    topic_id: u32,
+    topic_id: TopicId,
     queued: &QueuedMessage,
     body: &mut Vec<u8>,
 ) {
@@ -253,7 +262,7 @@ pub(super) fn encode(
 pub(super) fn to_record(
     session: &Session,
     topic: &str,
-    topic_id: u32,
+    topic_id: TopicId,
     queued: &QueuedMessage,
 ) -> record::Record {
     let position = PhysicalOffset {
@@ -271,7 +280,7 @@ pub(super) fn to_record(
 }
 
 /// Adds the required fields of `PullMessageResponseHeader`.
-fn with_offsets(frame: Frame, next: u64, min: u64, max: u64) -> Frame {
+fn with_offsets(frame: Frame, next: QueueOffset, min: QueueOffset, max: QueueOffset) -> Frame {
     let frame = frame.with("nextBeginOffset", next).with("minOffset", min).with("maxOffset", max);
     // Each broker name has a single address, with broker ID 0.
     frame.with("suggestWhichBrokerId", 0)
@@ -348,11 +357,11 @@ async fn group_offset(
     session: &Session,
     caller: &RequestContext,
     request: &Frame,
-) -> Result<u64, RemotingError> {
+) -> Result<QueueOffset, RemotingError> {
     let get = GetOffset {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
-        queue_id: session.queue(request)?.queue_id().into(),
+        queue_id: session.queue(request)?.queue_id().get().into(),
         whole_if_younger: request.field("setZeroIfNotFound") != "false",
     };
     Ok(session.service.call(caller, &get).await?)
@@ -367,7 +376,7 @@ pub(super) async fn commit(
     let commit = CommitOffset {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
-        queue_id: session.queue(request)?.queue_id().into(),
+        queue_id: session.queue(request)?.queue_id().get().into(),
         offset: request.int_field("commitOffset").unwrap_or(-1),
         has_joined: session.has_joined(request.field("consumerGroup")),
     };
@@ -385,7 +394,7 @@ pub(super) async fn query_offset(
     let time_ms = request.int_field("timestamp").and_then(|time_ms| u64::try_from(time_ms).ok());
     let query = QueryOffset {
         topic: request.field("topic").to_owned(),
-        queue_id: session.queue(request)?.queue_id().into(),
+        queue_id: session.queue(request)?.queue_id().get().into(),
         position: match request.code {
             codes::GET_MIN_OFFSET => Position::Begin,
             codes::GET_MAX_OFFSET => Position::End,
@@ -439,7 +448,7 @@ pub(super) async fn read_by_physical_offset(
 pub(super) async fn encode_at(
     session: &Session,
     topic: &str,
-    (queue_id, offset): (u32, u64),
+    (queue_id, offset): (QueueId, QueueOffset),
     body: &mut Vec<u8>,
 ) {
     let node = &session.service.node;
@@ -537,8 +546,11 @@ mod tests {
         assert_eq!(respond("JAVA", no_leader()), Ok((codes::SUCCESS, None)));
         assert_eq!(respond("CPP", no_leader()), Ok((codes::SUCCESS, Some(-2))));
         assert_eq!(respond("OTHER", no_leader()), Err(codes::SERVICE_NOT_AVAILABLE));
-        let none =
-            RequestError::NoOffset { group: String::new(), topic: String::new(), queue_id: 0 };
+        let none = RequestError::NoOffset {
+            group: String::new(),
+            topic: String::new(),
+            queue_id: QueueId(0),
+        };
         assert_eq!(respond("JAVA", none), Err(codes::QUERY_NOT_FOUND));
     }
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::limits::{EXPRESSION_BYTES_MAX, LABEL_BYTES_MAX};
 use raftmq_proto::remoting::{Frame, record};
 use serde::Deserialize;
@@ -419,11 +420,16 @@ pub(super) fn notification(session: &Session, notification: Notification) -> Opt
 fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
     let topic = message.topic.clone();
     // The producer echoes the physical offset, which only needs to identify the topic.
-    let topic_id = session.service.node.topic_id(&topic).unwrap_or(0);
+    let topic_id = session.service.node.topic_id(&topic).unwrap_or_default();
     let stored_ms = message.born_ms.unwrap_or(0);
-    let queued =
-        QueuedMessage { message, queue_id: 0, offset: 0, stored_ms, is_dead_letter: false };
-    let physical_offset = PhysicalOffset::new(topic_id, 0, 0).encode();
+    let queued = QueuedMessage {
+        message,
+        queue_id: QueueId(0),
+        offset: QueueOffset(0),
+        stored_ms,
+        is_dead_letter: false,
+    };
+    let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
     let (mut half, mut body) =
         (crate::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
     if queued.message.message_id != transaction_id {
@@ -449,8 +455,8 @@ fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     let born_host = reply.born_host.clone();
     let queued = QueuedMessage {
         message: reply,
-        queue_id: 0,
-        offset: 0,
+        queue_id: QueueId(0),
+        offset: QueueOffset(0),
         stored_ms: sent_ms,
         is_dead_letter: false,
     };

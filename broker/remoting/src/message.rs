@@ -179,7 +179,7 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
     record::Record {
         queue_id: location.queue_id as i32,
         flag: message.flag,
-        queue_offset: queued.offset as i64,
+        queue_offset: queued.offset.get() as i64,
         physical_offset: location.physical_offset,
         system_flag: system_flag(encoding),
         born_ms: message.born_ms.unwrap_or(queued.stored_ms).min(TIME_MS_MAX) as i64,
@@ -187,7 +187,7 @@ pub(super) fn to_client(queued: &QueuedMessage, location: &ClientLocation<'_>) -
         stored_ms: queued.stored_ms as i64,
         store_host: location.store_host,
         reconsume_times: i32::try_from(retries(message, location.topic)).unwrap_or(i32::MAX),
-        prepared_offset: if is_half { queued.offset as i64 } else { 0 },
+        prepared_offset: if is_half { queued.offset.get() as i64 } else { 0 },
         body,
         topic: location.topic.to_owned(),
         properties: encode_properties(queued, location),
@@ -251,6 +251,8 @@ fn encode_within_limit(mut all: BTreeMap<&str, &str>, bytes_max: usize) -> Strin
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::{QueueId, QueueOffset};
+
     use super::*;
 
     fn sent<'a>(properties: &'a str, system_flag: i32) -> IncomingMessage<'a> {
@@ -280,8 +282,8 @@ mod tests {
 
         let queued = QueuedMessage {
             message: stored,
-            queue_id: 4,
-            offset: 7,
+            queue_id: QueueId(4),
+            offset: QueueOffset(7),
             stored_ms: 8,
             is_dead_letter: false,
         };
@@ -317,8 +319,13 @@ mod tests {
     fn reconsume_times_saturates_instead_of_overflowing() {
         let message =
             from_client(IncomingMessage { topic: "%RETRY%g", retries: u32::MAX, ..sent("", 0) });
-        let queued =
-            QueuedMessage { message, queue_id: 0, offset: 0, stored_ms: 8, is_dead_letter: false };
+        let queued = QueuedMessage {
+            message,
+            queue_id: QueueId(0),
+            offset: QueueOffset(0),
+            stored_ms: 8,
+            is_dead_letter: false,
+        };
         let store_host = record::parse_host("10.0.0.2:6");
         let location = ClientLocation {
             topic: "%RETRY%g",

@@ -15,6 +15,7 @@
 //! a candidate.
 
 use raftmq_core::node::Node;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 
 const OFFSET_BITS: u32 = 41;
 const QUEUE_BITS: u32 = 10;
@@ -25,24 +26,24 @@ const TOPIC_BITS: u32 = 11;
 pub(super) struct PhysicalOffset {
     pub(super) topic_bits: u32,
     pub(super) is_retry: bool,
-    pub(super) queue_id: u32,
-    pub(super) offset: u64,
+    pub(super) queue_id: QueueId,
+    pub(super) offset: QueueOffset,
 }
 
 impl PhysicalOffset {
-    pub(super) fn new(topic_id: u32, queue_id: u32, offset: u64) -> Self {
+    pub(super) fn new(topic_id: TopicId, queue_id: QueueId, offset: QueueOffset) -> Self {
         // Masking also handles a message that is not in a queue yet and therefore has no real
         // offset.
-        let offset = offset & ((1 << OFFSET_BITS) - 1);
-        let topic_bits = topic_id & ((1 << TOPIC_BITS) - 1);
+        let offset = QueueOffset(offset.get() & ((1 << OFFSET_BITS) - 1));
+        let topic_bits = topic_id.get() & ((1 << TOPIC_BITS) - 1);
         Self { topic_bits, is_retry: false, queue_id, offset }
     }
 
     pub(super) fn encode(self) -> i64 {
         let topic = u64::from(self.topic_bits << 1 | u32::from(self.is_retry));
         (topic << (OFFSET_BITS + QUEUE_BITS)
-            | u64::from(self.queue_id) << OFFSET_BITS
-            | self.offset) as i64
+            | u64::from(self.queue_id.get()) << OFFSET_BITS
+            | self.offset.get()) as i64
     }
 
     /// Decodes the result of [`Self::encode`]. Returns `None` for a negative number.
@@ -50,15 +51,18 @@ impl PhysicalOffset {
         let number = u64::try_from(physical_offset).ok()?;
         let topic = (number >> (OFFSET_BITS + QUEUE_BITS)) as u32;
         let queue_id = (number >> OFFSET_BITS) as u32 & ((1 << QUEUE_BITS) - 1);
-        Some(Self { is_retry: topic & 1 == 1, ..Self::new(topic >> 1, queue_id, number) })
+        Some(Self {
+            is_retry: topic & 1 == 1,
+            ..Self::new(TopicId(topic >> 1), QueueId(queue_id), QueueOffset(number))
+        })
     }
 
     /// Returns the names of all topics whose IDs match `topic_bits`.
     pub(super) fn candidate_topics(self, node: &Node) -> Vec<String> {
         let state = node.state.read();
-        let last = state.topics.last_key_value().map_or(0, |(id, _)| *id);
+        let last = state.topics.last_key_value().map_or(0, |(id, _)| id.get());
         let ids = (self.topic_bits..=last).step_by(1 << TOPIC_BITS);
-        ids.filter_map(|id| Some(state.topics.get(&id)?.record.name.clone())).collect()
+        ids.filter_map(|id| Some(state.topics.get(&TopicId(id))?.record.name.clone())).collect()
     }
 }
 
@@ -71,6 +75,8 @@ mod tests {
         let last = (1 << OFFSET_BITS) - 1;
         let positions = [(1, 0, 0, false), (5000, 1023, last, true), (2047, 7, 1 << 40, true)];
         for (topic_id, queue_id, offset, is_retry) in positions {
+            let (topic_id, queue_id, offset) =
+                (TopicId(topic_id), QueueId(queue_id), QueueOffset(offset));
             let position =
                 PhysicalOffset { is_retry, ..PhysicalOffset::new(topic_id, queue_id, offset) };
             let number = position.encode();

@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_NAME_COUNT, broker_group_of};
@@ -160,7 +161,8 @@ pub(super) async fn receive(
         session.resolve_broker_index(request.field("bname")).unwrap_or(0),
     );
     for Delivered { placed, receipt_handle, attempt } in &messages {
-        let topic_id = handle::decode(receipt_handle).map_or(0, |receipt| receipt.topic_id);
+        let topic_id =
+            handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());
         let mut record = to_record(session, &receive.topic, topic_id, placed);
         let (queue_id, offset) = (record.queue_id, record.queue_offset);
         record.reconsume_times = attempt.saturating_sub(1).min(REPORTED_RETRIES_MAX) as i32;
@@ -240,7 +242,7 @@ fn topic_and_receipt_handle(
     let receipt =
         receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
     let state = session.service.node.state.read();
-    let topic = state.topics.get(&receipt.topic_id).map(|topic| topic.record.name.clone());
+    let topic = state.topics.get(&receipt.topic_id()).map(|topic| topic.record.name.clone());
     Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
 }
 

@@ -341,7 +341,8 @@ fn send_response(
     let first = stored.first();
     // The message may have been stored in a different queue than the client chose.
     let queue_id = first.map_or(queue.id, |first| RemotingQueue::from_queue_id(first.queue_id).id);
-    let offset = first.map_or(0, |first| if first.offset == NO_OFFSET { 0 } else { first.offset });
+    let offset =
+        first.map(|first| first.offset).filter(|offset| *offset != NO_OFFSET).unwrap_or_default();
     let mut frame = request
         .response(codes::SUCCESS)
         .with("msgId", ids)

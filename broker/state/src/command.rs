@@ -41,6 +41,7 @@ use std::hash::{Hash, Hasher};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 
 const VERSION: u8 = 2;
@@ -143,7 +144,7 @@ impl Command {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Send {
     /// The ID of the destination topic.
-    pub topic_id: u32,
+    pub topic_id: TopicId,
     /// The messages to store. Never empty.
     pub messages: Vec<NewMessage>,
 }
@@ -152,7 +153,7 @@ pub struct Send {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NewMessage {
     /// The ID of the queue that the leader chose.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The hash of the message's tag; see `raftmq_filter::tag_hash`.
     pub tag_hash: u64,
     /// The hash of the message's FIFO message group; see [`message_group_hash`].
@@ -397,10 +398,10 @@ fn encode_send(send: &Send) -> Bytes {
         })
         .sum();
     let mut bytes = BytesMut::with_capacity(8 + length);
-    bytes.put_u32_le(send.topic_id);
+    bytes.put_u32_le(send.topic_id.get());
     bytes.put_u32_le(send.messages.len() as u32);
     for message in &send.messages {
-        bytes.put_u32_le(message.queue_id);
+        bytes.put_u32_le(message.queue_id.get());
         bytes.put_u32_le(message.record.len() as u32);
         bytes.put_u64_le(message.tag_hash);
         bytes.put_u64_le(message.message_group_hash);
@@ -601,14 +602,14 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
     if rest.len() < 8 {
         return Err(truncated());
     }
-    let topic_id = rest.get_u32_le();
+    let topic_id = TopicId(rest.get_u32_le());
     let count = rest.get_u32_le() as usize;
     let mut messages = Vec::with_capacity(count.min(COMMANDS_MAX));
     for _ in 0..count {
         if rest.len() < MESSAGE_HEADER_BYTES {
             return Err(truncated());
         }
-        let queue_id = rest.get_u32_le();
+        let queue_id = QueueId(rest.get_u32_le());
         let record_length = rest.get_u32_le() as usize;
         let tag_hash = rest.get_u64_le();
         let message_group_hash = rest.get_u64_le();
@@ -682,12 +683,12 @@ mod tests {
 
     use super::*;
 
-    fn message(queue_id: u32, id: &str, record: &[u8]) -> NewMessage {
+    fn message(queue_id: QueueId, id: &str, record: &[u8]) -> NewMessage {
         NewMessage {
             queue_id,
             tag_hash: 5,
             message_group_hash: 6,
-            key_hashes: vec![8; queue_id as usize],
+            key_hashes: vec![8; queue_id.index()],
             visibility: Visibility::Delayed(7),
             message_id: Bytes::copy_from_slice(id.as_bytes()),
             record: Bytes::copy_from_slice(record),
@@ -708,8 +709,8 @@ mod tests {
     #[test]
     fn decoded_send_offsets_point_to_the_records() {
         let send = Send {
-            topic_id: 3,
-            messages: vec![message(0, "a", b"one"), message(1, "bc", b"two!")],
+            topic_id: TopicId(3),
+            messages: vec![message(QueueId(0), "a", b"one"), message(QueueId(1), "bc", b"two!")],
         };
         let ack = Command::Ack(wire::Ack { receipt: None });
         let entry = encode_entry(77, &[encode(&ack), encode(&Command::Send(send))]);
@@ -720,7 +721,7 @@ mod tests {
         for (message, record) in send.messages.iter().zip([&b"one"[..], b"two!"]) {
             let start = message.record_offset as usize;
             assert_eq!(&entry[start..start + message.record.len()], record);
-            assert_eq!(message.key_hashes, vec![8; message.queue_id as usize]);
+            assert_eq!(message.key_hashes, vec![8; message.queue_id.index()]);
         }
     }
 
@@ -761,7 +762,7 @@ mod tests {
 
     #[test]
     fn filtered_decoding_skips_other_command_kinds() {
-        let send = Send { topic_id: 3, messages: vec![message(0, "a", b"one")] };
+        let send = Send { topic_id: TopicId(3), messages: vec![message(QueueId(0), "a", b"one")] };
         let ack = Command::Ack(wire::Ack { receipt: None });
         let entry = encode_entry(77, &[encode(&Command::Send(send)), encode(&ack)]);
         let (_, commands) = decode_entry_filtered(&entry, |kind| kind != SEND).unwrap();

@@ -24,7 +24,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 
 use crate::delivery::{Delivery, Inflight};
 use crate::lite::is_lite;
@@ -39,13 +41,13 @@ const BLOCKED_TRIM_MAX: u64 = 10_000;
 
 /// Deliveries ordered by the end of their invisible time: (Unix time in milliseconds, queue ID,
 /// offset).
-pub(crate) type DeadlineIndex = BTreeSet<(u64, u32, u64)>;
+pub(crate) type DeadlineIndex = BTreeSet<(u64, QueueId, QueueOffset)>;
 
 /// The cursors, deliveries, subscriptions and queue locks of one consumer group in one topic.
 #[derive(Clone, Debug, Default)]
 pub struct ConsumerState {
     /// The cursors of the regular queues that the group has started to consume, by queue ID.
-    pub queues: BTreeMap<u32, QueueCursor>,
+    pub queues: BTreeMap<QueueId, QueueCursor>,
     /// The group's cursors in lite topics, and the subscribers of each lite topic.
     pub lite: LiteConsumerState,
     /// In-flight messages that are not auto-renewed for a client, by attempt number. Suspended
@@ -57,22 +59,22 @@ pub struct ConsumerState {
     /// In-flight messages that the leader auto-renews while their client is alive.
     pub owned: DeadlineIndex,
     /// The (queue ID, offset) of owned and abandoned deliveries, by client ID.
-    pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(u32, u64)>>,
+    pub(super) by_owner: BTreeMap<Arc<str>, BTreeSet<(QueueId, QueueOffset)>>,
     /// Deferred messages that can now be delivered.
     pub ready: ReadySet,
     /// The (queue ID, offset) of messages delivered to a receive request with an attempt ID, by the
     /// hash of that ID.
-    pub by_attempt_id: BTreeMap<u64, BTreeSet<(u32, u64)>>,
+    pub by_attempt_id: BTreeMap<u64, BTreeSet<(QueueId, QueueOffset)>>,
     /// The filters that members of the group use, in order of registration.
     pub subscriptions: Vec<wire::Subscription>,
     /// The log index of the last change to `subscriptions` that this process has applied.
     pub subscriptions_revision: u64,
     /// The exclusive queue locks held by clients, by queue ID.
-    pub locks: BTreeMap<u32, wire::LockRecord>,
+    pub locks: BTreeMap<QueueId, wire::LockRecord>,
     /// The log index of the last cursor reset. Messages that the leader selected before it are
     /// stale. The value is not persisted: loading sets it to the store's applied index, which no
     /// earlier reset can exceed.
-    pub last_reset_index: u64,
+    pub last_reset_index: LogIndex,
     /// Messages that retention deleted before the group had consumed them.
     expired: ExpiredCounter,
 }
@@ -90,14 +92,14 @@ struct ExpiredCounter {
 /// became ready in this process.
 #[derive(Clone, Debug, Default)]
 pub struct ReadySet {
-    by_position: BTreeMap<(u32, u64), u64>,
-    by_sequence: BTreeMap<u64, (u32, u64)>,
+    by_position: BTreeMap<(QueueId, QueueOffset), u64>,
+    by_sequence: BTreeMap<u64, (QueueId, QueueOffset)>,
     last_sequence: u64,
 }
 
 impl ReadySet {
     /// Adds a position. A position that is already present keeps its sequence number.
-    fn insert(&mut self, position: (u32, u64)) {
+    fn insert(&mut self, position: (QueueId, QueueOffset)) {
         if let Entry::Vacant(vacant) = self.by_position.entry(position) {
             self.last_sequence += 1;
             vacant.insert(self.last_sequence);
@@ -105,20 +107,20 @@ impl ReadySet {
         }
     }
 
-    fn remove(&mut self, position: &(u32, u64)) {
+    fn remove(&mut self, position: &(QueueId, QueueOffset)) {
         if let Some(sequence) = self.by_position.remove(position) {
             self.by_sequence.remove(&sequence);
         }
     }
 
     /// Iterates over the positions, ordered by queue ID and offset.
-    pub fn iter(&self) -> impl Iterator<Item = (u32, u64)> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = (QueueId, QueueOffset)> + '_ {
         self.by_position.keys().copied()
     }
 
     /// Iterates over the positions in the order in which they became ready, starting at the given
     /// sequence number.
-    pub fn since(&self, start: u64) -> impl Iterator<Item = (u64, (u32, u64))> + '_ {
+    pub fn since(&self, start: u64) -> impl Iterator<Item = (u64, (QueueId, QueueOffset))> + '_ {
         self.by_sequence.range(start..).map(|(sequence, position)| (*sequence, *position))
     }
 }
@@ -127,30 +129,30 @@ impl ReadySet {
 #[derive(Clone, Debug, Default)]
 pub struct LiteConsumerState {
     /// The cursors of the lite topics that the group has ever subscribed to, by queue ID.
-    pub cursors: BTreeMap<u32, QueueCursor>,
-    members: BTreeMap<Arc<str>, BTreeSet<u32>>,
-    subscribers: BTreeMap<u32, BTreeSet<Arc<str>>>,
+    pub cursors: BTreeMap<QueueId, QueueCursor>,
+    members: BTreeMap<Arc<str>, BTreeSet<QueueId>>,
+    subscribers: BTreeMap<QueueId, BTreeSet<Arc<str>>>,
     /// The total number of subscriptions of all members.
     pub(super) subscription_count: usize,
 }
 
 impl LiteConsumerState {
     /// Returns the queue IDs of the lite topics that a client subscribes to.
-    pub fn subscriptions(&self, client_id: &str) -> Option<&BTreeSet<u32>> {
+    pub fn subscriptions(&self, client_id: &str) -> Option<&BTreeSet<QueueId>> {
         self.members.get(client_id)
     }
 
     /// Iterates over the subscribers of a lite topic, in client ID order.
-    pub fn subscribers(&self, queue_id: u32) -> impl Iterator<Item = &Arc<str>> {
+    pub fn subscribers(&self, queue_id: QueueId) -> impl Iterator<Item = &Arc<str>> {
         self.subscribers.get(&queue_id).into_iter().flatten()
     }
 
-    pub fn subscriber_count(&self, queue_id: u32) -> usize {
+    pub fn subscriber_count(&self, queue_id: QueueId) -> usize {
         self.subscribers.get(&queue_id).map_or(0, BTreeSet::len)
     }
 
     /// Iterates over the subscribed clients, each with the queue IDs of its lite topics.
-    pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<u32>)> {
+    pub fn members(&self) -> impl Iterator<Item = (&Arc<str>, &BTreeSet<QueueId>)> {
         self.members.iter()
     }
 
@@ -158,7 +160,7 @@ impl LiteConsumerState {
         self.cursors.is_empty() && self.members.is_empty()
     }
 
-    fn subscribe(&mut self, client_id: &str, queue_id: u32) {
+    fn subscribe(&mut self, client_id: &str, queue_id: QueueId) {
         let existing = self.members.get_key_value(client_id).map(|(existing, _)| existing.clone());
         let client_id = existing.unwrap_or_else(|| client_id.into());
         let is_new = self.members.entry(client_id.clone()).or_default().insert(queue_id);
@@ -166,7 +168,7 @@ impl LiteConsumerState {
         self.subscribers.entry(queue_id).or_default().insert(client_id);
     }
 
-    fn unsubscribe(&mut self, client_id: &str, queue_id: u32) {
+    fn unsubscribe(&mut self, client_id: &str, queue_id: QueueId) {
         if let Some(subscribed) = self.members.get_mut(client_id) {
             self.subscription_count -= usize::from(subscribed.remove(&queue_id));
             if subscribed.is_empty() {
@@ -186,19 +188,19 @@ impl LiteConsumerState {
 #[derive(Clone, Debug, Default)]
 pub struct QueueCursor {
     /// The first offset that has been neither delivered nor deferred.
-    pub next_offset: u64,
+    pub next_offset: QueueOffset,
     /// The in-flight and deferred messages, by offset. Includes only the first deferred message of
     /// each message group.
-    pub inflight: BTreeMap<u64, Delivery>,
+    pub inflight: BTreeMap<QueueOffset, Delivery>,
     /// The number of deferred messages in `inflight`.
     pub deferred_count: usize,
     /// The end of the invisible time of each in-flight message, as (Unix time in milliseconds,
     /// offset), by the hash of the filter with which it was received.
-    pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, u64)>>,
+    pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, QueueOffset)>>,
     /// The number of in-flight messages that were delivered more than once.
     pub retried_count: usize,
     /// The offsets in `inflight`, by message group hash. Only FIFO consumer groups populate it.
-    pub(crate) message_groups: BTreeMap<u64, BTreeSet<u64>>,
+    pub(crate) message_groups: BTreeMap<u64, BTreeSet<QueueOffset>>,
     /// The number of messages that are blocked behind the first deferred message of their message
     /// group. Their offsets are only in the state store.
     pub blocked_count: u64,
@@ -206,7 +208,7 @@ pub struct QueueCursor {
 
 impl QueueCursor {
     /// Returns the commit offset: every offset below it is consumed.
-    pub fn commit_offset(&self) -> u64 {
+    pub fn commit_offset(&self) -> QueueOffset {
         self.inflight.keys().next().copied().unwrap_or(self.next_offset)
     }
 
@@ -230,7 +232,7 @@ impl QueueCursor {
 
     /// Returns the first offset below `offset` that is protected from retention; see
     /// [`Delivery::is_pinned`].
-    pub fn first_pinned(&self, offset: u64, since_ms: u64) -> Option<u64> {
+    pub fn first_pinned(&self, offset: QueueOffset, since_ms: u64) -> Option<QueueOffset> {
         let mut before = self.inflight.range(..offset);
         before.find(|(_, delivery)| delivery.is_pinned(since_ms)).map(|(offset, _)| *offset)
     }
@@ -239,8 +241,8 @@ impl QueueCursor {
     pub(crate) fn before_in_message_group(
         &self,
         message_group_hash: u64,
-        offset: u64,
-    ) -> impl DoubleEndedIterator<Item = u64> + '_ {
+        offset: QueueOffset,
+    ) -> impl DoubleEndedIterator<Item = QueueOffset> + '_ {
         let message_group =
             self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
         message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
@@ -250,15 +252,15 @@ impl QueueCursor {
     fn after_in_message_group(
         &self,
         message_group_hash: u64,
-        offset: u64,
-    ) -> impl Iterator<Item = u64> + '_ {
+        offset: QueueOffset,
+    ) -> impl Iterator<Item = QueueOffset> + '_ {
         let message_group =
             self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
         message_group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
     }
 
     /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
-    fn put(&mut self, offset: u64, delivery: Delivery) {
+    fn put(&mut self, offset: QueueOffset, delivery: Delivery) {
         self.deferred_count += usize::from(delivery.is_deferred());
         self.retried_count += usize::from(delivery.attempt() > 1);
         if delivery.message_group_hash() != 0 {
@@ -272,7 +274,7 @@ impl QueueCursor {
     }
 
     /// Removes the delivery at `offset` and its index entries.
-    fn take(&mut self, offset: u64) -> Option<Delivery> {
+    fn take(&mut self, offset: QueueOffset) -> Option<Delivery> {
         let delivery = self.inflight.remove(&offset)?;
         self.deferred_count -= usize::from(delivery.is_deferred());
         self.retried_count -= usize::from(delivery.attempt() > 1);
@@ -310,13 +312,13 @@ impl ConsumerState {
     }
 
     /// Returns the cursor of a queue, creating it at offset 0 if absent.
-    pub fn cursor_or_insert(&mut self, queue_id: u32) -> &mut QueueCursor {
+    pub fn cursor_or_insert(&mut self, queue_id: QueueId) -> &mut QueueCursor {
         let queues = if is_lite(queue_id) { &mut self.lite.cursors } else { &mut self.queues };
         queues.entry(queue_id).or_default()
     }
 
     /// Returns the cursor of a queue, or `None` if the group has not started to consume it.
-    pub fn cursor(&self, queue_id: u32) -> Option<&QueueCursor> {
+    pub fn cursor(&self, queue_id: QueueId) -> Option<&QueueCursor> {
         if is_lite(queue_id) {
             self.lite.cursors.get(&queue_id)
         } else {
@@ -324,7 +326,7 @@ impl ConsumerState {
         }
     }
 
-    pub(crate) fn cursor_mut(&mut self, queue_id: u32) -> Option<&mut QueueCursor> {
+    pub(crate) fn cursor_mut(&mut self, queue_id: QueueId) -> Option<&mut QueueCursor> {
         if is_lite(queue_id) {
             self.lite.cursors.get_mut(&queue_id)
         } else {
@@ -334,7 +336,7 @@ impl ConsumerState {
 
     /// Iterates over the cursors, including lite topic cursors, in queue ID order, starting at
     /// `queue_id`.
-    pub fn cursors_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &QueueCursor)> {
+    pub fn cursors_from(&self, queue_id: QueueId) -> impl Iterator<Item = (QueueId, &QueueCursor)> {
         let all = self.queues.range(queue_id..).chain(self.lite.cursors.range(queue_id..));
         all.map(|(queue_id, cursor)| (*queue_id, cursor))
     }
@@ -348,21 +350,21 @@ impl ConsumerState {
 
     /// Returns the delivery of a message that the cursor has passed, or `None` if the message is
     /// consumed or blocked.
-    pub fn delivery(&self, queue_id: u32, offset: u64) -> Option<&Delivery> {
+    pub fn delivery(&self, queue_id: QueueId, offset: QueueOffset) -> Option<&Delivery> {
         self.cursor(queue_id)?.inflight.get(&offset)
     }
 
     /// Iterates over the (queue ID, offset) of a client's deliveries. After a reset the index may
     /// contain very many stale entries, so this seeks from one existing delivery to the next.
-    pub fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (u32, u64)> + '_ {
+    pub fn owned_by(&self, client_id: &str) -> impl Iterator<Item = (QueueId, QueueOffset)> + '_ {
         let positions = self.by_owner.get(client_id);
-        let mut from: (u32, u64) = (0, 0);
+        let mut from = (QueueId(0), QueueOffset(0));
         std::iter::from_fn(move || {
             while let Some(position) = positions?.range(from..).next().copied() {
                 let inflight = self.cursor(position.0).map(|cursor| &cursor.inflight);
                 let next = inflight.and_then(|inflight| inflight.range(position.1..).next());
                 // If the queue has no further delivery, continue in the next queue.
-                from = (position.0, next.map_or(u64::MAX, |(offset, _)| *offset));
+                from = (position.0, next.map_or(QueueOffset::MAX, |(offset, _)| *offset));
                 if from == position {
                     from.1 += 1;
                     return Some(position);
@@ -391,7 +393,7 @@ impl ConsumerState {
         self.by_owner.keys().chain(self.lite.members().map(|(client_id, _)| client_id))
     }
 
-    fn schedule(&mut self, queue_id: u32, offset: u64, inflight: &Inflight) {
+    fn schedule(&mut self, queue_id: QueueId, offset: QueueOffset, inflight: &Inflight) {
         let position = (inflight.visible_at_ms, queue_id, offset);
         let positions = if inflight.is_owned() {
             &mut self.owned
@@ -401,7 +403,7 @@ impl ConsumerState {
         positions.insert(position);
     }
 
-    fn unschedule(&mut self, queue_id: u32, offset: u64, inflight: &Inflight) {
+    fn unschedule(&mut self, queue_id: QueueId, offset: QueueOffset, inflight: &Inflight) {
         let position = (inflight.visible_at_ms, queue_id, offset);
         if inflight.is_owned() {
             self.owned.remove(&position);
@@ -416,8 +418,8 @@ impl ConsumerState {
     pub fn unowned(
         &self,
         attempts: impl RangeBounds<u32>,
-        range: Range<(u64, u32, u64)>,
-    ) -> impl Iterator<Item = (u64, u32, u64)> {
+        range: Range<(u64, QueueId, QueueOffset)>,
+    ) -> impl Iterator<Item = (u64, QueueId, QueueOffset)> {
         let parts = self.unowned.range(attempts);
         let parts = parts.map(|(_, positions)| positions.range(range.clone()).copied().peekable());
         let mut parts = parts.collect::<Vec<_>>();
@@ -442,12 +444,12 @@ impl ConsumerState {
 
     /// Returns whether the queue can have consumers. Deliveries in a lite topic without subscribers
     /// never become due.
-    fn can_have_consumers(&self, queue_id: u32) -> bool {
+    fn can_have_consumers(&self, queue_id: QueueId) -> bool {
         !is_lite(queue_id) || self.lite.subscribers(queue_id).next().is_some()
     }
 
     /// Subscribes a client to a lite topic and schedules the deadlines of the topic's deliveries.
-    fn subscribe_lite(&mut self, client_id: &str, queue_id: u32) {
+    fn subscribe_lite(&mut self, client_id: &str, queue_id: QueueId) {
         self.lite.subscribe(client_id, queue_id);
         for (offset, record) in self.lite_inflight(queue_id) {
             self.schedule(queue_id, offset, &record);
@@ -456,7 +458,7 @@ impl ConsumerState {
 
     /// Unsubscribes a client from a lite topic. If no subscriber remains, unschedules the deadlines
     /// of the topic's deliveries.
-    fn unsubscribe_lite(&mut self, client_id: &str, queue_id: u32) {
+    fn unsubscribe_lite(&mut self, client_id: &str, queue_id: QueueId) {
         self.lite.unsubscribe(client_id, queue_id);
         if self.can_have_consumers(queue_id) {
             return;
@@ -467,7 +469,7 @@ impl ConsumerState {
     }
 
     /// Returns a copy of the in-flight messages of a lite topic, which are few.
-    fn lite_inflight(&self, queue_id: u32) -> Vec<(u64, Inflight)> {
+    fn lite_inflight(&self, queue_id: QueueId) -> Vec<(QueueOffset, Inflight)> {
         let cursor = self.lite.cursors.get(&queue_id);
         let deliveries = cursor.into_iter().flat_map(|cursor| &cursor.inflight);
         deliveries
@@ -476,7 +478,7 @@ impl ConsumerState {
     }
 
     /// Inserts a delivery, replacing any existing delivery at that offset.
-    fn insert(&mut self, queue_id: u32, offset: u64, delivery: Delivery) {
+    fn insert(&mut self, queue_id: QueueId, offset: QueueOffset, delivery: Delivery) {
         if let Some(previous) = self.cursor_or_insert(queue_id).take(offset) {
             self.unlink(queue_id, offset, &previous);
         }
@@ -511,12 +513,16 @@ impl ConsumerState {
 
     /// Removes a delivery. Returns it with the offset of the next message in its message group, if
     /// that message has become ready.
-    fn remove(&mut self, queue_id: u32, offset: u64) -> Option<(Delivery, Option<u64>)> {
+    fn remove(
+        &mut self,
+        queue_id: QueueId,
+        offset: QueueOffset,
+    ) -> Option<(Delivery, Option<QueueOffset>)> {
         let cursor = self.cursor_mut(queue_id)?;
         let delivery = cursor.take(offset)?;
         let message_group = cursor.message_groups.get(&delivery.message_group_hash());
         let is_deferred =
-            |offset: &u64| cursor.inflight.get(offset).is_some_and(Delivery::is_deferred);
+            |offset: &QueueOffset| cursor.inflight.get(offset).is_some_and(Delivery::is_deferred);
         let next = message_group.and_then(|offsets| offsets.first().copied()).filter(is_deferred);
         self.unlink(queue_id, offset, &delivery);
         if let Some(next) = next {
@@ -526,7 +532,7 @@ impl ConsumerState {
     }
 
     /// Removes a delivery from the secondary indexes.
-    fn unlink(&mut self, queue_id: u32, offset: u64, delivery: &Delivery) {
+    fn unlink(&mut self, queue_id: QueueId, offset: QueueOffset, delivery: &Delivery) {
         let Some(record) = delivery.inflight() else {
             self.ready.remove(&(queue_id, offset));
             return;
@@ -555,98 +561,101 @@ where
 
 /// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
 /// client so that no operation needs a full scan.
-///
-/// A tuple named `ids` is always (consumer group ID, topic ID).
 #[derive(Debug, Default)]
 pub struct ConsumerStates {
     /// The primary map, keyed by (topic ID, group ID).
-    by_topic: BTreeMap<(u32, u32), ConsumerState>,
-    by_group: BTreeSet<(u32, u32)>,
+    by_topic: BTreeMap<(TopicId, GroupId), ConsumerState>,
+    by_group: BTreeSet<GroupTopic>,
     /// The pairs ordered by their next deadline, as Unix time in milliseconds. A pair has separate
     /// entries for renewal and for expiry, so that an expired message that no consumer receives
     /// cannot mask a pending renewal.
-    by_deadline: BTreeSet<(u64, (u32, u32))>,
+    by_deadline: BTreeSet<(u64, GroupTopic)>,
     /// The pairs in which each client has auto-renewed deliveries or lite subscriptions.
-    by_client: BTreeMap<Arc<str>, BTreeSet<(u32, u32)>>,
+    by_client: BTreeMap<Arc<str>, BTreeSet<GroupTopic>>,
     /// Cursors replaced by a reset, by `ids` and queue ID. The secondary indexes still reference
     /// their deliveries. They contain no offset that has a new delivery.
-    stale_cursors: BTreeMap<((u32, u32), u32), Vec<QueueCursor>>,
+    stale_cursors: BTreeMap<(GroupTopic, QueueId), Vec<QueueCursor>>,
     /// The IDs of deleted topics and groups whose consumer states await `take_deleted`.
     /// Other methods skip these states.
-    deleted_topics: BTreeSet<u32>,
-    deleted_groups: BTreeSet<u32>,
+    deleted_topics: BTreeSet<TopicId>,
+    deleted_groups: BTreeSet<GroupId>,
     /// The IDs of deleted topics that can still be restored. Their consumer states are retained,
     /// but lookups skip them.
-    hidden_topics: BTreeSet<u32>,
+    hidden_topics: BTreeSet<TopicId>,
     /// Entries of `by_client` that refer to consumer states removed by `take_deleted`.
-    stale_clients: Vec<(Arc<str>, (u32, u32))>,
+    stale_clients: Vec<(Arc<str>, GroupTopic)>,
     /// The total number of lite topic subscriptions, across all clients and groups.
     pub lite_subscription_count: usize,
 }
 
 impl ConsumerStates {
     /// Returns the state of a group in a topic, or `None` if it has none or either was deleted.
-    pub fn get(&self, (group_id, topic_id): &(u32, u32)) -> Option<&ConsumerState> {
-        if self.is_deleted((*group_id, *topic_id)) {
+    pub fn get(&self, ids: &GroupTopic) -> Option<&ConsumerState> {
+        if self.is_deleted(*ids) {
             return None;
         }
-        self.by_topic.get(&(*topic_id, *group_id))
+        self.by_topic.get(&(ids.topic, ids.group))
     }
 
     /// Returns a consumer state for updating cursors and subscriptions. Use
     /// [`Self::insert_delivery`] and [`Self::remove_delivery`] to change deliveries.
-    pub fn get_mut(&mut self, (group_id, topic_id): &(u32, u32)) -> Option<&mut ConsumerState> {
-        if self.is_deleted((*group_id, *topic_id)) {
+    pub fn get_mut(&mut self, ids: &GroupTopic) -> Option<&mut ConsumerState> {
+        if self.is_deleted(*ids) {
             return None;
         }
-        self.by_topic.get_mut(&(*topic_id, *group_id))
+        self.by_topic.get_mut(&(ids.topic, ids.group))
     }
 
     /// Like [`Self::get_mut`], but creates the state if absent. The group and the topic must exist.
-    pub fn get_or_insert(&mut self, ids: (u32, u32)) -> &mut ConsumerState {
-        self.by_topic.entry((ids.1, ids.0)).or_insert_with(|| {
+    pub fn get_or_insert(&mut self, ids: GroupTopic) -> &mut ConsumerState {
+        self.by_topic.entry((ids.topic, ids.group)).or_insert_with(|| {
             self.by_group.insert(ids);
             ConsumerState::default()
         })
     }
 
     /// Iterates over all consumer states with their IDs, ordered by topic.
-    pub fn iter(&self) -> impl Iterator<Item = ((u32, u32), &ConsumerState)> {
+    pub fn iter(&self) -> impl Iterator<Item = (GroupTopic, &ConsumerState)> {
         let all = self.by_topic.iter();
-        let all = all.map(|((topic_id, group_id), state)| ((*group_id, *topic_id), state));
+        let all =
+            all.map(|((topic_id, group_id), state)| (GroupTopic::new(*group_id, *topic_id), state));
         all.filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
     /// Iterates over the consumer states of one topic.
-    pub fn for_topic(&self, topic_id: u32) -> impl Iterator<Item = ((u32, u32), &ConsumerState)> {
-        let range = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX));
-        let all = range.map(|((topic_id, group_id), state)| ((*group_id, *topic_id), state));
+    pub fn for_topic(
+        &self,
+        topic_id: TopicId,
+    ) -> impl Iterator<Item = (GroupTopic, &ConsumerState)> {
+        let range = self.by_topic.range((topic_id, GroupId(0))..=(topic_id, GroupId::MAX));
+        let all = range
+            .map(|((topic_id, group_id), state)| (GroupTopic::new(*group_id, *topic_id), state));
         let exists = !self.is_topic_deleted(topic_id);
         all.take_while(move |_| exists).filter(move |(ids, _)| !self.is_deleted(*ids))
     }
 
-    /// Iterates over the (group ID, topic ID) pairs of one topic.
-    pub fn ids_for_topic(&self, topic_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
+    /// Iterates over the (consumer group, topic) pairs of one topic.
+    pub fn ids_for_topic(&self, topic_id: TopicId) -> impl Iterator<Item = GroupTopic> + '_ {
         self.for_topic(topic_id).map(|(ids, _)| ids)
     }
 
-    /// Iterates over the (group ID, topic ID) pairs of one consumer group.
-    pub fn ids_for_group(&self, group_id: u32) -> impl Iterator<Item = (u32, u32)> + '_ {
-        let all = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).copied();
+    /// Iterates over the (consumer group, topic) pairs of one consumer group.
+    pub fn ids_for_group(&self, group_id: GroupId) -> impl Iterator<Item = GroupTopic> + '_ {
+        let all = self.by_group.range(GroupTopic::all_in_group(group_id)).copied();
         let exists = !self.deleted_groups.contains(&group_id);
         all.take_while(move |_| exists).filter(move |ids| !self.is_deleted(*ids))
     }
 
     /// Iterates over the pairs in which a client has auto-renewed deliveries or lite subscriptions.
     /// May include deleted pairs.
-    pub(crate) fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = (u32, u32)> + '_ {
+    pub(crate) fn ids_for_client(&self, client_id: &str) -> impl Iterator<Item = GroupTopic> + '_ {
         self.by_client.get(client_id).into_iter().flatten().copied()
     }
 
     /// Returns the number of auto-renewed deliveries that a client has in a group. Overcounts
     /// briefly after a reset.
-    pub fn owned_count(&self, group_id: u32, client_id: &str) -> usize {
-        let topics = self.ids_for_client(client_id).filter(|ids| ids.0 == group_id);
+    pub fn owned_count(&self, group_id: GroupId, client_id: &str) -> usize {
+        let topics = self.ids_for_client(client_id).filter(|ids| ids.group == group_id);
         topics.filter_map(|ids| Some(self.get(&ids)?.by_owner.get(client_id)?.len())).sum()
     }
 
@@ -663,8 +672,10 @@ impl ConsumerStates {
 
     /// Iterates over the pairs whose next renewal or expiry deadline is in `times`. A pair may
     /// appear twice.
-    pub fn ids_due_in(&self, times: Range<u64>) -> impl Iterator<Item = (u32, u32)> + '_ {
-        let all = self.by_deadline.range((times.start, (0, 0))..(times.end, (0, 0)));
+    pub fn ids_due_in(&self, times: Range<u64>) -> impl Iterator<Item = GroupTopic> + '_ {
+        let all = self
+            .by_deadline
+            .range((times.start, GroupTopic::default())..(times.end, GroupTopic::default()));
         all.map(|(_, ids)| *ids).filter(move |ids| !self.is_deleted(*ids))
     }
 
@@ -673,12 +684,12 @@ impl ConsumerStates {
     pub fn clients_after<'a>(
         &'a self,
         last: &str,
-    ) -> impl Iterator<Item = (&'a Arc<str>, &'a BTreeSet<(u32, u32)>)> + use<'a> {
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a BTreeSet<GroupTopic>)> + use<'a> {
         self.by_client.range::<str, _>((Bound::Excluded(last), Bound::Unbounded))
     }
 
     /// Removes a consumer state and returns it, because it may be expensive to drop.
-    pub fn remove(&mut self, ids: (u32, u32)) -> Option<ConsumerState> {
+    pub fn remove(&mut self, ids: GroupTopic) -> Option<ConsumerState> {
         let consumer_state = self.take(ids)?;
         for client_id in consumer_state.clients() {
             remove_from_client_index(&mut self.by_client, client_id, ids);
@@ -687,8 +698,8 @@ impl ConsumerStates {
     }
 
     /// Removes a consumer state from all indexes except `by_client`.
-    fn take(&mut self, ids: (u32, u32)) -> Option<ConsumerState> {
-        let consumer_state = self.by_topic.remove(&(ids.1, ids.0))?;
+    fn take(&mut self, ids: GroupTopic) -> Option<ConsumerState> {
+        let consumer_state = self.by_topic.remove(&(ids.topic, ids.group))?;
         self.by_group.remove(&ids);
         self.lite_subscription_count -= consumer_state.lite.subscription_count;
         for time_ms in consumer_state.next_deadlines_ms().into_iter().flatten() {
@@ -699,39 +710,39 @@ impl ConsumerStates {
 
     /// Marks the consumer states of a topic as deleted, in constant time. The topic ID is never
     /// reused.
-    pub(super) fn delete_topic(&mut self, topic_id: u32) {
+    pub(super) fn delete_topic(&mut self, topic_id: TopicId) {
         self.hidden_topics.remove(&topic_id);
         self.deleted_topics.insert(topic_id);
     }
 
     /// Hides the consumer states of a topic until [`Self::unhide_topic`] or
     /// [`Self::delete_topic`] is called.
-    pub(super) fn hide_topic(&mut self, topic_id: u32) {
+    pub(super) fn hide_topic(&mut self, topic_id: TopicId) {
         self.hidden_topics.insert(topic_id);
     }
 
     /// Undoes [`Self::hide_topic`].
-    pub(super) fn unhide_topic(&mut self, topic_id: u32) {
+    pub(super) fn unhide_topic(&mut self, topic_id: TopicId) {
         self.hidden_topics.remove(&topic_id);
     }
 
-    fn is_topic_deleted(&self, topic_id: u32) -> bool {
+    fn is_topic_deleted(&self, topic_id: TopicId) -> bool {
         self.deleted_topics.contains(&topic_id) || self.hidden_topics.contains(&topic_id)
     }
 
     /// Marks the consumer states of a group as deleted, in constant time. The group ID is never
     /// reused.
-    pub(super) fn delete_group(&mut self, group_id: u32) {
+    pub(super) fn delete_group(&mut self, group_id: GroupId) {
         self.deleted_groups.insert(group_id);
     }
 
-    fn is_deleted(&self, (group_id, topic_id): (u32, u32)) -> bool {
-        self.is_topic_deleted(topic_id) || self.deleted_groups.contains(&group_id)
+    fn is_deleted(&self, ids: GroupTopic) -> bool {
+        self.is_topic_deleted(ids.topic) || self.deleted_groups.contains(&ids.group)
     }
 
     /// Removes one deleted consumer state and returns it with its IDs. [`Self::sweep`] later
     /// removes its entries from the client index.
-    pub(super) fn take_deleted(&mut self) -> Option<((u32, u32), ConsumerState)> {
+    pub(super) fn take_deleted(&mut self) -> Option<(GroupTopic, ConsumerState)> {
         let ids = self.next_deleted()?;
         let consumer_state = self.take(ids)?;
         self.stale_clients
@@ -741,16 +752,17 @@ impl ConsumerStates {
 
     /// Returns the IDs of the next deleted consumer state. Also drops the deletion marks of topics
     /// and groups that have no state left.
-    fn next_deleted(&mut self) -> Option<(u32, u32)> {
+    fn next_deleted(&mut self) -> Option<GroupTopic> {
         while let Some(topic_id) = self.deleted_topics.first().copied() {
-            let first = self.by_topic.range((topic_id, 0)..=(topic_id, u32::MAX)).next();
+            let first =
+                self.by_topic.range((topic_id, GroupId(0))..=(topic_id, GroupId::MAX)).next();
             if let Some(((_, group_id), _)) = first {
-                return Some((*group_id, topic_id));
+                return Some(GroupTopic::new(*group_id, topic_id));
             }
             self.deleted_topics.remove(&topic_id);
         }
         while let Some(group_id) = self.deleted_groups.first().copied() {
-            if let Some(ids) = self.by_group.range((group_id, 0)..=(group_id, u32::MAX)).next() {
+            if let Some(ids) = self.by_group.range(GroupTopic::all_in_group(group_id)).next() {
                 return Some(*ids);
             }
             self.deleted_groups.remove(&group_id);
@@ -760,7 +772,7 @@ impl ConsumerStates {
 
     /// Moves a cursor and discards the queue's deliveries in constant time. [`Self::sweep`] frees
     /// their memory later.
-    pub fn reset(&mut self, ids: (u32, u32), queue_id: u32, next_offset: u64) {
+    pub fn reset(&mut self, ids: GroupTopic, queue_id: QueueId, next_offset: QueueOffset) {
         let Some(consumer_state) = self.get_mut(&ids) else { return };
         let cursor = QueueCursor { next_offset, ..QueueCursor::default() };
         let previous = std::mem::replace(consumer_state.cursor_or_insert(queue_id), cursor);
@@ -796,7 +808,7 @@ impl ConsumerStates {
     }
 
     /// Frees the discarded delivery at this offset, if there is one.
-    fn sweep_offset(&mut self, ids: (u32, u32), queue_id: u32, offset: u64) {
+    fn sweep_offset(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
         let Some(cursors) = self.stale_cursors.get_mut(&(ids, queue_id)) else { return };
         let Some(delivery) = cursors.iter_mut().find_map(|cursor| cursor.take(offset)) else {
             return;
@@ -815,18 +827,18 @@ impl ConsumerStates {
     /// many offsets past the group's first delivery.
     pub(crate) fn limit_trim(
         &self,
-        topic_id: u32,
-        queue_id: u32,
-        offset: u64,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        offset: QueueOffset,
         count: usize,
-    ) -> (u64, usize) {
+    ) -> (QueueOffset, usize) {
         let cursors =
             || self.for_topic(topic_id).filter_map(move |(_, state)| state.cursor(queue_id));
         let backlogged = cursors().filter(|cursor| cursor.blocked_count > BLOCKED_TRIM_MAX);
         let offset = backlogged
             .map(|cursor| cursor.commit_offset() + BLOCKED_TRIM_MAX)
-            .fold(offset, u64::min);
-        let removed_before = |offset: u64| -> usize {
+            .fold(offset, QueueOffset::min);
+        let removed_before = |offset: QueueOffset| -> usize {
             cursors().map(|cursor| cursor.inflight.range(..offset).take(count + 1).count()).sum()
         };
         let total = removed_before(offset);
@@ -837,16 +849,16 @@ impl ConsumerStates {
         let share = (count / cursors().filter(is_affected).count()).max(1);
         let first_retained =
             cursors().filter_map(|cursor| cursor.inflight.range(..offset).nth(share));
-        let limit = first_retained.map(|(offset, _)| *offset).fold(offset, u64::min);
+        let limit = first_retained.map(|(offset, _)| *offset).fold(offset, QueueOffset::min);
         (limit, removed_before(limit))
     }
 
     /// Inserts a delivery, replacing any existing delivery at that offset.
     pub fn insert_delivery(
         &mut self,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
         delivery: Delivery,
     ) {
         self.sweep_offset(ids, queue_id, offset);
@@ -859,23 +871,25 @@ impl ConsumerStates {
     /// Removes a delivery; see `ConsumerState::remove`.
     pub fn remove_delivery(
         &mut self,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
-    ) -> Option<(Delivery, Option<u64>)> {
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
+    ) -> Option<(Delivery, Option<QueueOffset>)> {
         self.update(ids, (queue_id, offset), None, |state| state.remove(queue_id, offset))?
     }
 
-    /// Subscribes a client to the lite topic that `queue_id` backs. `ids` is (group ID, topic ID).
-    /// Subscribing twice has no effect.
-    pub fn subscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
+    /// Subscribes a client to the lite topic that `queue_id` backs. Subscribing twice has no
+    /// effect.
+    pub fn subscribe_lite(&mut self, ids: GroupTopic, client_id: &str, queue_id: QueueId) {
         let client = Some(client_id.into());
-        self.update(ids, (queue_id, 0), client, |state| state.subscribe_lite(client_id, queue_id));
+        self.update(ids, (queue_id, QueueOffset(0)), client, |state| {
+            state.subscribe_lite(client_id, queue_id)
+        });
     }
 
-    pub(crate) fn unsubscribe_lite(&mut self, ids: (u32, u32), client_id: &str, queue_id: u32) {
+    pub(crate) fn unsubscribe_lite(&mut self, ids: GroupTopic, client_id: &str, queue_id: QueueId) {
         let client = Some(client_id.into());
-        self.update(ids, (queue_id, 0), client, |state| {
+        self.update(ids, (queue_id, QueueOffset(0)), client, |state| {
             state.unsubscribe_lite(client_id, queue_id)
         });
     }
@@ -884,12 +898,12 @@ impl ConsumerStates {
     /// the lite subscription count.
     fn update<T>(
         &mut self,
-        ids: (u32, u32),
-        (queue_id, offset): (u32, u64),
+        ids: GroupTopic,
+        (queue_id, offset): (QueueId, QueueOffset),
         client_id: Option<Arc<str>>,
         mutate: impl FnOnce(&mut ConsumerState) -> T,
     ) -> Option<T> {
-        let consumer_state = self.by_topic.get_mut(&(ids.1, ids.0))?;
+        let consumer_state = self.by_topic.get_mut(&(ids.topic, ids.group))?;
         let before_ms = consumer_state.next_deadlines_ms();
         let owner = consumer_state.delivery(queue_id, offset).and_then(Delivery::client_id);
         let owner = owner.filter(|owner| client_id.as_ref() != Some(owner)).cloned();
@@ -915,9 +929,9 @@ impl ConsumerStates {
 }
 
 fn remove_from_client_index(
-    by_client: &mut BTreeMap<Arc<str>, BTreeSet<(u32, u32)>>,
+    by_client: &mut BTreeMap<Arc<str>, BTreeSet<GroupTopic>>,
     client_id: &str,
-    ids: (u32, u32),
+    ids: GroupTopic,
 ) {
     if let Some(pairs) = by_client.get_mut(client_id) {
         pairs.remove(&ids);
@@ -930,6 +944,10 @@ fn remove_from_client_index(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn ids(group: u32, topic: u32) -> GroupTopic {
+        GroupTopic::new(GroupId(group), TopicId(topic))
+    }
 
     fn record(attempt: u32, message_group_hash: u64) -> wire::InflightRecord {
         wire::InflightRecord {
@@ -947,149 +965,175 @@ mod tests {
     #[test]
     fn only_the_first_message_of_a_message_group_is_ready() {
         let mut consumer_state = ConsumerState::default();
-        consumer_state.insert(0, 1, delivery(1, 7));
-        consumer_state.insert(0, 2, delivery(0, 7));
-        consumer_state.insert(0, 3, delivery(0, 7));
-        consumer_state.insert(0, 4, delivery(0, 8));
-        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 4)]);
-        let (_, next) = consumer_state.remove(0, 1).unwrap();
-        assert_eq!(next, Some(2));
-        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2), (0, 4)]);
+        consumer_state.insert(QueueId(0), QueueOffset(1), delivery(1, 7));
+        consumer_state.insert(QueueId(0), QueueOffset(2), delivery(0, 7));
+        consumer_state.insert(QueueId(0), QueueOffset(3), delivery(0, 7));
+        consumer_state.insert(QueueId(0), QueueOffset(4), delivery(0, 8));
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(QueueId(0), QueueOffset(4))]);
+        let (_, next) = consumer_state.remove(QueueId(0), QueueOffset(1)).unwrap();
+        assert_eq!(next, Some(QueueOffset(2)));
+        assert_eq!(
+            consumer_state.ready.iter().collect::<Vec<_>>(),
+            [(QueueId(0), QueueOffset(2)), (QueueId(0), QueueOffset(4))]
+        );
         // Once offset 2 is in flight, neither it nor its successor is ready.
-        consumer_state.insert(0, 2, delivery(1, 7));
-        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 4)]);
+        consumer_state.insert(QueueId(0), QueueOffset(2), delivery(1, 7));
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(QueueId(0), QueueOffset(4))]);
         assert_eq!(consumer_state.deadline_indexes().flatten().count(), 1);
     }
 
     #[test]
     fn inserting_an_earlier_message_blocks_the_ready_one() {
         let mut consumer_state = ConsumerState::default();
-        consumer_state.insert(0, 2, delivery(0, 7));
-        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2)]);
-        consumer_state.insert(0, 1, delivery(1, 7));
+        consumer_state.insert(QueueId(0), QueueOffset(2), delivery(0, 7));
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(QueueId(0), QueueOffset(2))]);
+        consumer_state.insert(QueueId(0), QueueOffset(1), delivery(1, 7));
         assert_eq!(consumer_state.ready.iter().next(), None);
-        consumer_state.remove(0, 1);
-        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(0, 2)]);
+        consumer_state.remove(QueueId(0), QueueOffset(1));
+        assert_eq!(consumer_state.ready.iter().collect::<Vec<_>>(), [(QueueId(0), QueueOffset(2))]);
     }
 
     #[test]
     fn removing_a_delivery_clears_all_indexes() {
         let mut consumer_state = ConsumerState::default();
         let with_attempt = wire::InflightRecord { attempt_hash: 5, ..record(1, 7) };
-        consumer_state.insert(0, 1, with_attempt.into());
+        consumer_state.insert(QueueId(0), QueueOffset(1), with_attempt.into());
         assert_eq!(consumer_state.by_attempt_id.len(), 1);
-        consumer_state.remove(0, 1);
+        consumer_state.remove(QueueId(0), QueueOffset(1));
         assert!(consumer_state.unowned.is_empty() && consumer_state.by_attempt_id.is_empty());
-        assert!(consumer_state.queues[&0].message_groups.is_empty());
-        assert_eq!(consumer_state.remove(0, 1), None);
+        assert!(consumer_state.queues[&QueueId(0)].message_groups.is_empty());
+        assert_eq!(consumer_state.remove(QueueId(0), QueueOffset(1)), None);
     }
 
     #[test]
     fn expired_deliveries_are_ordered_by_deadline_across_attempts() {
         let mut consumer_state = ConsumerState::default();
         for (offset, attempt) in [(1, 2), (2, 1), (3, 5), (4, 1)] {
-            let visible_at_ms = offset;
+            let (visible_at_ms, offset) = (offset, QueueOffset(offset));
             consumer_state.insert(
-                0,
+                QueueId(0),
                 offset,
                 wire::InflightRecord { visible_at_ms, ..record(attempt, 0) }.into(),
             );
         }
-        let due = consumer_state.unowned(..5, (2, 0, 0)..(9, 0, 0)).map(|(.., offset)| offset);
+        let due = consumer_state
+            .unowned(..5, (2, QueueId(0), QueueOffset(0))..(9, QueueId(0), QueueOffset(0)))
+            .map(|(.., offset)| offset.get());
         assert_eq!(due.collect::<Vec<_>>(), [2, 4]);
-        let due = consumer_state.unowned(..5, (0, 0, 0)..(4, 0, 0)).map(|(.., offset)| offset);
+        let due = consumer_state
+            .unowned(..5, (0, QueueId(0), QueueOffset(0))..(4, QueueId(0), QueueOffset(0)))
+            .map(|(.., offset)| offset.get());
         assert_eq!(due.collect::<Vec<_>>(), [1, 2]);
     }
 
     #[test]
     fn owned_by_skips_deliveries_discarded_by_a_reset() {
-        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
         all.get_or_insert(ids);
         let deliver = |all: &mut ConsumerStates, queue_id, offset| {
             let renew_client_id = "c".to_owned();
             let owned = wire::InflightRecord { renew_client_id, ..record(1, 0) };
             all.insert_delivery(ids, queue_id, offset, owned.into());
         };
-        for (queue_id, offset) in [(0, 1), (0, 2), (0, 5), (1, 3), (2, 4)] {
+        for (queue_id, offset) in [
+            (QueueId(0), QueueOffset(1)),
+            (QueueId(0), QueueOffset(2)),
+            (QueueId(0), QueueOffset(5)),
+            (QueueId(1), QueueOffset(3)),
+            (QueueId(2), QueueOffset(4)),
+        ] {
             deliver(&mut all, queue_id, offset);
         }
-        all.reset(ids, 0, 0);
-        all.reset(ids, 2, 0);
-        deliver(&mut all, 0, 2);
+        all.reset(ids, QueueId(0), QueueOffset(0));
+        all.reset(ids, QueueId(2), QueueOffset(0));
+        deliver(&mut all, QueueId(0), QueueOffset(2));
         let owned = |all: &ConsumerStates| all.get(&ids).unwrap().owned_by("c").collect::<Vec<_>>();
-        assert_eq!(owned(&all), [(0, 2), (1, 3)]);
+        assert_eq!(owned(&all), [(QueueId(0), QueueOffset(2)), (QueueId(1), QueueOffset(3))]);
         all.sweep(9);
         assert!(!all.has_garbage());
-        assert_eq!(owned(&all), [(0, 2), (1, 3)]);
-        assert_eq!((all.owned_count(ids.0, "c"), all.owned_count(ids.0, "d")), (2, 0));
+        assert_eq!(owned(&all), [(QueueId(0), QueueOffset(2)), (QueueId(1), QueueOffset(3))]);
+        assert_eq!((all.owned_count(ids.group, "c"), all.owned_count(ids.group, "d")), (2, 0));
         assert_eq!((all.releasable_count("c"), all.releasable_count("d")), (2, 0));
     }
 
     #[test]
     fn deleted_states_are_hidden_and_eventually_freed() {
         let mut all = ConsumerStates::default();
-        for ids in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+        for ids in [ids(1, 1), ids(1, 2), ids(2, 1), ids(2, 2)] {
             all.get_or_insert(ids);
             let renew_client_id = "c".to_owned();
             let owned = wire::InflightRecord { renew_client_id, ..record(1, 0) };
-            all.insert_delivery(ids, 0, 1, owned.into());
+            all.insert_delivery(ids, QueueId(0), QueueOffset(1), owned.into());
         }
-        all.delete_topic(1);
-        all.delete_group(1);
-        assert!(all.get(&(1, 2)).is_none() && all.get_mut(&(2, 1)).is_none());
-        assert_eq!(all.ids_for_topic(1).chain(all.ids_for_topic(2)).collect::<Vec<_>>(), [(2, 2)]);
-        assert_eq!(all.ids_for_group(1).chain(all.ids_for_group(2)).collect::<Vec<_>>(), [(2, 2)]);
-        assert_eq!(all.ids_due_in(0..u64::MAX).collect::<Vec<_>>(), [(2, 2)]);
+        all.delete_topic(TopicId(1));
+        all.delete_group(GroupId(1));
+        assert!(all.get(&ids(1, 2)).is_none() && all.get_mut(&ids(2, 1)).is_none());
+        assert_eq!(
+            all.ids_for_topic(TopicId(1)).chain(all.ids_for_topic(TopicId(2))).collect::<Vec<_>>(),
+            [ids(2, 2)]
+        );
+        assert_eq!(
+            all.ids_for_group(GroupId(1)).chain(all.ids_for_group(GroupId(2))).collect::<Vec<_>>(),
+            [ids(2, 2)]
+        );
+        assert_eq!(all.ids_due_in(0..u64::MAX).collect::<Vec<_>>(), [ids(2, 2)]);
         assert_eq!(all.releasable_count("c"), 1);
         assert_eq!(std::iter::from_fn(|| all.take_deleted()).count(), 3);
         all.sweep(2);
         assert!(all.has_garbage());
         all.sweep(2);
         assert!(!all.has_garbage());
-        assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [(2, 2)]);
+        assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [ids(2, 2)]);
         assert_eq!((all.by_topic.len(), all.by_group.len(), all.by_deadline.len()), (1, 1, 1));
     }
 
     #[test]
     fn groups_without_deliveries_do_not_slow_a_trim() {
         let mut all = ConsumerStates::default();
-        (1..=500).for_each(|group_id| _ = all.get_or_insert((group_id, 1)).cursor_or_insert(0));
-        (0..2000).for_each(|offset| all.insert_delivery((1, 1), 0, offset, delivery(1, 0)));
-        assert_eq!(all.limit_trim(1, 0, 2000, 500), (500, 500));
+        (1..=500).for_each(|group_id| {
+            _ = all.get_or_insert(ids(group_id, 1)).cursor_or_insert(QueueId(0))
+        });
+        (0..2000)
+            .map(QueueOffset)
+            .for_each(|offset| all.insert_delivery(ids(1, 1), QueueId(0), offset, delivery(1, 0)));
+        assert_eq!(
+            all.limit_trim(TopicId(1), QueueId(0), QueueOffset(2000), 500),
+            (QueueOffset(500), 500)
+        );
     }
 
     #[test]
     fn expiry_and_renewal_are_indexed_by_deadline() {
-        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
         all.get_or_insert(ids);
         let due_count = |all: &ConsumerStates, now_ms| all.ids_due_in(0..now_ms + 1).count();
-        all.insert_delivery(ids, 0, 1, delivery(1, 0));
+        all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
         assert_eq!((due_count(&all, 9), due_count(&all, 10)), (0, 1));
-        all.insert_delivery(ids, 0, 1, delivery(3, 0));
+        all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(3, 0));
         let consumer_state = all.get(&ids).unwrap();
-        let past = || (0, 0, 0)..(11, 0, 0);
+        let past = || (0, QueueId(0), QueueOffset(0))..(11, QueueId(0), QueueOffset(0));
         let due = |max_attempts: u32| consumer_state.unowned(..max_attempts, past()).count();
         let exhausted = |max_attempts: u32| consumer_state.unowned(max_attempts.., past()).count();
         assert_eq!((due(3), exhausted(3), due(4), exhausted(4)), (0, 1, 1, 0));
         let renew_client_id = "c".to_owned();
         let visible_at_ms = RENEWAL_LEAD_MS + 5;
         let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(3, 0) };
-        all.insert_delivery(ids, 0, 1, owned.into());
+        all.insert_delivery(ids, QueueId(0), QueueOffset(1), owned.into());
         assert_eq!((due_count(&all, 4), due_count(&all, 5)), (0, 1));
         assert_eq!(all.ids_for_client("c").collect::<Vec<_>>(), [ids]);
-        all.remove_delivery(ids, 0, 1);
+        all.remove_delivery(ids, QueueId(0), QueueOffset(1));
         assert_eq!((due_count(&all, u64::MAX - 1), all.ids_for_client("c").count()), (0, 0));
     }
 
     #[test]
     fn an_expired_delivery_does_not_mask_a_pending_renewal() {
-        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        let (ids, mut all) = (ids(1, 2), ConsumerStates::default());
         all.get_or_insert(ids);
-        all.insert_delivery(ids, 0, 1, delivery(1, 0));
+        all.insert_delivery(ids, QueueId(0), QueueOffset(1), delivery(1, 0));
         let renew_client_id = "c".to_owned();
         let visible_at_ms = RENEWAL_LEAD_MS + 500;
         let owned = wire::InflightRecord { renew_client_id, visible_at_ms, ..record(1, 0) };
-        all.insert_delivery(ids, 0, 2, owned.into());
+        all.insert_delivery(ids, QueueId(0), QueueOffset(2), owned.into());
         assert_eq!(all.ids_due_in(400..501).collect::<Vec<_>>(), [ids]);
         all.remove(ids);
         assert_eq!(all.ids_due_in(0..u64::MAX).count(), 0);
@@ -1098,17 +1142,17 @@ mod tests {
     #[test]
     fn subscriptions_are_indexed_by_client_and_by_queue() {
         let mut lite = LiteConsumerState::default();
-        lite.subscribe("c", 1);
-        lite.subscribe("d", 1);
-        lite.subscribe("c", 2);
+        lite.subscribe("c", QueueId(1));
+        lite.subscribe("d", QueueId(1));
+        lite.subscribe("c", QueueId(2));
         assert_eq!(
-            lite.subscribers(1).map(|client_id| &**client_id).collect::<Vec<_>>(),
+            lite.subscribers(QueueId(1)).map(|client_id| &**client_id).collect::<Vec<_>>(),
             ["c", "d"]
         );
-        assert_eq!(lite.subscriptions("c"), Some(&BTreeSet::from([1, 2])));
-        lite.unsubscribe("c", 1);
-        lite.unsubscribe("d", 1);
-        assert_eq!(lite.subscriber_count(1), 0);
+        assert_eq!(lite.subscriptions("c"), Some(&BTreeSet::from([1, 2].map(QueueId))));
+        lite.unsubscribe("c", QueueId(1));
+        lite.unsubscribe("d", QueueId(1));
+        assert_eq!(lite.subscriber_count(QueueId(1)), 0);
         assert_eq!(lite.members().count(), 1);
     }
 }

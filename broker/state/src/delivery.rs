@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 
 /// The invisible time that each automatic renewal grants to a live owner.
@@ -81,9 +82,9 @@ impl<'a> PopContext<'a> {
         Self { command, state, nonce, time_ms }
     }
 
-    /// Returns (consumer group ID, topic ID).
-    pub fn ids(&self) -> (u32, u32) {
-        (self.command.group_id, self.command.topic_id)
+    /// Returns the consumer group and the topic.
+    pub fn ids(&self) -> GroupTopic {
+        self.command.ids()
     }
 
     /// Returns the record for the first delivery of a message.

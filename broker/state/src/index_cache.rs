@@ -7,6 +7,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
+
 use crate::Topic;
 use crate::keys::IndexEntry;
 
@@ -17,15 +19,15 @@ const ENTRIES_MAX: usize = 16_384;
 #[derive(Default)]
 pub struct TailIndexCache {
     /// The cached entries, by (topic ID, queue ID, offset).
-    entries: HashMap<(u32, u32, u64), IndexEntry>,
+    entries: HashMap<(TopicId, QueueId, QueueOffset), IndexEntry>,
     /// The keys of `entries`, oldest first.
-    order: VecDeque<(u32, u32, u64)>,
+    order: VecDeque<(TopicId, QueueId, QueueOffset)>,
 }
 
 impl TailIndexCache {
     /// Caches the index entry of a newly enqueued message, and evicts the oldest entry if the cache
     /// is full.
-    pub(super) fn add(&mut self, key: (u32, u32, u64), entry: IndexEntry) {
+    pub(super) fn add(&mut self, key: (TopicId, QueueId, QueueOffset), entry: IndexEntry) {
         self.entries.insert(key, entry);
         self.order.push_back(key);
         if self.order.len() > ENTRIES_MAX
@@ -36,10 +38,10 @@ impl TailIndexCache {
     }
 
     /// Returns a cached index entry. On `None`, the caller must consult the state store.
-    pub fn get(&self, topic: &Topic, queue_id: u32, offset: u64) -> Option<IndexEntry> {
+    pub fn get(&self, topic: &Topic, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
         let queue = topic.queue(queue_id)?;
         let is_valid = queue.is_contiguous() && queue.min <= offset;
-        self.entries.get(&(topic.record.id, queue_id, offset)).filter(|_| is_valid).copied()
+        self.entries.get(&(topic.id(), queue_id, offset)).filter(|_| is_valid).copied()
     }
 }
 
@@ -53,6 +55,7 @@ impl fmt::Debug for TailIndexCache {
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq as wire;
+    use raftmq_raft_store::LogIndex;
 
     use super::*;
     use crate::{Queue, State};
@@ -60,7 +63,7 @@ mod tests {
     #[test]
     fn cache_serves_the_newest_entries_of_contiguous_queues() {
         let entry = |offset| IndexEntry {
-            log_index: offset,
+            log_index: LogIndex(offset),
             offset: 0,
             length: 1,
             tag_hash: 0,
@@ -72,15 +75,17 @@ mod tests {
         let (mut state, mut cache) = (State::default(), TailIndexCache::default());
         let count = ENTRIES_MAX as u64 + 2;
         state.insert_topic(wire::TopicRecord { id: 1, queue_count: 1, ..Default::default() });
-        (0..count).for_each(|offset| cache.add((1, 0, offset), entry(offset)));
+        (0..count).for_each(|offset| {
+            cache.add((TopicId(1), QueueId(0), QueueOffset(offset)), entry(offset))
+        });
         let get = |queue, offset| {
-            let mut topic = state.topics[&1].clone();
+            let mut topic = state.topics[&TopicId(1)].clone();
             topic.queues[0] = queue;
-            cache.get(&topic, 0, offset)
+            cache.get(&topic, QueueId(0), QueueOffset(offset))
         };
-        let queue = Queue { max: count, ..Queue::default() };
+        let queue = Queue { max: QueueOffset(count), ..Queue::default() };
         assert_eq!((get(queue, 1), get(queue, 2)), (None, Some(entry(2))));
-        assert_eq!(get(Queue { min: 3, ..queue }, 2), None);
+        assert_eq!(get(Queue { min: QueueOffset(3), ..queue }, 2), None);
         assert_eq!(get(Queue { has_holes: true, ..queue }, 2), None);
     }
 }

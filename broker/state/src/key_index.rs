@@ -7,7 +7,9 @@
 
 use std::ops::ControlFlow;
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use crate::keys::BUCKET_MS;
@@ -17,9 +19,9 @@ use crate::{DEDUP_WINDOW_MS, IndexEntry, NO_OFFSET, command, decode, keys, table
 #[derive(Clone, Copy, Debug)]
 pub struct DedupEntry {
     /// The queue ID and offset, or `None` if the message was not enqueued when the row was written.
-    pub position: Option<(u32, u64)>,
+    pub position: Option<(QueueId, QueueOffset)>,
     /// The queue ID that was returned to the producer, even if the message was not enqueued.
-    pub(super) queue_id: u32,
+    pub(super) queue_id: QueueId,
     /// The time at which the row was written, as Unix time in milliseconds.
     pub time_ms: u64,
     /// The message's timer, if it was delayed when the row was written.
@@ -27,7 +29,7 @@ pub struct DedupEntry {
 }
 
 /// Returns all entries for a message ID, newest first.
-pub fn by_message_id(store: &StateStore, topic_id: u32, message_id: &[u8]) -> Vec<DedupEntry> {
+pub fn by_message_id(store: &StateStore, topic_id: TopicId, message_id: &[u8]) -> Vec<DedupEntry> {
     let key = |time_ms| keys::message_id_key(time_ms, topic_id, message_id);
     let buckets = bucket_starts(store, table::MESSAGE_ID);
     buckets.filter_map(|time_ms| Some(decode_dedup_entry(&store.get(&key(time_ms))?))).collect()
@@ -36,7 +38,7 @@ pub fn by_message_id(store: &StateStore, topic_id: u32, message_id: &[u8]) -> Ve
 /// Returns the earlier message that a send with this ID would duplicate at `now_ms`.
 pub fn find_duplicate(
     store: &StateStore,
-    topic_id: u32,
+    topic_id: TopicId,
     message_id: &[u8],
     now_ms: u64,
 ) -> Option<DedupEntry> {
@@ -48,7 +50,7 @@ pub fn find_duplicate(
 /// key from the state store.
 pub(super) fn find_since(
     get: impl Fn(&[u8]) -> Option<Vec<u8>>,
-    topic_id: u32,
+    topic_id: TopicId,
     message_id: &[u8],
     start_ms: u64,
     now_ms: u64,
@@ -61,7 +63,7 @@ pub(super) fn find_since(
 }
 
 fn decode_dedup_entry(value: &[u8]) -> DedupEntry {
-    let (queue_id, offset) = (keys::u32_at(value, 0), keys::u64_at(value, 4));
+    let (queue_id, offset) = (keys::queue_id_at(value, 0), keys::offset_at(value, 4));
     DedupEntry {
         position: (offset != NO_OFFSET).then_some((queue_id, offset)),
         queue_id,
@@ -74,16 +76,16 @@ fn decode_dedup_entry(value: &[u8]) -> DedupEntry {
 /// this key hash, until it breaks. Each bucket is truncated to `positions_max` positions.
 pub fn by_key(
     store: &StateStore,
-    topic_id: u32,
+    topic_id: TopicId,
     key_hash: u64,
     positions_max: usize,
-    mut visit: impl FnMut(Vec<(u32, u64)>) -> ControlFlow<()>,
+    mut visit: impl FnMut(Vec<(QueueId, QueueOffset)>) -> ControlFlow<()>,
 ) {
     for time_ms in bucket_starts(store, table::KEY_INDEX) {
         let prefix = keys::key_index_prefix(time_ms, topic_id, key_hash);
         let mut positions = Vec::new();
         store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-            positions.push((keys::u32_at(key, 17), keys::u64_at(key, 21)));
+            positions.push((keys::queue_id_at(key, 17), keys::offset_at(key, 21)));
             positions.len() < positions_max
         });
         if !positions.is_empty() && visit(positions).is_break() {
@@ -93,21 +95,31 @@ pub fn by_key(
 }
 
 /// Returns the queue ID and offset of the latest message for `key` in a compacted topic.
-pub fn latest_by_key(store: &StateStore, topic_id: u32, key: &str) -> Option<(u32, u64)> {
+pub fn latest_by_key(
+    store: &StateStore,
+    topic_id: TopicId,
+    key: &str,
+) -> Option<(QueueId, QueueOffset)> {
     let key_hashes = [command::message_group_hash(Some(key)), command::second_key_hash(key)];
     let timer = store.get(&keys::compacted_key(topic_id, key_hashes))?;
     let (record, _) = crate::timer(store, &keys::timer_at(&timer, 0))?;
-    Some((record.queue_id, record.newest?.queue_offset))
+    Some((record.queue_id(), record.newest?.queue_offset()))
 }
 
 /// Returns the (topic ID, queue ID, offset) of each message whose record is in the log entry at
 /// `log_index` but that a later entry enqueued.
-pub fn requeued_from(store: &StateStore, log_index: u64) -> Vec<(u32, u32, u64)> {
-    let mut prefix = vec![table::REQUEUED];
-    prefix.extend_from_slice(&log_index.to_be_bytes());
+pub fn requeued_from(
+    store: &StateStore,
+    log_index: LogIndex,
+) -> Vec<(TopicId, QueueId, QueueOffset)> {
+    let prefix = keys::log_index_key(table::REQUEUED, log_index);
     let mut positions = Vec::new();
     store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-        positions.push((keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17)));
+        positions.push((
+            keys::topic_id_at(key, 9),
+            keys::queue_id_at(key, 13),
+            keys::offset_at(key, 17),
+        ));
         true
     });
     positions
@@ -116,7 +128,7 @@ pub fn requeued_from(store: &StateStore, log_index: u64) -> Vec<(u32, u32, u64)>
 /// Returns the half message of a pending transaction.
 pub fn half_message(
     store: &StateStore,
-    topic_id: u32,
+    topic_id: TopicId,
     transaction_id: &[u8],
 ) -> Option<wire::HalfMessageRecord> {
     store.get(&keys::half_message_key(topic_id, transaction_id)).map(|value| decode(&value))
@@ -126,7 +138,7 @@ pub fn half_message(
 /// delayed or its transaction is pending.
 pub fn pending_message(
     store: &StateStore,
-    topic_id: u32,
+    topic_id: TopicId,
     message_id: &[u8],
 ) -> Option<(wire::TimerRecord, IndexEntry)> {
     let newest = by_message_id(store, topic_id, message_id).into_iter().next()?;
@@ -140,7 +152,7 @@ pub fn pending_message(
 /// Returns the outcome of a transaction, if it is still retained.
 pub fn transaction_outcome(
     store: &StateStore,
-    topic_id: u32,
+    topic_id: TopicId,
     transaction_id: &[u8],
 ) -> Option<wire::TransactionOutcomeRecord> {
     bucket_starts(store, table::TRANSACTION_OUTCOME)

@@ -45,9 +45,10 @@
 //! do not change when the record is relocated (copied to the tail of the log). In table 7, a queue
 //! offset of `u64::MAX` means that the message is not enqueued yet.
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::metadata_entry::Kind;
-use raftmq_raft_store::RecordLocation;
+use raftmq_raft_store::{LogIndex, RecordLocation};
 
 /// The first key byte of each table.
 pub(super) mod table {
@@ -91,7 +92,7 @@ pub(super) const BUCKET_MS: u64 = 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndexEntry {
     /// The index of the log entry that contains the record.
-    pub log_index: u64,
+    pub log_index: LogIndex,
     /// The byte offset of the record in the entry body.
     pub offset: u32,
     /// The length of the record in bytes.
@@ -106,7 +107,7 @@ pub struct IndexEntry {
     pub dead_letter: bool,
     /// The index of the log entry that enqueued the message, if it was enqueued separately from its
     /// record because it was delayed, transactional or dead-lettered. Retention uses this index.
-    pub requeued_index: Option<u64>,
+    pub requeued_index: Option<LogIndex>,
 }
 
 const DEAD_LETTER: u32 = 1;
@@ -115,7 +116,7 @@ const HAS_ENQUEUED_INDEX: u32 = 4;
 
 impl IndexEntry {
     /// Returns the index of the log entry that enqueued the message.
-    pub fn enqueued_index(&self) -> u64 {
+    pub fn enqueued_index(&self) -> LogIndex {
         self.requeued_index.unwrap_or(self.log_index)
     }
 
@@ -136,7 +137,7 @@ impl IndexEntry {
             flags |= HAS_ENQUEUED_INDEX;
         }
         let mut bytes = Vec::with_capacity(52);
-        bytes.extend_from_slice(&self.log_index.to_be_bytes());
+        bytes.extend_from_slice(&self.log_index.get().to_be_bytes());
         bytes.extend_from_slice(&self.offset.to_be_bytes());
         bytes.extend_from_slice(&self.length.to_be_bytes());
         bytes.extend_from_slice(&self.tag_hash.to_be_bytes());
@@ -146,7 +147,7 @@ impl IndexEntry {
             bytes.extend_from_slice(&self.message_group_hash.to_be_bytes());
         }
         if let Some(index) = self.requeued_index {
-            bytes.extend_from_slice(&index.to_be_bytes());
+            bytes.extend_from_slice(&index.get().to_be_bytes());
         }
         bytes
     }
@@ -156,7 +157,7 @@ impl IndexEntry {
         let has_message_group = flags & HAS_MESSAGE_GROUP != 0;
         let requeued_index_start = if has_message_group { 44 } else { 36 };
         Self {
-            log_index: u64_at(bytes, 0),
+            log_index: log_index_at(bytes, 0),
             offset: u32_at(bytes, 8),
             length: u32_at(bytes, 12),
             tag_hash: u64_at(bytes, 16),
@@ -164,44 +165,90 @@ impl IndexEntry {
             dead_letter: flags & DEAD_LETTER != 0,
             message_group_hash: if has_message_group { u64_at(bytes, 36) } else { 0 },
             requeued_index: (flags & HAS_ENQUEUED_INDEX != 0)
-                .then(|| u64_at(bytes, requeued_index_start)),
+                .then(|| log_index_at(bytes, requeued_index_start)),
         }
     }
 }
 
-/// Builds a key from a table byte and a sequence of integers.
-pub(super) fn key(table: u8, numbers: &[u32]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(1 + numbers.len() * 4 + 8);
-    key.push(table);
-    for number in numbers {
-        key.extend_from_slice(&number.to_be_bytes());
+/// A sequence of 32-bit integers in a key, each encoded as big-endian.
+pub(super) trait KeyPart {
+    fn append_to(self, key: &mut Vec<u8>);
+}
+
+impl KeyPart for u32 {
+    fn append_to(self, key: &mut Vec<u8>) {
+        key.extend_from_slice(&self.to_be_bytes());
     }
+}
+
+impl KeyPart for TopicId {
+    fn append_to(self, key: &mut Vec<u8>) {
+        self.get().append_to(key);
+    }
+}
+
+impl KeyPart for GroupId {
+    fn append_to(self, key: &mut Vec<u8>) {
+        self.get().append_to(key);
+    }
+}
+
+impl KeyPart for QueueId {
+    fn append_to(self, key: &mut Vec<u8>) {
+        self.get().append_to(key);
+    }
+}
+
+impl KeyPart for GroupTopic {
+    fn append_to(self, key: &mut Vec<u8>) {
+        (self.group, self.topic).append_to(key);
+    }
+}
+
+impl KeyPart for TopicQueue {
+    fn append_to(self, key: &mut Vec<u8>) {
+        (self.topic, self.queue).append_to(key);
+    }
+}
+
+impl<A: KeyPart, B: KeyPart> KeyPart for (A, B) {
+    fn append_to(self, key: &mut Vec<u8>) {
+        self.0.append_to(key);
+        self.1.append_to(key);
+    }
+}
+
+/// Builds a key from a table byte and a sequence of integers.
+pub(super) fn key(table: u8, numbers: impl KeyPart) -> Vec<u8> {
+    let mut key = Vec::with_capacity(1 + size_of_val(&numbers) + 8);
+    key.push(table);
+    numbers.append_to(&mut key);
     key
 }
 
 /// Builds a key like [`key`] and appends a queue offset.
-pub(super) fn offset_key(table: u8, numbers: &[u32], offset: u64) -> Vec<u8> {
+pub(super) fn offset_key(table: u8, numbers: impl KeyPart, offset: QueueOffset) -> Vec<u8> {
     let mut key = key(table, numbers);
-    key.extend_from_slice(&offset.to_be_bytes());
+    key.extend_from_slice(&offset.get().to_be_bytes());
     key
 }
 
 /// Returns the key of a message that is blocked behind a deferred message of its message group.
 pub(super) fn blocked_key(
-    (group_id, topic_id): (u32, u32),
-    queue_id: u32,
+    ids: GroupTopic,
+    queue_id: QueueId,
     message_group_hash: u64,
-    offset: u64,
+    offset: QueueOffset,
 ) -> Vec<u8> {
-    let mut key = key(table::BLOCKED, &[group_id, topic_id, queue_id]);
+    let mut key = key(table::BLOCKED, (ids, queue_id));
     key.extend_from_slice(&message_group_hash.to_be_bytes());
-    key.extend_from_slice(&offset.to_be_bytes());
+    key.extend_from_slice(&offset.get().to_be_bytes());
     key
 }
 
 /// Extracts the queue offset from a key built by `blocked_key`.
-pub(super) fn blocked_key_offset(key: &[u8]) -> u64 {
-    u64_at(key, 21)
+pub(super) fn blocked_key_offset(key: &[u8]) -> QueueOffset {
+    offset_at(key, 21)
 }
 
 pub(super) fn user_key(name: &str) -> Vec<u8> {
@@ -214,15 +261,15 @@ pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
 }
 
 /// Returns the key of a message ID that was stored at `time_ms`.
-pub(super) fn message_id_key(time_ms: u64, topic_id: u32, message_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::MESSAGE_ID, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+pub(super) fn message_id_key(time_ms: u64, topic_id: TopicId, message_id: &[u8]) -> Vec<u8> {
+    let mut key = key(table::MESSAGE_ID, ((time_ms / BUCKET_MS) as u32, topic_id));
     key.extend_from_slice(message_id);
     key
 }
 
 /// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
-pub(super) fn key_index_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Vec<u8> {
-    let mut key = key(table::KEY_INDEX, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+pub(super) fn key_index_prefix(time_ms: u64, topic_id: TopicId, key_hash: u64) -> Vec<u8> {
+    let mut key = key(table::KEY_INDEX, ((time_ms / BUCKET_MS) as u32, topic_id));
     key.extend_from_slice(&key_hash.to_be_bytes());
     key
 }
@@ -230,48 +277,48 @@ pub(super) fn key_index_prefix(time_ms: u64, topic_id: u32, key_hash: u64) -> Ve
 /// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
 pub(super) fn key_index_key(
     time_ms: u64,
-    topic_id: u32,
+    topic_id: TopicId,
     key_hash: u64,
-    (queue_id, offset): (u32, u64),
+    (queue_id, offset): (QueueId, QueueOffset),
 ) -> Vec<u8> {
     let mut key = key_index_prefix(time_ms, topic_id, key_hash);
-    key.extend_from_slice(&queue_id.to_be_bytes());
-    key.extend_from_slice(&offset.to_be_bytes());
+    queue_id.append_to(&mut key);
+    key.extend_from_slice(&offset.get().to_be_bytes());
     key
 }
 
 /// Returns the key of the outcome of a transaction that ended at `time_ms`.
 pub(super) fn transaction_outcome_key(
     time_ms: u64,
-    topic_id: u32,
+    topic_id: TopicId,
     transaction_id: &[u8],
 ) -> Vec<u8> {
-    let mut key = key(table::TRANSACTION_OUTCOME, &[(time_ms / BUCKET_MS) as u32, topic_id]);
+    let mut key = key(table::TRANSACTION_OUTCOME, ((time_ms / BUCKET_MS) as u32, topic_id));
     key.extend_from_slice(transaction_id);
     key
 }
 
 /// Returns the key of a client's subscription to a lite topic.
 pub(super) fn lite_subscription_key(
-    (group_id, topic_id): (u32, u32),
-    queue_id: u32,
+    ids: GroupTopic,
+    queue_id: QueueId,
     client_id: &str,
 ) -> Vec<u8> {
-    let mut key = key(table::LITE_SUBSCRIPTION, &[group_id, topic_id, queue_id]);
+    let mut key = key(table::LITE_SUBSCRIPTION, (ids, queue_id));
     key.extend_from_slice(client_id.as_bytes());
     key
 }
 
 /// Returns the key of a transaction's half message.
-pub(super) fn half_message_key(topic_id: u32, transaction_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::HALF_MESSAGE, &[topic_id]);
+pub(super) fn half_message_key(topic_id: TopicId, transaction_id: &[u8]) -> Vec<u8> {
+    let mut key = key(table::HALF_MESSAGE, topic_id);
     key.extend_from_slice(transaction_id);
     key
 }
 
 /// Returns the key under which a compacted topic tracks the latest message for a message key.
-pub(super) fn compacted_key(topic_id: u32, key_hashes: [u64; 2]) -> Vec<u8> {
-    let mut key = key(table::COMPACTED_KEY, &[topic_id]);
+pub(super) fn compacted_key(topic_id: TopicId, key_hashes: [u64; 2]) -> Vec<u8> {
+    let mut key = key(table::COMPACTED_KEY, topic_id);
     key_hashes.iter().for_each(|hash| key.extend_from_slice(&hash.to_be_bytes()));
     key
 }
@@ -289,8 +336,7 @@ pub(super) fn timer_key(timer: &Timer) -> Vec<u8> {
 
 /// Returns the key of a timer in the table that is ordered by the location of its record, `entry`.
 pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
-    let mut key = key(table::TIMER_BY_LOG, &[]);
-    key.extend_from_slice(&entry.log_index.to_be_bytes());
+    let mut key = log_index_key(table::TIMER_BY_LOG, entry.log_index);
     key.extend_from_slice(&entry.offset.to_be_bytes());
     put_timer(&mut key, timer);
     key
@@ -298,25 +344,29 @@ pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
 
 /// Returns the key that marks a delayed message as recalled.
 pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
-    let mut key = key(table::RECALLED, &[(timer.due_ms / BUCKET_MS) as u32]);
+    let mut key = key(table::RECALLED, (timer.due_ms / BUCKET_MS) as u32);
     put_timer(&mut key, timer);
     key
 }
 
 /// Returns the key of a requeued index entry, whose record was written at `log_index` and enqueued
 /// later.
-pub(super) fn requeued_key(log_index: u64, topic_id: u32, queue_id: u32, offset: u64) -> Vec<u8> {
+pub(super) fn requeued_key(
+    log_index: LogIndex,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    offset: QueueOffset,
+) -> Vec<u8> {
     let mut key = vec![table::REQUEUED];
-    key.extend_from_slice(&log_index.to_be_bytes());
-    key.extend_from_slice(&topic_id.to_be_bytes());
-    key.extend_from_slice(&queue_id.to_be_bytes());
-    key.extend_from_slice(&offset.to_be_bytes());
+    key.extend_from_slice(&log_index.get().to_be_bytes());
+    (topic_id, queue_id).append_to(&mut key);
+    key.extend_from_slice(&offset.get().to_be_bytes());
     key
 }
 
 /// Returns the smallest key for `log_index` in a table whose keys start with a log index.
-pub(super) fn log_index_key(table: u8, log_index: u64) -> Vec<u8> {
-    [&[table][..], &log_index.to_be_bytes()].concat()
+pub(super) fn log_index_key(table: u8, log_index: LogIndex) -> Vec<u8> {
+    [&[table][..], &log_index.get().to_be_bytes()].concat()
 }
 
 pub(super) fn put_timer(bytes: &mut Vec<u8>, timer: &Timer) {
@@ -357,6 +407,36 @@ pub(super) fn u64_at(bytes: &[u8], start: usize) -> u64 {
     u64::from_be_bytes(value)
 }
 
+/// Reads the topic ID at byte `start`.
+pub(super) fn topic_id_at(bytes: &[u8], start: usize) -> TopicId {
+    TopicId(u32_at(bytes, start))
+}
+
+/// Reads the queue ID at byte `start`.
+pub(super) fn queue_id_at(bytes: &[u8], start: usize) -> QueueId {
+    QueueId(u32_at(bytes, start))
+}
+
+/// Reads the queue offset at byte `start`.
+pub(super) fn offset_at(bytes: &[u8], start: usize) -> QueueOffset {
+    QueueOffset(u64_at(bytes, start))
+}
+
+/// Reads the log index at byte `start`.
+pub(super) fn log_index_at(bytes: &[u8], start: usize) -> LogIndex {
+    LogIndex(u64_at(bytes, start))
+}
+
+/// Reads the consumer group and topic that follow the table byte of a key.
+pub(super) fn group_topic(key: &[u8]) -> GroupTopic {
+    GroupTopic::new(GroupId(u32_at(key, 1)), topic_id_at(key, 5))
+}
+
+/// Reads the topic and queue that follow the table byte of a key.
+pub(super) fn topic_queue(key: &[u8]) -> TopicQueue {
+    TopicQueue::new(topic_id_at(key, 1), queue_id_at(key, 5))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -364,7 +444,7 @@ mod tests {
     #[test]
     fn index_entry_round_trip() {
         let entry = IndexEntry {
-            log_index: 1 << 40,
+            log_index: LogIndex(1 << 40),
             offset: 7,
             length: 9,
             tag_hash: u64::MAX,
@@ -375,11 +455,21 @@ mod tests {
         };
         assert_eq!(entry.encode().len(), 36);
         for (message_group_hash, requeued_index) in
-            [(0, None), (5, None), (0, Some(6)), (5, Some(6))]
+            [(0, None), (5, None), (0, Some(LogIndex(6))), (5, Some(LogIndex(6)))]
         {
             let entry = IndexEntry { message_group_hash, requeued_index, ..entry };
             assert_eq!(IndexEntry::decode(&entry.encode()), entry);
         }
+    }
+
+    #[test]
+    fn ids_are_encoded_in_order_as_big_endian() {
+        let ids = GroupTopic::new(GroupId(1), TopicId(2));
+        let cursor = key(9, (ids, QueueId(3)));
+        assert_eq!(cursor, [9, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 3]);
+        assert_eq!(group_topic(&cursor), ids);
+        let queue = TopicQueue::new(TopicId(2), QueueId(3));
+        assert_eq!(topic_queue(&key(9, queue)), queue);
     }
 
     #[test]

@@ -46,8 +46,10 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use prost::Message;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::{raftmq as wire, route};
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use self::acl::AccessControl;
@@ -88,7 +90,7 @@ pub const TOMBSTONE_TTL_MS: u64 = 72 * 3_600_000;
 pub const DELETED_TOPIC_TTL_MS: u64 = 24 * 3_600_000;
 
 /// The offset reported for a delayed message or half message that is not enqueued yet.
-pub const NO_OFFSET: u64 = u64::MAX;
+pub const NO_OFFSET: QueueOffset = QueueOffset::MAX;
 
 /// The maximum number of requeued index entries (see [`RequeuedEntry`]) to scan while holding the
 /// state lock.
@@ -101,23 +103,22 @@ const SEQUENTIAL_READ_MAX: usize = 16;
 #[derive(Debug)]
 pub struct State {
     /// The topics by ID, excluding deleted ones.
-    pub topics: BTreeMap<u32, Topic>,
-    topic_ids: BTreeMap<String, u32>,
+    pub topics: BTreeMap<TopicId, Topic>,
+    topic_ids: BTreeMap<String, TopicId>,
     /// Deleted topics that can still be restored, by ID. Their keys stay in the state store.
     /// Retention skips them, so their queues may start with messages that are no longer in the log;
     /// restoring a topic trims those messages.
-    pub deleted_topics: BTreeMap<u32, Topic>,
+    pub deleted_topics: BTreeMap<TopicId, Topic>,
     /// Queues of topics with per-topic retention, ordered by a lower bound on the expiry of their
     /// first message: (Unix time in milliseconds, topic ID, queue ID). May differ between replicas.
-    expiring: BTreeSet<(u64, u32, u32)>,
-    /// Queues that were due in `expiring` at the last trim, in the order in which trims visit them:
-    /// (topic ID, queue ID).
-    overdue: BTreeSet<(u32, u32)>,
+    expiring: BTreeSet<(u64, TopicId, QueueId)>,
+    /// Queues that were due in `expiring` at the last trim, in the order in which trims visit them.
+    overdue: BTreeSet<TopicQueue>,
     /// The IDs of compacted topics, which keep only the latest message for each key.
-    pub compacted: BTreeSet<u32>,
+    pub compacted: BTreeSet<TopicId>,
     /// The consumer groups by ID.
-    pub groups: BTreeMap<u32, wire::GroupRecord>,
-    group_ids: BTreeMap<String, u32>,
+    pub groups: BTreeMap<GroupId, wire::GroupRecord>,
+    group_ids: BTreeMap<String, GroupId>,
     /// Users and their policies. Copied on write, so that readers can keep a snapshot.
     pub acl: Arc<AccessControl>,
     /// The versions with which broker groups reconcile their topics, consumer groups and users.
@@ -130,13 +131,13 @@ pub struct State {
     pub consumer_states: ConsumerStates,
     /// All queues that retention may trim, ordered by a lower bound on the log index that enqueued
     /// their first message: (log index, topic ID, queue ID). May differ between replicas.
-    queues_by_age: BTreeSet<(u64, u32, u32)>,
+    queues_by_age: BTreeSet<(LogIndex, TopicId, QueueId)>,
     /// The newest index entries, which can be read without accessing the state store.
     pub index_cache: TailIndexCache,
-    next_topic_id: u32,
-    next_group_id: u32,
+    next_topic_id: TopicId,
+    next_group_id: GroupId,
     /// The most recently assigned lite topic queue ID, across all parent topics.
-    last_lite_id: u32,
+    last_lite_id: QueueId,
     /// The leader's timestamp in the last applied entry, as Unix time in milliseconds. Never
     /// decreases.
     pub time_ms: u64,
@@ -147,7 +148,7 @@ pub struct State {
     /// The log index of the last change to a topic or consumer group.
     pub revision: u64,
     /// Retention has deleted all messages that were enqueued before this log index.
-    pub trimmed_before: u64,
+    pub trimmed_before: LogIndex,
     /// A lower bound on the due time of the next timer, or `u64::MAX` if there are no timers.
     pub next_due_ms: u64,
     /// The most recently recorded complete backup.
@@ -156,7 +157,7 @@ pub struct State {
     pub lost_messages: u64,
     /// Purged topics whose lite topics are still listed in `queues_by_age`, each with the first
     /// queue ID that remains to be removed.
-    purged_lite_parents: Vec<(Topic, u32)>,
+    purged_lite_parents: Vec<(Topic, QueueId)>,
     /// Deleted values that are expensive to drop. The applier drops them after it releases the
     /// lock.
     pending_drops: Vec<Box<dyn Any + Send + Sync>>,
@@ -182,6 +183,11 @@ pub struct Topic {
 }
 
 impl Topic {
+    /// Returns the topic's ID.
+    pub fn id(&self) -> TopicId {
+        self.record.id()
+    }
+
     /// Returns whether the topic belongs to this broker group. A topic that is moving still does,
     /// because the target group may not have it yet.
     pub fn is_local(&self) -> bool {
@@ -189,27 +195,27 @@ impl Topic {
     }
 
     /// Returns the regular queue or lite topic queue with this ID.
-    pub fn queue(&self, queue_id: u32) -> Option<&Queue> {
+    pub fn queue(&self, queue_id: QueueId) -> Option<&Queue> {
         if is_lite(queue_id) {
             self.lite.get(queue_id).map(|lite| &lite.queue)
         } else {
-            self.queues.get(queue_id as usize)
+            self.queues.get(queue_id.index())
         }
     }
 
     /// Returns a mutable reference to the regular queue or lite topic queue with this ID.
-    pub(crate) fn queue_mut(&mut self, queue_id: u32) -> Option<&mut Queue> {
+    pub(crate) fn queue_mut(&mut self, queue_id: QueueId) -> Option<&mut Queue> {
         if is_lite(queue_id) {
             self.lite.queue_mut(queue_id)
         } else {
-            self.queues.get_mut(queue_id as usize)
+            self.queues.get_mut(queue_id.index())
         }
     }
 
     /// Iterates over all queues, including lite topic queues, in ID order, starting at `queue_id`.
-    pub fn queues_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &Queue)> {
+    pub fn queues_from(&self, queue_id: QueueId) -> impl Iterator<Item = (QueueId, &Queue)> {
         let lite = self.lite.iter_from(queue_id).map(|(queue_id, lite)| (queue_id, &lite.queue));
-        (0_u32..).zip(&self.queues).skip(queue_id as usize).chain(lite)
+        QueueId::all().zip(&self.queues).skip(queue_id.index()).chain(lite)
     }
 
     /// Returns whether this topic is a parent of lite topics.
@@ -244,9 +250,9 @@ impl Topic {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queue {
     /// The offset of the first message that retention has not deleted.
-    pub min: u64,
+    pub min: QueueOffset,
     /// The offset that the next message will get.
-    pub max: u64,
+    pub max: QueueOffset,
     /// Whether individual messages were removed, so that some offsets in `min..max` may be empty.
     pub has_holes: bool,
     /// Statistics of the live messages if the topic is compacted. Retention never trims a compacted
@@ -275,8 +281,8 @@ impl Queue {
     /// `max` can be out of date.
     fn decode(value: &[u8]) -> Self {
         Self {
-            min: keys::u64_at(value, 0),
-            max: keys::u64_at(value, 8),
+            min: keys::offset_at(value, 0),
+            max: keys::offset_at(value, 8),
             has_holes: value.get(16).is_some_and(|holes| *holes != 0),
             compacted: (value.len() > 17).then(|| CompactedStats {
                 count: keys::u64_at(value, 17),
@@ -294,8 +300,8 @@ impl Queue {
 
     /// Returns an upper bound on the number of messages at or after `offset`. Some offsets may be
     /// empty.
-    pub fn count_from(&self, offset: u64) -> u64 {
-        let count = self.max.saturating_sub(offset);
+    pub fn count_from(&self, offset: QueueOffset) -> u64 {
+        let count = self.max.distance_from(offset);
         self.compacted.map_or(count, |newest| newest.count.min(count))
     }
 }
@@ -303,7 +309,7 @@ impl Queue {
 /// Lower bounds on the log index and the time at which the first message of a queue was enqueued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueHead {
-    enqueued_index: u64,
+    enqueued_index: LogIndex,
     stored_ms: u64,
 }
 
@@ -336,14 +342,14 @@ impl Default for State {
             consumer_states: ConsumerStates::default(),
             queues_by_age: BTreeSet::new(),
             index_cache: TailIndexCache::default(),
-            next_topic_id: 0,
-            next_group_id: 0,
-            last_lite_id: FIRST_LITE_QUEUE_ID - 1,
+            next_topic_id: TopicId(0),
+            next_group_id: GroupId(0),
+            last_lite_id: QueueId(FIRST_LITE_QUEUE_ID.get() - 1),
             time_ms: 0,
             messages_in: MessageCounter::default(),
             messages_out: MessageCounter::default(),
             revision: 0,
-            trimmed_before: 0,
+            trimmed_before: LogIndex(0),
             next_due_ms: u64::MAX,
             backup: wire::RecordBackup::default(),
             lost_messages: 0,
@@ -371,24 +377,24 @@ impl State {
 
     /// Returns the delivery that `receipt` refers to, without checking that its nonce is current.
     pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
-        let consumer_state = self.consumer_states.get(&(receipt.group_id, receipt.topic_id))?;
-        consumer_state.delivery(receipt.queue_id, receipt.offset)
+        let consumer_state = self.consumer_states.get(&receipt.ids())?;
+        consumer_state.delivery(receipt.queue_id(), receipt.offset())
     }
 
     /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
     /// topic, returns the number of messages in it.
-    pub fn unconsumed_count(&self, topic_id: u32) -> u64 {
+    pub fn unconsumed_count(&self, topic_id: TopicId) -> u64 {
         let Some(topic) = self.topics.get(&topic_id) else { return 0 };
         let mut consumer_states = self.consumer_states.for_topic(topic_id).peekable();
         if consumer_states.peek().is_none() {
-            return topic.queues_from(0).map(|(_, queue)| queue.max - queue.min).sum();
+            return topic.queues_from(QueueId(0)).map(|(_, queue)| queue.max - queue.min).sum();
         }
         let mut count = 0;
         for (_, consumer_state) in consumer_states {
-            for (queue_id, queue) in topic.queues_from(0) {
+            for (queue_id, queue) in topic.queues_from(QueueId(0)) {
                 count += match consumer_state.cursor(queue_id) {
                     Some(cursor) => {
-                        queue.max.saturating_sub(cursor.next_offset) + cursor.unconsumed_count()
+                        queue.max.distance_from(cursor.next_offset) + cursor.unconsumed_count()
                     }
                     None => queue.max - queue.min,
                 };
@@ -400,12 +406,12 @@ impl State {
     /// Iterates over the queues that may contain messages enqueued before `log_index`, oldest
     /// first, as (log index, topic ID, queue ID). The result may include false positives.
     ///
-    /// Iteration resumes after `last`; pass `(0, 0, 0)` to start from the beginning.
+    /// Iteration resumes after `last`; pass the default value to start from the beginning.
     pub fn queues_older_than(
         &self,
-        log_index: u64,
-        last: (u64, u32, u32),
-    ) -> impl Iterator<Item = (u64, u32, u32)> + '_ {
+        log_index: LogIndex,
+        last: (LogIndex, TopicId, QueueId),
+    ) -> impl Iterator<Item = (LogIndex, TopicId, QueueId)> + '_ {
         let rest = self.queues_by_age.range((Bound::Excluded(last), Bound::Unbounded)).copied();
         rest.take_while(move |(first_index, ..)| *first_index < log_index)
     }
@@ -427,12 +433,12 @@ impl State {
     }
 
     /// Returns the topic with this ID, even if it is deleted, as long as it can be restored.
-    pub fn topic_including_deleted(&self, topic_id: u32) -> Option<&Topic> {
+    pub fn topic_including_deleted(&self, topic_id: TopicId) -> Option<&Topic> {
         self.topics.get(&topic_id).or_else(|| self.deleted_topics.get(&topic_id))
     }
 
     /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
-    fn topic_including_deleted_mut(&mut self, topic_id: u32) -> Option<&mut Topic> {
+    fn topic_including_deleted_mut(&mut self, topic_id: TopicId) -> Option<&mut Topic> {
         match self.topics.get_mut(&topic_id) {
             Some(topic) => Some(topic),
             None => self.deleted_topics.get_mut(&topic_id),
@@ -441,11 +447,11 @@ impl State {
 
     /// Moves a topic to `deleted_topics`, which hides it from clients and from retention. The
     /// caller must already have removed its name from `topic_ids`.
-    fn hide_topic(&mut self, topic_id: u32) {
+    fn hide_topic(&mut self, topic_id: TopicId) {
         let Some(topic) = self.topics.get(&topic_id) else { return };
         // A topic may have millions of lite topics. Remove a bounded number from `queues_by_age`
         // now; later trims drop the rest as they encounter them.
-        let queues = topic.queues_from(0).take(topic.queues.len() + RELEASE_BATCH_MAX);
+        let queues = topic.queues_from(QueueId(0)).take(topic.queues.len() + RELEASE_BATCH_MAX);
         for queue_id in queues.map(|(queue_id, _)| queue_id).collect::<Vec<_>>() {
             self.set_queue_head(topic_id, queue_id, None);
         }
@@ -458,26 +464,26 @@ impl State {
 
     fn insert_topic(&mut self, record: wire::TopicRecord) {
         if record.deleted_ms == 0 {
-            self.topic_ids.insert(record.name.clone(), record.id);
+            self.topic_ids.insert(record.name.clone(), record.id());
         }
         if record.compacted {
-            self.compacted.insert(record.id);
+            self.compacted.insert(record.id());
         }
         let queues = vec![Queue::new(&record); record.queue_count as usize];
         let lite = LiteTopics::default();
         let topic = Topic { record: Arc::new(record), queues, lite, moved_to: 0 };
-        self.topics.insert(topic.record.id, topic);
+        self.topics.insert(topic.id(), topic);
     }
 
     /// Records the head of a queue and updates the retention indexes. `None` removes the queue from
     /// those indexes.
-    fn set_queue_head(&mut self, topic_id: u32, queue_id: u32, head: Option<QueueHead>) {
+    fn set_queue_head(&mut self, topic_id: TopicId, queue_id: QueueId, head: Option<QueueHead>) {
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let retention_ms = topic.record.retention_ms;
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         self.queues_by_age.remove(&(queue.head.enqueued_index, topic_id, queue_id));
         self.expiring.remove(&(queue.head.expires_ms(retention_ms), topic_id, queue_id));
-        self.overdue.remove(&(topic_id, queue_id));
+        self.overdue.remove(&TopicQueue::new(topic_id, queue_id));
         if let Some(head) = head.filter(|_| queue.compacted.is_none()) {
             queue.head = head;
             self.queues_by_age.insert((head.enqueued_index, topic_id, queue_id));
@@ -489,14 +495,16 @@ impl State {
     }
 
     /// Changes the retention period of a topic.
-    fn set_retention(&mut self, topic_id: u32, retention_ms: u64) {
+    fn set_retention(&mut self, topic_id: TopicId, retention_ms: u64) {
         let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |topic| topic.queues.clone());
         // The keys in `expiring` depend on the retention period, so remove them before changing it.
-        (0..).zip(&queues).for_each(|(queue_id, _)| self.set_queue_head(topic_id, queue_id, None));
+        QueueId::all()
+            .zip(&queues)
+            .for_each(|(queue_id, _)| self.set_queue_head(topic_id, queue_id, None));
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
         }
-        for (queue_id, queue) in (0..).zip(&queues) {
+        for (queue_id, queue) in QueueId::all().zip(&queues) {
             let head = (queue.min < queue.max).then_some(queue.head);
             self.set_queue_head(topic_id, queue_id, head);
         }
@@ -510,27 +518,29 @@ impl State {
             && expires_ms < time_ms
         {
             self.expiring.pop_first();
-            self.overdue.insert((topic_id, queue_id));
+            self.overdue.insert(TopicQueue::new(topic_id, queue_id));
         }
     }
 
     /// Iterates over the queues that may contain a message older than their topic's retention
-    /// period, as (topic ID, queue ID). The result may include false positives.
-    pub fn expired_queues(&self, time_ms: u64) -> impl Iterator<Item = (u32, u32)> + '_ {
-        let newly_expired = self.expiring.range(..(time_ms, 0, 0));
-        let newly_expired = newly_expired.map(|(_, topic_id, queue_id)| (*topic_id, *queue_id));
+    /// period. The result may include false positives.
+    pub fn expired_queues(&self, time_ms: u64) -> impl Iterator<Item = TopicQueue> + '_ {
+        let newly_expired = self.expiring.range(..(time_ms, TopicId(0), QueueId(0)));
+        let newly_expired =
+            newly_expired.map(|(_, topic_id, queue_id)| TopicQueue::new(*topic_id, *queue_id));
         self.overdue.iter().copied().chain(newly_expired)
     }
 
     /// Loads the in-memory state from the state store.
     pub fn load(store: &StateStore) -> Self {
-        let mut state = Self { next_topic_id: 1, next_group_id: 1, ..Self::default() };
+        let mut state =
+            Self { next_topic_id: TopicId(1), next_group_id: GroupId(1), ..Self::default() };
         state.load_counters(store);
         scan(store, table::TOPIC, |_, value| {
             state.insert_topic(decode(value));
         });
         scan(store, table::LITE, |key, value| {
-            let (topic_id, queue_id) = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let TopicQueue { topic: topic_id, queue: queue_id } = keys::topic_queue(key);
             let record: wire::LiteTopicRecord = decode(value);
             let Some(topic) = state.topics.get_mut(&topic_id) else { return };
             topic.lite.insert(queue_id, &record.name, record.touched_ms);
@@ -538,8 +548,8 @@ impl State {
         state.load_queues(store);
         scan(store, table::GROUP, |_, value| {
             let record: wire::GroupRecord = decode(value);
-            state.group_ids.insert(record.name.clone(), record.id);
-            state.groups.insert(record.id, record);
+            state.group_ids.insert(record.name.clone(), record.id());
+            state.groups.insert(record.id(), record);
         });
         let mut acl = AccessControl::default();
         scan(store, table::USER, |_, value| {
@@ -548,46 +558,46 @@ impl State {
         state.acl = Arc::new(acl);
         state.load_catalog(store);
         scan(store, table::MOVED_TOPIC, |key, value| {
-            if let Some(topic) = state.topics.get_mut(&keys::u32_at(key, 1)) {
+            if let Some(topic) = state.topics.get_mut(&keys::topic_id_at(key, 1)) {
                 topic.moved_to = keys::u64_at(value, 0);
             }
         });
-        let loaded_at = store.applied().position.map_or(0, |position| position.index);
+        let loaded_at = LogIndex(store.applied().position.map_or(0, |position| position.index));
         scan(store, table::CURSOR, |key, value| {
-            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
-            let queue_id = keys::u32_at(key, 9);
+            let ids = keys::group_topic(key);
+            let queue_id = keys::queue_id_at(key, 9);
             let consumer_state = state.consumer_state(ids);
             consumer_state.last_reset_index = loaded_at;
             let cursor = consumer_state.cursor_or_insert(queue_id);
-            cursor.next_offset = keys::u64_at(value, 0);
+            cursor.next_offset = keys::offset_at(value, 0);
             if value.len() > 8 {
                 cursor.blocked_count = keys::u64_at(value, 8);
             }
         });
         scan(store, table::INFLIGHT, |key, value| {
-            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
-            let (queue_id, offset) = (keys::u32_at(key, 9), keys::u64_at(key, 13));
+            let ids = keys::group_topic(key);
+            let (queue_id, offset) = (keys::queue_id_at(key, 9), keys::offset_at(key, 13));
             let record: wire::InflightRecord = decode(value);
             state.put_delivery(ids, queue_id, offset, record.into());
         });
         scan(store, table::SUBSCRIPTIONS, |key, value| {
-            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let ids = keys::group_topic(key);
             let record: wire::SubscriptionRecord = decode(value);
             state.consumer_state(ids).subscriptions = record.subscriptions;
         });
         scan(store, table::LOCK, |key, value| {
-            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
-            state.consumer_state(ids).locks.insert(keys::u32_at(key, 9), decode(value));
+            let ids = keys::group_topic(key);
+            state.consumer_state(ids).locks.insert(keys::queue_id_at(key, 9), decode(value));
         });
         scan(store, table::LITE_SUBSCRIPTION, |key, _| {
-            let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+            let ids = keys::group_topic(key);
             let client_id = String::from_utf8_lossy(&key[13..]);
             state.consumer_state(ids);
-            state.consumer_states.subscribe_lite(ids, &client_id, keys::u32_at(key, 9));
+            state.consumer_states.subscribe_lite(ids, &client_id, keys::queue_id_at(key, 9));
         });
         state.mark_orphaned_states();
         let deleted = state.topics.values().filter(|topic| topic.record.deleted_ms > 0);
-        for topic_id in deleted.map(|topic| topic.record.id).collect::<Vec<_>>() {
+        for topic_id in deleted.map(|topic| topic.id()).collect::<Vec<_>>() {
             state.hide_topic(topic_id);
         }
         store.scan(&[table::TIMER], &[table::TIMER + 1], |key, _| {
@@ -599,10 +609,10 @@ impl State {
 
     fn load_counters(&mut self, store: &StateStore) {
         if let Some(value) = store.get(&[table::COUNTERS]) {
-            self.next_topic_id = keys::u32_at(&value, 0);
-            self.next_group_id = keys::u32_at(&value, 4);
+            self.next_topic_id = keys::topic_id_at(&value, 0);
+            self.next_group_id = GroupId(keys::u32_at(&value, 4));
             self.revision = keys::u64_at(&value, 8);
-            self.trimmed_before = keys::u64_at(&value, 16);
+            self.trimmed_before = keys::log_index_at(&value, 16);
         }
         if let Some(value) = store.get(&[table::COUNTERS, 1]) {
             self.time_ms = keys::u64_at(&value, 0);
@@ -613,7 +623,7 @@ impl State {
             (self.messages_in, self.messages_out) = (total(8), total(32));
         }
         if let Some(value) = store.get(&[table::COUNTERS, 2]) {
-            self.last_lite_id = keys::u32_at(&value, 0);
+            self.last_lite_id = keys::queue_id_at(&value, 0);
         }
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
@@ -630,11 +640,11 @@ impl State {
     fn load_queues(&mut self, store: &StateStore) {
         let mut recorded = Vec::new();
         scan(store, table::QUEUE, |key, value| {
-            recorded.push(((keys::u32_at(key, 1), keys::u32_at(key, 5)), Queue::decode(value)));
+            recorded.push((keys::topic_queue(key), Queue::decode(value)));
         });
         let mut from = vec![table::INDEX];
         for (ids, queue) in recorded {
-            let prefix = keys::key(table::INDEX, &[ids.0, ids.1]);
+            let prefix = keys::key(table::INDEX, ids);
             self.load_untrimmed_queues(store, from, &prefix);
             self.load_queue(store, ids, queue);
             from = keys::prefix_end(&prefix);
@@ -646,9 +656,9 @@ impl State {
     /// because no message was ever removed from them.
     fn load_untrimmed_queues(&mut self, store: &StateStore, mut from: Vec<u8>, to: &[u8]) {
         while from.as_slice() < to {
-            let (mut last, mut count) = ((0, 0), 0);
+            let (mut last, mut count) = (TopicQueue::default(), 0);
             store.scan(&from, to, |key, value| {
-                let ids = (keys::u32_at(key, 1), keys::u32_at(key, 5));
+                let ids = keys::topic_queue(key);
                 count = if ids == last { count + 1 } else { 1 };
                 last = ids;
                 self.load_index_entry(ids, key, value);
@@ -657,7 +667,7 @@ impl State {
             if count < SEQUENTIAL_READ_MAX {
                 return;
             }
-            let prefix = keys::key(table::INDEX, &[last.0, last.1]);
+            let prefix = keys::key(table::INDEX, last);
             from = keys::prefix_end(&prefix);
             if let Some((key, value)) = store.last(&prefix, &from) {
                 self.load_index_entry(last, &key, &value);
@@ -666,14 +676,14 @@ impl State {
     }
 
     /// Loads a queue that has a queue record, because it was trimmed or had messages removed.
-    fn load_queue(&mut self, store: &StateStore, ids: (u32, u32), recorded: Queue) {
-        let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
+    fn load_queue(&mut self, store: &StateStore, ids: TopicQueue, recorded: Queue) {
+        let queue = self.topics.get_mut(&ids.topic).and_then(|topic| topic.queue_mut(ids.queue));
         let Some(queue) = queue else { return };
         let compacted = recorded.compacted.or(queue.compacted);
         *queue = Queue { max: recorded.min, compacted, ..recorded };
         // Start at `min`, because all earlier keys have been deleted.
-        let from = keys::offset_key(table::INDEX, &[ids.0, ids.1], recorded.min);
-        let end = keys::prefix_end(&keys::key(table::INDEX, &[ids.0, ids.1]));
+        let from = keys::offset_key(table::INDEX, ids, recorded.min);
+        let end = keys::prefix_end(&keys::key(table::INDEX, ids));
         // Finding the first message of a compacted queue can be slow, because very many deleted
         // keys may precede it.
         let mut has_first = compacted.is_some();
@@ -687,40 +697,47 @@ impl State {
         if has_first && let Some((key, value)) = store.last(&from, &end) {
             self.load_index_entry(ids, &key, &value);
         }
-        let queue = self.topics.get_mut(&ids.0).and_then(|topic| topic.queue_mut(ids.1));
+        let queue = self.topics.get_mut(&ids.topic).and_then(|topic| topic.queue_mut(ids.queue));
         let Some(queue) = queue else { return };
         queue.max = queue.max.max(recorded.max);
         if !has_first && queue.min < queue.max {
             // All messages were removed, but `min < max`, so the next append will not set the head.
-            self.set_queue_head(ids.0, ids.1, Some(QueueHead::default()));
+            self.set_queue_head(ids.topic, ids.queue, Some(QueueHead::default()));
         }
     }
 
     /// Extends a queue that is being loaded with one index entry. Callers must pass the queue's
     /// first entry first and its last entry last.
-    fn load_index_entry(&mut self, (topic_id, queue_id): (u32, u32), key: &[u8], value: &[u8]) {
+    fn load_index_entry(&mut self, ids: TopicQueue, key: &[u8], value: &[u8]) {
+        let TopicQueue { topic: topic_id, queue: queue_id } = ids;
         let Some(topic) = self.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         let (entry, is_first) = (IndexEntry::decode(value), queue.min == queue.max);
-        queue.max = keys::u64_at(key, 9) + 1;
+        queue.max = keys::offset_at(key, 9) + 1;
         topic.lite.touch(queue_id, entry.stored_ms);
         if is_first {
             self.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
         }
     }
 
-    fn put_delivery(&mut self, ids: (u32, u32), queue_id: u32, offset: u64, delivery: Delivery) {
+    fn put_delivery(
+        &mut self,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
+        delivery: Delivery,
+    ) {
         self.consumer_state(ids);
         self.consumer_states.insert_delivery(ids, queue_id, offset, delivery);
     }
 
-    fn has_queue(&self, topic_id: u32, queue_id: u32) -> bool {
+    fn has_queue(&self, topic_id: TopicId, queue_id: QueueId) -> bool {
         self.topic_including_deleted(topic_id).is_some_and(|topic| topic.queue(queue_id).is_some())
     }
 
     /// Returns whether a requeued index entry no longer exists once all messages enqueued before
     /// log index `before` are trimmed.
-    fn is_trimmed(&self, requeued: &RequeuedEntry, before: u64) -> bool {
+    fn is_trimmed(&self, requeued: &RequeuedEntry, before: LogIndex) -> bool {
         requeued.enqueued_index < before || !self.has_queue(requeued.topic_id, requeued.queue_id)
     }
 
@@ -729,7 +746,7 @@ impl State {
     ///
     /// This reads the state store under the state lock. Without the lock, the scan could miss an
     /// entry that is requeued concurrently, both at its old position and at its new one.
-    pub fn first_needed_index(&self, store: &StateStore) -> u64 {
+    pub fn first_needed_index(&self, store: &StateStore) -> LogIndex {
         let (mut needed, mut scanned) = (self.trimmed_before, 0);
         requeued_before(store, needed, |_, requeued| {
             scanned += 1;
@@ -747,10 +764,10 @@ impl State {
 
     fn encode_counters(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(24);
-        value.extend_from_slice(&self.next_topic_id.to_be_bytes());
-        value.extend_from_slice(&self.next_group_id.to_be_bytes());
+        value.extend_from_slice(&self.next_topic_id.get().to_be_bytes());
+        value.extend_from_slice(&self.next_group_id.get().to_be_bytes());
         value.extend_from_slice(&self.revision.to_be_bytes());
-        value.extend_from_slice(&self.trimmed_before.to_be_bytes());
+        value.extend_from_slice(&self.trimmed_before.get().to_be_bytes());
         value
     }
 
@@ -763,8 +780,8 @@ impl State {
         std::iter::once(self.time_ms).chain(totals).flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Returns the consumer state for (group ID, topic ID), creating it without cursors if absent.
-    fn consumer_state(&mut self, ids: (u32, u32)) -> &mut ConsumerState {
+    /// Returns the consumer state for `ids`, creating it without cursors if absent.
+    fn consumer_state(&mut self, ids: GroupTopic) -> &mut ConsumerState {
         self.consumer_states.get_or_insert(ids)
     }
 }
@@ -772,26 +789,27 @@ impl State {
 /// Returns the index entry at `offset` in a queue.
 pub fn index_entry(
     store: &StateStore,
-    topic_id: u32,
-    queue_id: u32,
-    offset: u64,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    offset: QueueOffset,
 ) -> Option<IndexEntry> {
-    let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+    let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
     store.get(&key).map(|value| IndexEntry::decode(&value))
 }
 
 /// Calls `visit` for each index entry in `from..to` until it returns `false`.
 pub fn index_entries(
     store: &StateStore,
-    topic_id: u32,
-    queue_id: u32,
-    from: u64,
-    to: u64,
-    mut visit: impl FnMut(u64, IndexEntry) -> bool,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    from: QueueOffset,
+    to: QueueOffset,
+    mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
 ) {
-    let start = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
-    let end = keys::offset_key(table::INDEX, &[topic_id, queue_id], to);
-    store.scan(&start, &end, |key, value| visit(keys::u64_at(key, 9), IndexEntry::decode(value)));
+    let start = keys::offset_key(table::INDEX, (topic_id, queue_id), from);
+    let end = keys::offset_key(table::INDEX, (topic_id, queue_id), to);
+    store
+        .scan(&start, &end, |key, value| visit(keys::offset_at(key, 9), IndexEntry::decode(value)));
 }
 
 /// Returns up to `count` offsets, starting at `from`, of the blocked messages of a message group.
@@ -800,15 +818,15 @@ pub fn index_entries(
 /// each message group, all skipped messages after the first are *blocked*.
 pub fn blocked_offsets(
     store: &StateStore,
-    ids: (u32, u32),
-    queue_id: u32,
+    ids: GroupTopic,
+    queue_id: QueueId,
     message_group_hash: u64,
-    from: u64,
+    from: QueueOffset,
     count: usize,
-) -> Vec<u64> {
+) -> Vec<QueueOffset> {
     let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
     let mut offsets = Vec::new();
-    store.scan(&key(from), &key(u64::MAX), |key, _| {
+    store.scan(&key(from), &key(QueueOffset::MAX), |key, _| {
         offsets.push(keys::blocked_key_offset(key));
         offsets.len() < count
     });
@@ -818,14 +836,14 @@ pub fn blocked_offsets(
 /// Returns the first index entry in `from..to`, skipping the offsets of removed messages.
 pub fn first_index_entry(
     store: &StateStore,
-    topic_id: u32,
-    queue_id: u32,
-    from: u64,
-    to: u64,
-) -> Option<(u64, IndexEntry)> {
+    topic_id: TopicId,
+    queue_id: QueueId,
+    from: QueueOffset,
+    to: QueueOffset,
+) -> Option<(QueueOffset, IndexEntry)> {
     // Try a point lookup first: it usually succeeds, and a scan must seek in every file of the
     // store.
-    let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], from);
+    let key = keys::offset_key(table::INDEX, (topic_id, queue_id), from);
     if from < to
         && let Some(value) = store.get(&key)
     {
@@ -846,9 +864,9 @@ pub fn first_index_entry(
 /// index entry in an offset range.
 pub fn search_queue(
     queue: Queue,
-    first_in_range: impl Fn(u64, u64) -> Option<(u64, IndexEntry)>,
+    first_in_range: impl Fn(QueueOffset, QueueOffset) -> Option<(QueueOffset, IndexEntry)>,
     predicate: impl Fn(&IndexEntry) -> bool,
-) -> u64 {
+) -> QueueOffset {
     let (mut low, mut high) = (queue.min, queue.max);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -865,11 +883,11 @@ pub fn search_queue(
 /// Returns the first offset in a queue whose message was stored at or after `timestamp_ms`.
 pub fn offset_at(
     store: &StateStore,
-    topic_id: u32,
-    queue_id: u32,
+    topic_id: TopicId,
+    queue_id: QueueId,
     queue: Queue,
     timestamp_ms: u64,
-) -> u64 {
+) -> QueueOffset {
     let first = |from, to| first_index_entry(store, topic_id, queue_id, from, to);
     search_queue(queue, first, |entry| entry.stored_ms >= timestamp_ms)
 }
@@ -878,13 +896,13 @@ pub fn offset_at(
 /// `false`. A `topic_id` of `None` selects all topics.
 pub fn half_messages(
     store: &StateStore,
-    topic_id: Option<u32>,
-    mut visit: impl FnMut(u32, &[u8], wire::HalfMessageRecord) -> bool,
+    topic_id: Option<TopicId>,
+    mut visit: impl FnMut(TopicId, &[u8], wire::HalfMessageRecord) -> bool,
 ) {
     let prefix =
-        topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, &[id]));
+        topic_id.map_or(vec![table::HALF_MESSAGE], |id| keys::key(table::HALF_MESSAGE, id));
     store.scan(&prefix, &keys::prefix_end(&prefix), |key, value| {
-        visit(keys::u32_at(key, 1), &key[5..], decode(value))
+        visit(keys::topic_id_at(key, 1), &key[5..], decode(value))
     });
 }
 
@@ -892,7 +910,7 @@ pub fn half_messages(
 /// `entries`, until it returns `false`.
 pub fn timers_in_log(
     store: &StateStore,
-    entries: Range<u64>,
+    entries: Range<LogIndex>,
     mut visit: impl FnMut(wire::Timer) -> bool,
 ) {
     let key = |index| keys::log_index_key(table::TIMER_BY_LOG, index);
@@ -939,21 +957,21 @@ fn decode_timer_record(value: &[u8]) -> (wire::TimerRecord, IndexEntry) {
 /// A requeued index entry: its message record was written by an earlier log entry than the entry
 /// that enqueued it. This applies to delayed, transactional and dead-lettered messages.
 pub(crate) struct RequeuedEntry {
-    pub topic_id: u32,
-    pub queue_id: u32,
+    pub topic_id: TopicId,
+    pub queue_id: QueueId,
     /// The index of the log entry that contains the message record.
-    pub log_index: u64,
+    pub log_index: LogIndex,
     /// The index of the log entry that enqueued the message.
-    pub enqueued_index: u64,
+    pub enqueued_index: LogIndex,
 }
 
 impl RequeuedEntry {
     fn decode(key: &[u8], value: &[u8]) -> Self {
         Self {
-            log_index: keys::u64_at(key, 1),
-            topic_id: keys::u32_at(key, 9),
-            queue_id: keys::u32_at(key, 13),
-            enqueued_index: keys::u64_at(value, 0),
+            log_index: keys::log_index_at(key, 1),
+            topic_id: keys::topic_id_at(key, 9),
+            queue_id: keys::queue_id_at(key, 13),
+            enqueued_index: keys::log_index_at(value, 0),
         }
     }
 }
@@ -962,7 +980,7 @@ impl RequeuedEntry {
 /// `false`. Some entries may be stale; see [`State::is_trimmed`].
 pub(crate) fn requeued_before(
     store: &StateStore,
-    log_index: u64,
+    log_index: LogIndex,
     mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
 ) {
     let end = keys::log_index_key(table::REQUEUED, log_index);
@@ -972,7 +990,7 @@ pub(crate) fn requeued_before(
 
 /// Returns up to `count` records of the data losses that an operator accepted at or after
 /// `log_index`.
-pub fn losses(store: &StateStore, log_index: u64, count: usize) -> Vec<wire::LossRecord> {
+pub fn losses(store: &StateStore, log_index: LogIndex, count: usize) -> Vec<wire::LossRecord> {
     let mut losses = Vec::new();
     store.scan(&keys::log_index_key(table::LOSS, log_index), &[table::LOSS + 1], |_, value| {
         losses.push(decode(value));

@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::raftmq as wire;
 
 use crate::Queue;
 
 /// The lowest queue ID of a lite topic. All regular queues have lower IDs.
-pub const FIRST_LITE_QUEUE_ID: u32 = 1 << 24;
+pub const FIRST_LITE_QUEUE_ID: QueueId = QueueId(1 << 24);
 
 /// The default limit on lite topics per parent topic. This many take 40 MB of memory on every node.
 pub const LITE_TOPICS_DEFAULT: u32 = 200_000;
@@ -47,15 +48,15 @@ pub fn lite_subscriptions_max(group: &wire::GroupRecord) -> u32 {
 }
 
 /// Returns whether a queue ID belongs to a lite topic.
-pub fn is_lite(queue_id: u32) -> bool {
+pub fn is_lite(queue_id: QueueId) -> bool {
     queue_id >= FIRST_LITE_QUEUE_ID
 }
 
 /// The lite topics of one parent topic.
 #[derive(Clone, Debug, Default)]
 pub struct LiteTopics {
-    by_id: BTreeMap<u32, LiteTopic>,
-    ids: BTreeMap<Arc<str>, u32>,
+    by_id: BTreeMap<QueueId, LiteTopic>,
+    ids: BTreeMap<Arc<str>, QueueId>,
 }
 
 /// A lite topic and the queue that backs it.
@@ -81,16 +82,16 @@ impl LiteTopics {
     }
 
     /// Returns the lite topic that `queue_id` backs, if it exists.
-    pub fn get(&self, queue_id: u32) -> Option<&LiteTopic> {
+    pub fn get(&self, queue_id: QueueId) -> Option<&LiteTopic> {
         self.by_id.get(&queue_id)
     }
 
-    pub(crate) fn queue_mut(&mut self, queue_id: u32) -> Option<&mut Queue> {
+    pub(crate) fn queue_mut(&mut self, queue_id: QueueId) -> Option<&mut Queue> {
         self.by_id.get_mut(&queue_id).map(|lite| &mut lite.queue)
     }
 
     /// Returns the queue ID of the lite topic with this name, if it exists.
-    pub fn id(&self, name: &str) -> Option<u32> {
+    pub fn id(&self, name: &str) -> Option<QueueId> {
         self.ids.get(name).copied()
     }
 
@@ -98,44 +99,44 @@ impl LiteTopics {
     pub fn iter_from_name<'a>(
         &'a self,
         name: &str,
-    ) -> impl Iterator<Item = (u32, &'a LiteTopic)> + use<'a> {
+    ) -> impl Iterator<Item = (QueueId, &'a LiteTopic)> + use<'a> {
         let from = self.ids.range::<str, _>((Bound::Included(name), Bound::Unbounded));
         from.filter_map(|(_, id)| Some((*id, self.by_id.get(id)?)))
     }
 
     /// Iterates over the lite topics in queue ID order, starting at `queue_id`.
-    pub fn iter_from(&self, queue_id: u32) -> impl Iterator<Item = (u32, &LiteTopic)> {
+    pub fn iter_from(&self, queue_id: QueueId) -> impl Iterator<Item = (QueueId, &LiteTopic)> {
         self.by_id.range(queue_id..).map(|(id, lite)| (*id, lite))
     }
 
     /// Returns the next ID after `last` that this parent does not use. `last` is the most recently
     /// assigned ID across all parents.
-    pub(super) fn next_id(&self, last: u32) -> u32 {
+    pub(super) fn next_id(&self, last: QueueId) -> QueueId {
         let mut id = last;
         loop {
             // IDs wrap around after about four billion lite topics.
-            id = id.wrapping_add(1).max(FIRST_LITE_QUEUE_ID);
+            id = QueueId(id.get().wrapping_add(1)).max(FIRST_LITE_QUEUE_ID);
             if !self.by_id.contains_key(&id) {
                 return id;
             }
         }
     }
 
-    pub(crate) fn insert(&mut self, queue_id: u32, name: &str, touched_ms: u64) {
+    pub(crate) fn insert(&mut self, queue_id: QueueId, name: &str, touched_ms: u64) {
         let name: Arc<str> = name.into();
         self.ids.insert(name.clone(), queue_id);
         let lite = LiteTopic { name, queue: Queue::default(), touched_ms };
         self.by_id.insert(queue_id, lite);
     }
 
-    pub(crate) fn remove(&mut self, queue_id: u32) {
+    pub(crate) fn remove(&mut self, queue_id: QueueId) {
         if let Some(lite) = self.by_id.remove(&queue_id) {
             self.ids.remove(&lite.name);
         }
     }
 
     /// Records that a message was appended to a lite topic at `time_ms`.
-    pub fn touch(&mut self, queue_id: u32, time_ms: u64) {
+    pub fn touch(&mut self, queue_id: QueueId, time_ms: u64) {
         if let Some(lite) = self.by_id.get_mut(&queue_id) {
             lite.touched_ms = lite.touched_ms.max(time_ms);
         }

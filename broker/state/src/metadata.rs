@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use raftmq_proto::ids::TopicId;
 pub use raftmq_proto::raftmq::metadata_entry::Kind;
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_raft_store::state::StateStore;
@@ -177,14 +178,14 @@ impl State {
             user: user.map(|user| (**user).clone()),
             consumer_group: group.cloned(),
             topic: topic.map(|topic| (*topic.record).clone()),
-            consumers: topic.map_or_else(Vec::new, |topic| self.consumers(topic.record.id)),
+            consumers: topic.map_or_else(Vec::new, |topic| self.consumers(topic.id())),
         }
     }
 
     /// Returns the names of the consumer groups that have consumed from a topic.
-    pub fn consumers(&self, topic_id: u32) -> Vec<String> {
+    pub fn consumers(&self, topic_id: TopicId) -> Vec<String> {
         let ids = self.consumer_states.ids_for_topic(topic_id);
-        ids.filter_map(|(group_id, _)| Some(self.groups.get(&group_id)?.name.clone())).collect()
+        ids.filter_map(|ids| Some(self.groups.get(&ids.group)?.name.clone())).collect()
     }
 
     pub(super) fn load_catalog(&mut self, store: &StateStore) {

@@ -6,7 +6,9 @@
 
 use std::iter;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 
 use crate::{ConsumerState, Delivery, IndexEntry, QueueCursor, SharedState};
 
@@ -18,8 +20,8 @@ const CANDIDATES_MAX: usize = 256;
 pub struct PopReader<'a> {
     /// The state to read. The reader holds its lock only during a method call.
     pub state: &'a SharedState,
-    /// The consumer group ID and the topic ID.
-    pub ids: (u32, u32),
+    /// The consumer group and the topic.
+    pub ids: GroupTopic,
     /// The time against which invisible times are compared, as Unix time in milliseconds.
     pub now_ms: u64,
     /// The consumer group's limit on delivery attempts.
@@ -36,7 +38,7 @@ pub struct CursorSnapshot {
     /// The available messages of each queue, indexed by queue ID.
     pub queues: Vec<AvailableRange>,
     /// The log index of the last cursor reset; see [`ConsumerState::last_reset_index`].
-    pub last_reset_index: u64,
+    pub last_reset_index: LogIndex,
     /// The number of filters that members of the group use; see [`ConsumerState::subscriptions`].
     pub subscription_count: usize,
     /// The log index of the last subscription change; see
@@ -47,8 +49,8 @@ pub struct CursorSnapshot {
 /// The offsets `next_offset..max` of the new messages in a queue that the group can receive now.
 #[derive(Clone, Copy, Default)]
 pub struct AvailableRange {
-    pub next_offset: u64,
-    pub max: u64,
+    pub next_offset: QueueOffset,
+    pub max: QueueOffset,
     /// Whether no message in the queue was replaced by compaction or individually removed.
     pub is_contiguous: bool,
 }
@@ -57,16 +59,16 @@ pub struct AvailableRange {
 #[derive(Clone, Copy)]
 pub struct Candidate {
     /// The ID of the regular queue or lite topic queue that holds the message.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset of the message in that queue.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The status at the time of the read, which determines whether the message can be popped.
     pub status: DeliveryStatus,
     /// The message group hash recorded in the delivery, or 0 if there is no delivery.
     pub message_group_hash: u64,
     /// The offset of the nearest earlier message in the same message group that is in flight or
     /// deferred (passed by the cursor but not delivered yet).
-    pub previous: Option<u64>,
+    pub previous: Option<QueueOffset>,
     /// The index entry, if it is cached or was already read. On `None`, the caller must consult the
     /// state store.
     pub entry: Option<IndexEntry>,
@@ -101,7 +103,7 @@ impl DeliveryStatus {
 
 impl Candidate {
     /// Returns (queue ID, offset).
-    pub fn position(&self) -> (u32, u64) {
+    pub fn position(&self) -> (QueueId, QueueOffset) {
         (self.queue_id, self.offset)
     }
 }
@@ -112,8 +114,8 @@ impl PopReader<'_> {
     pub fn cursors(self) -> Option<CursorSnapshot> {
         let state = self.state.read();
         let (topic, consumer_state) =
-            (state.topics.get(&self.ids.1)?, state.consumer_states.get(&self.ids)?);
-        let queues = (0..).zip(&topic.queues).map(|(queue_id, queue)| {
+            (state.topics.get(&self.ids.topic)?, state.consumer_states.get(&self.ids)?);
+        let queues = QueueId::all().zip(&topic.queues).map(|(queue_id, queue)| {
             let next_offset =
                 consumer_state.queues.get(&queue_id).map_or(queue.min, |cursor| cursor.next_offset);
             let waits = self.fifo && topic.waits_for_parent(Some(consumer_state), queue_id);
@@ -135,12 +137,16 @@ impl PopReader<'_> {
 
     /// Returns the result of `read` on the cursor of a queue, or `None` if the group has not
     /// started to consume the queue.
-    pub fn with_cursor<T>(self, queue_id: u32, read: impl FnOnce(&QueueCursor) -> T) -> Option<T> {
+    pub fn with_cursor<T>(
+        self,
+        queue_id: QueueId,
+        read: impl FnOnce(&QueueCursor) -> T,
+    ) -> Option<T> {
         self.read(|state| state.cursor(queue_id).map(read))
     }
 
     /// Returns the positions of the messages that were delivered to a request with this attempt ID.
-    pub fn positions_for_attempt(self, attempt_hash: u64) -> Vec<(u32, u64)> {
+    pub fn positions_for_attempt(self, attempt_hash: u64) -> Vec<(QueueId, QueueOffset)> {
         if attempt_hash == 0 {
             return Vec::new();
         }
@@ -151,11 +157,15 @@ impl PopReader<'_> {
 
     /// Returns up to `count` messages whose invisible time has ended, as (deadline, queue ID,
     /// offset). The scan starts at `start` and wraps around.
-    pub fn due(self, start: (u64, u32, u64), count: usize) -> Vec<(u64, u32, u64)> {
-        let now = (self.now_ms + 1, 0, 0);
+    pub fn due(
+        self,
+        start: (u64, QueueId, QueueOffset),
+        count: usize,
+    ) -> Vec<(u64, QueueId, QueueOffset)> {
+        let now = (self.now_ms + 1, QueueId(0), QueueOffset(0));
         let start = start.min(now);
         self.read(|state| {
-            let parts = [start..now, (0, 0, 0)..start].into_iter();
+            let parts = [start..now, Default::default()..start].into_iter();
             parts.flat_map(|part| state.unowned(..self.max_attempts, part)).take(count).collect()
         })
     }
@@ -165,9 +175,9 @@ impl PopReader<'_> {
     pub fn due_for_filter(
         self,
         filter_hash: u64,
-        queue_ids: impl Iterator<Item = u32>,
+        queue_ids: impl Iterator<Item = QueueId>,
         count: usize,
-    ) -> Vec<(u32, u64)> {
+    ) -> Vec<(QueueId, QueueOffset)> {
         self.read(|state| {
             let due = queue_ids.flat_map(|queue_id| {
                 let deadlines = state
@@ -175,7 +185,7 @@ impl PopReader<'_> {
                     .and_then(|cursor| cursor.deadlines_by_filter.get(&filter_hash));
                 let past = deadlines
                     .into_iter()
-                    .flat_map(|deadlines| deadlines.range(..(self.now_ms + 1, 0)));
+                    .flat_map(|deadlines| deadlines.range(..(self.now_ms + 1, QueueOffset(0))));
                 past.map(move |(_, offset)| (queue_id, *offset))
             });
             due.take(count).collect()
@@ -184,7 +194,7 @@ impl PopReader<'_> {
 
     /// Returns up to `count` deferred messages that can now be delivered, as (sequence number,
     /// position), starting at sequence number `start`.
-    pub fn ready(self, start: u64, count: usize) -> Vec<(u64, (u32, u64))> {
+    pub fn ready(self, start: u64, count: usize) -> Vec<(u64, (QueueId, QueueOffset))> {
         self.read(|state| state.ready.since(start).take(count).collect())
     }
 
@@ -193,9 +203,9 @@ impl PopReader<'_> {
     /// group has no in-flight or deferred message.
     pub fn successors(
         self,
-        (queue_id, offset): (u32, u64),
+        (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
-    ) -> Option<(Vec<u64>, bool)> {
+    ) -> Option<(Vec<QueueOffset>, bool)> {
         self.with_cursor(queue_id, |cursor| {
             let after = cursor.message_groups.get(&message_group_hash)?.range(offset + 1..);
             Some((after.take(self.count).copied().collect(), cursor.blocked_count > 0))
@@ -206,7 +216,7 @@ impl PopReader<'_> {
     /// starting at about the size of the request.
     pub fn candidates(
         self,
-        positions: impl IntoIterator<Item = (u32, u64)>,
+        positions: impl IntoIterator<Item = (QueueId, QueueOffset)>,
     ) -> impl Iterator<Item = Candidate> {
         self.candidates_with_entries(positions.into_iter().map(|position| (position, None)))
     }
@@ -214,7 +224,7 @@ impl PopReader<'_> {
     /// Like `candidates`, but accepts index entries that the caller has already read.
     pub fn candidates_with_entries(
         self,
-        positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
+        positions: impl Iterator<Item = ((QueueId, QueueOffset), Option<IndexEntry>)>,
     ) -> impl Iterator<Item = Candidate> {
         let mut positions = positions.peekable();
         let counts =
@@ -228,11 +238,11 @@ impl PopReader<'_> {
 
     fn copy_candidates(
         self,
-        positions: impl Iterator<Item = ((u32, u64), Option<IndexEntry>)>,
+        positions: impl Iterator<Item = ((QueueId, QueueOffset), Option<IndexEntry>)>,
     ) -> Vec<Candidate> {
         let state = self.state.read();
         let (topic, consumer_state) =
-            (state.topics.get(&self.ids.1), state.consumer_states.get(&self.ids));
+            (state.topics.get(&self.ids.topic), state.consumer_states.get(&self.ids));
         let candidates = positions.map(|((queue_id, offset), known_entry)| {
             let cursor = consumer_state.and_then(|state| state.cursor(queue_id));
             let delivery = cursor.and_then(|cursor| cursor.inflight.get(&offset));

@@ -5,7 +5,7 @@
 //! between steps, and read the state store without the lock.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Deref, DerefMut};
+use std::ops::{Bound, Deref, DerefMut};
 use std::panic::Location;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +14,7 @@ use std::time::Duration;
 use raftmq_env::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use raftmq_env::time;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 
 use crate::{State, Topic};
@@ -71,18 +72,19 @@ impl SharedState {
     }
 
     #[track_caller]
-    fn filter_map_in_steps<V, T>(
+    fn filter_map_in_steps<K: Copy + Ord, V, T>(
         &self,
-        collection: impl Fn(&State) -> &BTreeMap<u32, V>,
+        collection: impl Fn(&State) -> &BTreeMap<K, V>,
         mut map: impl FnMut(&V) -> Option<T>,
     ) -> Vec<T> {
-        let (mut found, mut from) = (Vec::new(), 0);
+        let (mut found, mut from) = (Vec::new(), Bound::Unbounded);
         loop {
             let state = self.read();
-            let is_done = state.step(collection(&state).range(from..), |(id, value)| {
-                found.extend(map(value));
-                from = id + 1;
-            });
+            let is_done =
+                state.step(collection(&state).range((from, Bound::Unbounded)), |(id, value)| {
+                    found.extend(map(value));
+                    from = Bound::Excluded(*id);
+                });
             if is_done {
                 return found;
             }
@@ -105,11 +107,10 @@ impl SharedState {
         }
     }
 
-    /// Returns the (consumer group ID, topic ID) of every consumer state. The lock is released
-    /// periodically.
+    /// Returns the group and topic of every consumer state. The lock is released periodically.
     #[track_caller]
-    pub fn consumer_state_ids(&self) -> Vec<(u32, u32)> {
-        let topic_ids = self.filter_map_topics(|topic| Some(topic.record.id));
+    pub fn consumer_state_ids(&self) -> Vec<GroupTopic> {
+        let topic_ids = self.filter_map_topics(|topic| Some(topic.id()));
         self.flat_map_in_steps(&topic_ids, |state, topic_id| {
             state.consumer_states.ids_for_topic(*topic_id).collect::<Vec<_>>()
         })

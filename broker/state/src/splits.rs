@@ -7,6 +7,7 @@
 
 use std::iter;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
 use crate::{ConsumerState, Topic};
@@ -35,35 +36,38 @@ impl<'a> Splits<'a> {
     }
 
     /// Returns the ID of the queue for the message group with this hash.
-    pub fn queue(self, hash: u64) -> u32 {
+    pub fn queue(self, hash: u64) -> QueueId {
         let count = self.queue_count();
         let size = self.level_size(count);
         match (hash % u64::from(2 * size)) as u32 {
-            queue_id if queue_id < count => queue_id,
-            queue_id => queue_id - size,
+            queue_id if queue_id < count => QueueId(queue_id),
+            queue_id => QueueId(queue_id - size),
         }
     }
 
     /// Returns the queue from which `queue_id` was split, or `None` for an initial queue.
-    pub fn parent(self, queue_id: u32) -> Option<u32> {
-        (queue_id >= self.initial_count).then(|| queue_id - self.level_size(queue_id))
+    pub fn parent(self, QueueId(queue_id): QueueId) -> Option<QueueId> {
+        (queue_id >= self.initial_count).then(|| QueueId(queue_id - self.level_size(queue_id)))
     }
 
     /// Returns whether the message at this offset must be consumed before a child queue can be
     /// read.
-    pub(crate) fn blocks_child(self, queue_id: u32, offset: u64) -> bool {
+    pub(crate) fn blocks_child(self, QueueId(queue_id): QueueId, offset: QueueOffset) -> bool {
         if self.offsets.is_empty() {
             return false;
         }
         let sizes = iter::successors(Some(self.initial_count), |size| size.checked_mul(2));
         let children =
             sizes.filter(|size| *size > queue_id).map(|size| size.saturating_add(queue_id));
-        children.map_while(|child| self.split_offset(child)).any(|end| offset < end)
+        children.map_while(|child| self.split_offset(QueueId(child))).any(|end| offset < end)
     }
 
     /// Returns the end offset of the parent at the time when `queue_id` was split from it.
-    fn split_offset(self, queue_id: u32) -> Option<u64> {
-        self.offsets.get(queue_id.checked_sub(self.initial_count)? as usize).copied()
+    fn split_offset(self, queue_id: QueueId) -> Option<QueueOffset> {
+        self.offsets
+            .get(queue_id.get().checked_sub(self.initial_count)? as usize)
+            .copied()
+            .map(QueueOffset)
     }
 
     /// Returns the largest `initial_count * 2^n` that does not exceed `count`, which must be at
@@ -79,7 +83,7 @@ impl Topic {
     pub(crate) fn waits_for_parent(
         &self,
         consumer_state: Option<&ConsumerState>,
-        queue_id: u32,
+        queue_id: QueueId,
     ) -> bool {
         let splits = Splits::new(&self.record);
         let split = |child| Some((splits.split_offset(child)?, splits.parent(child)?));
@@ -87,7 +91,7 @@ impl Topic {
             let consumed = consumer_state
                 .and_then(|state| state.cursor(parent))
                 .map(|cursor| cursor.commit_offset());
-            consumed.unwrap_or(0).max(self.queues[parent as usize].min) < end
+            consumed.unwrap_or_default().max(self.queues[parent.index()].min) < end
         })
     }
 }
@@ -103,13 +107,16 @@ mod tests {
             (1..=5).flat_map(|count| (1..500).map(move |hash| (count, hash)))
         {
             let splits = |added| Splits { initial_count, offsets: &offsets[..added] };
-            assert_eq!(u64::from(splits(0).queue(hash)), hash % u64::from(initial_count));
+            assert_eq!(u64::from(splits(0).queue(hash).get()), hash % u64::from(initial_count));
             for added in 1..offsets.len() {
                 let (before, after) = (splits(added - 1), splits(added));
                 let (from, to) = (before.queue(hash), after.queue(hash));
                 if from != to {
-                    assert_eq!((to, after.parent(to)), (before.queue_count(), Some(from)));
-                    assert!(after.blocks_child(from, 0) && !after.blocks_child(from, 1));
+                    assert_eq!((to, after.parent(to)), (QueueId(before.queue_count()), Some(from)));
+                    assert!(
+                        after.blocks_child(from, QueueOffset(0))
+                            && !after.blocks_child(from, QueueOffset(1))
+                    );
                 }
             }
         }

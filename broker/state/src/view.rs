@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use crate::keys::{IndexEntry, table};
@@ -21,18 +23,18 @@ pub struct View<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueueView {
     /// The first offset that may hold a message.
-    pub min: u64,
+    pub min: QueueOffset,
     /// The offset that the next message will get.
-    pub max: u64,
+    pub max: QueueOffset,
     /// The offset and index entry of each message, in offset order.
-    pub messages: Vec<(u64, IndexEntry)>,
+    pub messages: Vec<(QueueOffset, IndexEntry)>,
 }
 
 /// A lite topic and its messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiteView {
     /// The ID of the queue that backs the lite topic.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The name of the lite topic.
     pub name: String,
     /// The time of its creation or last message, as Unix time in milliseconds.
@@ -46,33 +48,33 @@ pub struct LiteView {
 pub struct QueueCursorView {
     /// The first offset that has been neither delivered nor deferred (skipped for now, to be
     /// delivered later).
-    pub next_offset: u64,
+    pub next_offset: QueueOffset,
     /// The offset below which all messages are consumed.
-    pub commit_offset: u64,
+    pub commit_offset: QueueOffset,
     /// The in-flight and deferred messages, in offset order.
-    pub inflight: Vec<(u64, wire::InflightRecord)>,
+    pub inflight: Vec<(QueueOffset, wire::InflightRecord)>,
 }
 
 /// The state of a consumer group in one topic.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConsumerStateView {
     /// The cursors of the regular queues that the group has started to consume, by queue ID.
-    pub queues: Vec<(u32, QueueCursorView)>,
+    pub queues: Vec<(QueueId, QueueCursorView)>,
     /// The in-flight messages, as sorted (end of invisible time, queue ID, offset) tuples.
-    pub due: Vec<(u64, u32, u64)>,
+    pub due: Vec<(u64, QueueId, QueueOffset)>,
     /// The deferred messages that can now be delivered, as (queue ID, offset).
-    pub ready: Vec<(u32, u64)>,
+    pub ready: Vec<(QueueId, QueueOffset)>,
     /// The messages that a retried receive request can read again, as (attempt ID hash, queue ID,
     /// offset).
-    pub attempts: Vec<(u64, u32, u64)>,
+    pub attempts: Vec<(u64, QueueId, QueueOffset)>,
     /// The filters that members of the group use.
     pub subscriptions: Vec<wire::Subscription>,
     /// The exclusive queue locks held by clients, by queue ID.
-    pub locks: Vec<(u32, wire::LockRecord)>,
+    pub locks: Vec<(QueueId, wire::LockRecord)>,
     /// The group's cursors in lite topics, by queue ID.
-    pub lite: Vec<(u32, QueueCursorView)>,
+    pub lite: Vec<(QueueId, QueueCursorView)>,
     /// The ID of each subscribed client, with the queue IDs of its lite topics.
-    pub lite_members: Vec<(String, Vec<u32>)>,
+    pub lite_members: Vec<(String, Vec<QueueId>)>,
 }
 
 impl State {
@@ -89,13 +91,13 @@ impl View<'_> {
     }
 
     /// Returns the log index before which retention has deleted all enqueued messages.
-    pub fn trimmed_before(&self) -> u64 {
+    pub fn trimmed_before(&self) -> LogIndex {
         self.state.trimmed_before
     }
 
     /// Returns the first log index that retention must keep, because a queue may still reference a
     /// record in it.
-    pub fn first_needed_index(&self) -> u64 {
+    pub fn first_needed_index(&self) -> LogIndex {
         self.state.first_needed_index(self.store)
     }
 
@@ -121,36 +123,51 @@ impl View<'_> {
     }
 
     /// Returns the regular queues of a topic, ordered by ID.
-    pub fn queues(&self, topic_id: u32) -> Vec<QueueView> {
+    pub fn queues(&self, topic_id: TopicId) -> Vec<QueueView> {
         let queues = self.state.topics.get(&topic_id).map_or(&[][..], |topic| &topic.queues);
-        (0..).zip(queues).map(|(queue_id, queue)| self.queue(topic_id, queue_id, *queue)).collect()
+        QueueId::all()
+            .zip(queues)
+            .map(|(queue_id, queue)| self.queue(topic_id, queue_id, *queue))
+            .collect()
     }
 
     /// Returns the lite topics of a topic, ordered by queue ID.
-    pub fn lite_topics(&self, topic_id: u32) -> Vec<LiteView> {
+    pub fn lite_topics(&self, topic_id: TopicId) -> Vec<LiteView> {
         let Some(topic) = self.state.topics.get(&topic_id) else { return Vec::new() };
-        let view = |(queue_id, lite): (u32, &crate::lite::LiteTopic)| LiteView {
+        let view = |(queue_id, lite): (QueueId, &crate::lite::LiteTopic)| LiteView {
             queue_id,
             name: lite.name.to_string(),
             touched_ms: lite.touched_ms,
             queue: self.queue(topic_id, queue_id, lite.queue),
         };
-        topic.lite.iter_from(0).map(view).collect()
+        topic.lite.iter_from(QueueId(0)).map(view).collect()
     }
 
-    fn queue(&self, topic_id: u32, queue_id: u32, Queue { min, max, .. }: Queue) -> QueueView {
+    fn queue(
+        &self,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        Queue { min, max, .. }: Queue,
+    ) -> QueueView {
         let mut messages = Vec::new();
-        crate::index_entries(self.store, topic_id, queue_id, 0, u64::MAX, |offset, entry| {
-            messages.push((offset, entry));
-            true
-        });
+        crate::index_entries(
+            self.store,
+            topic_id,
+            queue_id,
+            QueueOffset(0),
+            QueueOffset::MAX,
+            |offset, entry| {
+                messages.push((offset, entry));
+                true
+            },
+        );
         QueueView { min, max, messages }
     }
 
-    /// Returns the state of each consumer group in each topic that it consumes, ordered by
-    /// (consumer group ID, topic ID).
-    pub fn consumer_states(&self) -> Vec<((u32, u32), ConsumerStateView)> {
-        let view = |ids: (u32, u32), consumer_state: &crate::ConsumerState| ConsumerStateView {
+    /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
+    /// ID, topic ID).
+    pub fn consumer_states(&self) -> Vec<(GroupTopic, ConsumerStateView)> {
+        let view = |ids: GroupTopic, consumer_state: &crate::ConsumerState| ConsumerStateView {
             queues: self.cursors(ids, &consumer_state.queues),
             due: {
                 let mut due: Vec<_> =
@@ -185,12 +202,12 @@ impl View<'_> {
 
     fn cursors(
         &self,
-        ids: (u32, u32),
-        queues: &BTreeMap<u32, crate::QueueCursor>,
-    ) -> Vec<(u32, QueueCursorView)> {
-        let view = |(queue_id, cursor): (&u32, &crate::QueueCursor)| {
+        ids: GroupTopic,
+        queues: &BTreeMap<QueueId, crate::QueueCursor>,
+    ) -> Vec<(QueueId, QueueCursorView)> {
+        let view = |(queue_id, cursor): (&QueueId, &crate::QueueCursor)| {
             let mut view = QueueCursorView::from_cursor(cursor);
-            let prefix = keys::key(table::BLOCKED, &[ids.0, ids.1, *queue_id]);
+            let prefix = keys::key(table::BLOCKED, (ids, *queue_id));
             self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
                 let message_group_hash = keys::u64_at(key, 13);
                 let record = wire::InflightRecord { message_group_hash, ..Default::default() };
@@ -215,7 +232,7 @@ impl View<'_> {
     }
 
     /// Returns all half messages as (topic ID, transaction ID, record, index entry).
-    pub fn half_messages(&self) -> Vec<(u32, Vec<u8>, wire::HalfMessageRecord, IndexEntry)> {
+    pub fn half_messages(&self) -> Vec<(TopicId, Vec<u8>, wire::HalfMessageRecord, IndexEntry)> {
         let mut half_messages = Vec::new();
         crate::half_messages(self.store, None, |topic_id, transaction_id, record| {
             let entry = IndexEntry::decode(&record.entry);
@@ -227,9 +244,9 @@ impl View<'_> {
 
     /// Returns the timers whose message records precede `log_index`, in the order in which
     /// retention finds them: oldest record first.
-    pub fn timers_in_log_before(&self, log_index: u64) -> Vec<wire::Timer> {
+    pub fn timers_in_log_before(&self, log_index: LogIndex) -> Vec<wire::Timer> {
         let mut timers = Vec::new();
-        crate::timers_in_log(self.store, 0..log_index, |timer| {
+        crate::timers_in_log(self.store, LogIndex(0)..log_index, |timer| {
             timers.push(timer);
             true
         });

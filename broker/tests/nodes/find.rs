@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state::State;
@@ -23,7 +24,7 @@ const HOUR_MS: u64 = 3_600_000;
 fn new_message(id: &str, keys: &[&str], release: Visibility) -> NewMessage {
     let keys: Vec<String> = keys.iter().map(|key| (*key).to_owned()).collect();
     NewMessage {
-        queue_id: 0,
+        queue_id: QueueId(0),
         tag_hash: 0,
         message_group_hash: 0,
         key_hashes: command::key_hashes(&keys),
@@ -65,7 +66,7 @@ fn keys_are_indexed_on_enqueue_and_trimmed_in_hourly_buckets() {
         new_message("later", &["c"], Visibility::Delayed(HOUR_MS + 5)),
         new_message("half", &["d"], Visibility::OnCommit(9 * HOUR_MS)),
     ];
-    replica.apply(2, &[Command::Send(Send { topic_id: 1, messages })]);
+    replica.apply(2, &[Command::Send(Send { topic_id: TopicId(1), messages })]);
     let first = vec![row(0, "a", 0), row(0, "b", 0)];
     assert_eq!(replica.keys(KEY_TABLE), sorted(first.clone()));
 

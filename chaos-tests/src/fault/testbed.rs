@@ -17,7 +17,7 @@ use crate::driver::Client;
 use crate::history::{Action, FaultStage, Recorder};
 use crate::load::Surge;
 use crate::net::Proxy;
-use crate::site::ServerSite;
+use crate::site::ServerPlacement;
 
 /// The size of a volume (a broker's own file system): large enough for a drill (chaos test), and
 /// small enough to fill.
@@ -140,7 +140,7 @@ impl Testbed {
         }
 
         let site_for = |host: &str| {
-            let mut site = ServerSite::loopback(directory, host);
+            let mut site = ServerPlacement::loopback(directory, host);
             site.proxy = network.as_ref().map(|network| network.host_proxy(host));
             if let Some(number) = brokers.iter().position(|broker| broker == host) {
                 site.environment.clone_from(&options.environment);

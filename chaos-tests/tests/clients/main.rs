@@ -28,7 +28,7 @@ use anyhow::{Context, ensure};
 use libtest_mimic::{Arguments, Trial};
 use raftmq_chaos_tests::cluster::{Cluster, ClusterSize};
 use raftmq_chaos_tests::driver::{Client, Driver, EVENT_TIMEOUT, sorted_bodies};
-use raftmq_chaos_tests::site::ServerSite;
+use raftmq_chaos_tests::site::ServerPlacement;
 use raftmq_chaos_tests::{eventually, paths};
 use raftmq_proto::v2::{DeadLetterQueue, MessageType};
 use raftmq_proto::{names, raftmq as wire};
@@ -300,7 +300,7 @@ impl Fixture {
 
     async fn start(&self) -> anyhow::Result<Cluster> {
         let directory = &self.directory;
-        let site_for = |name: &str| ServerSite::loopback(directory, name);
+        let site_for = |name: &str| ServerPlacement::loopback(directory, name);
         Cluster::start_at(directory, ClusterSize::default(), &BROKER_OPTIONS, site_for).await
     }
 }

@@ -126,6 +126,7 @@ fn brokers(route: &GroupRoute, standard_json: bool) -> impl Iterator<Item = (Str
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::QueueId;
     use crate::route::RemotingQueue;
 
     fn route(leader_id: u64, unreachable: &[u64]) -> GroupRoute {
@@ -168,11 +169,13 @@ mod tests {
 
     #[test]
     fn each_queue_maps_to_a_fixed_broker_name() {
-        assert!((0..20).all(|number| RemotingQueue::from_queue_id(number).queue_id() == number));
-        assert_eq!(RemotingQueue { broker_index: 1, id: 2 }.queue_id(), 7);
+        assert!(
+            QueueId::all().take(20).all(|id| RemotingQueue::from_queue_id(id).queue_id() == id)
+        );
+        assert_eq!(RemotingQueue { broker_index: 1, id: 2 }.queue_id(), QueueId(7));
         let within = |queue_count| {
             [0, 1, 2].map(|broker_index| {
-                RemotingQueue { broker_index, id: 2 }.queue_id_within(queue_count)
+                RemotingQueue { broker_index, id: 2 }.queue_id_within(queue_count).get()
             })
         };
         assert_eq!([within(9), within(8), within(2)], [[6, 7, 8], [6, 7, 2], [0, 1, 0]]);

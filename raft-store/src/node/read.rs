@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 
 use super::RaftHandle;
+use crate::LogIndex;
 use crate::commit_log::ReadError;
 use crate::commit_log::format::{FRAME_HEADER_BYTES, Frame};
 use crate::segments::{Frames, Sources};
@@ -31,7 +32,7 @@ static READ_PERMITS: Semaphore = Semaphore::const_new(READS_MAX);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordLocation {
     /// The log index of the entry.
-    pub index: u64,
+    pub index: LogIndex,
     /// The byte offset within the entry's body.
     pub offset: u32,
     /// The length in bytes.
@@ -39,6 +40,11 @@ pub struct RecordLocation {
 }
 
 impl RaftHandle {
+    /// Returns the index of the first entry on the local disk. Earlier records must be fetched.
+    pub fn log_start_index(&self) -> LogIndex {
+        LogIndex(self.member.log.log_start_index())
+    }
+
     /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread,
     /// and records missing locally are fetched from the object store or a peer.
     ///
@@ -49,7 +55,7 @@ impl RaftHandle {
         locations: Vec<RecordLocation>,
     ) -> Vec<Result<Bytes, ReadError>> {
         let bodies: Option<Vec<Bytes>> =
-            locations.iter().map(|location| self.cached_body(location.index)).collect();
+            locations.iter().map(|location| self.cached_body(location.index.get())).collect();
         if let Some(bodies) = bodies {
             return locations
                 .iter()
@@ -97,7 +103,7 @@ impl RaftHandle {
         let started = tokio::time::Instant::now();
         let mut failed = BTreeMap::<u64, Vec<usize>>::new();
         for slot in (0..locations.len()).filter(|slot| records[*slot].is_err()) {
-            failed.entry(locations[slot].index).or_default().push(slot);
+            failed.entry(locations[slot].index.get()).or_default().push(slot);
         }
         let indexes: Vec<_> = failed.keys().copied().collect();
         for batch in indexes.chunks(CONCURRENT_FETCHES_MAX) {
@@ -148,8 +154,9 @@ impl RaftHandle {
     /// See [`ReadError`]. A location outside its entry yields [`ReadError::Absent`].
     pub fn read_record(&self, location: &RecordLocation) -> Result<Bytes, ReadError> {
         self.read_local(location).or_else(|_| {
-            let frames = self.read_entries(location.index..location.index + 1, 0)?;
-            let (frame, _) = frames.first().ok_or(ReadError::Absent { index: location.index })?;
+            let index = location.index.get();
+            let frames = self.read_entries(index..index + 1, 0)?;
+            let (frame, _) = frames.first().ok_or(ReadError::Absent { index })?;
             extract_record(location, &frame.body).map(|record| Bytes::copy_from_slice(&record))
         })
     }
@@ -182,14 +189,15 @@ impl RaftHandle {
     /// Reads `locations` locally. One file read covers many small entries; the needed ones are
     /// cached.
     fn read_all_local(&self, locations: &[RecordLocation]) -> Vec<Result<Bytes, ReadError>> {
-        let mut indexes: Vec<_> = locations.iter().map(|location| location.index).collect();
+        let mut indexes: Vec<_> = locations.iter().map(|location| location.index.get()).collect();
         indexes.sort_unstable();
         indexes.dedup();
         // Prefer memory: the file may still hold stale entries at the newest indexes.
         indexes.retain(|index| self.cached_body(*index).is_none());
         let read = |location: &RecordLocation| {
-            let remaining = &indexes[indexes.partition_point(|index| *index < location.index)..];
-            if remaining.len() > 1 && self.cached_body(location.index).is_none() {
+            let first = location.index.get();
+            let remaining = &indexes[indexes.partition_point(|index| *index < first)..];
+            if remaining.len() > 1 && self.cached_body(first).is_none() {
                 for (index, frame) in remaining.iter().zip(self.member.log.read_batch(remaining)) {
                     self.member.shared.entry_cache.add(*index, frame.slice(FRAME_HEADER_BYTES..));
                 }
@@ -200,11 +208,12 @@ impl RaftHandle {
     }
 
     fn read_local(&self, location: &RecordLocation) -> Result<Bytes, ReadError> {
-        if let Some(body) = self.cached_body(location.index) {
+        let index = location.index.get();
+        if let Some(body) = self.cached_body(index) {
             return extract_record(location, &body);
         }
-        let body = self.member.log.read(location.index)?.slice(FRAME_HEADER_BYTES..);
-        self.member.shared.entry_cache.add(location.index, body.clone());
+        let body = self.member.log.read(index)?.slice(FRAME_HEADER_BYTES..);
+        self.member.shared.entry_cache.add(index, body.clone());
         extract_record(location, &body)
     }
 
@@ -239,7 +248,7 @@ pub(super) fn extract_record(location: &RecordLocation, body: &Bytes) -> Result<
     let start = location.offset as usize;
     let end = start + location.length as usize;
     if end > body.len() {
-        return Err(ReadError::Absent { index: location.index });
+        return Err(ReadError::Absent { index: location.index.get() });
     }
     let record = body.slice(start..end);
     // A slice would keep the whole entry in memory until the client has read the response.
@@ -254,8 +263,9 @@ mod tests {
     #[test]
     fn a_small_record_does_not_keep_its_entry_in_memory() {
         let body = Bytes::from(vec![7; 1000]);
-        let read =
-            |offset, length| extract_record(&RecordLocation { index: 3, offset, length }, &body);
+        let read = |offset, length| {
+            extract_record(&RecordLocation { index: LogIndex(3), offset, length }, &body)
+        };
         let (small, large) = (read(990, 10).unwrap(), read(0, 900).unwrap());
         assert_eq!((small.len(), large.len()), (10, 900));
         assert!(!body.as_ptr_range().contains(&small.as_ptr()));

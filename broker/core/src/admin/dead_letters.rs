@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
@@ -48,8 +49,8 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         oldest_stored_ms: u64::MAX,
         ..Default::default()
     };
-    for (queue_id, queue) in (0..).zip(&topic.queues) {
-        let (store, topic_id) = (node.raft.store(), topic.record.id);
+    for (queue_id, queue) in QueueId::all().zip(&topic.queues) {
+        let (store, topic_id) = (node.raft.store(), topic.id());
         let Queue { min, max, .. } = *queue;
         let mut add = |count: u64, entry: IndexEntry| {
             status.count += count;
@@ -66,7 +67,7 @@ fn status(node: &Node, topic: &state::Topic) -> wire::DeadLetterQueueStatus {
         {
             // The queue has no gaps, so avoid scanning what may be millions of entries.
             add(max - first, entry);
-            let last = state::index_entry(store, topic_id, queue_id, max - 1);
+            let last = state::index_entry(store, topic_id, queue_id, max.saturating_sub(1));
             add(0, last.unwrap_or(entry));
         }
     }
@@ -81,12 +82,16 @@ pub async fn redrive(
     let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
     let lite = if request.dry_run { None } else { Some(lite_queues(node, &page.matches).await?) };
     let to_redriven = |found: &MatchedDeadLetter| {
-        let (to_topic_id, to_queue_id) = redrive_target(node, found, lite.as_ref())?;
-        let (queue_id, offset) = (DEAD_LETTER_QUEUE, found.offset);
-        Some(wire::RedrivenMessage { queue_id, offset, to_topic_id, to_queue_id })
+        let target = redrive_target(node, found, lite.as_ref())?;
+        Some(wire::RedrivenMessage {
+            queue_id: DEAD_LETTER_QUEUE.get(),
+            offset: found.offset.get(),
+            to_topic_id: target.topic.get(),
+            to_queue_id: target.queue.get(),
+        })
     };
     let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
-    let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
+    let command = |messages| Command::Redrive(wire::Redrive { topic_id: topic_id.get(), messages });
     page.execute(node, topic_id, &messages, &request, command).await
 }
 
@@ -96,21 +101,19 @@ pub(crate) async fn purge(
 ) -> Result<wire::DeadLettersResponse, Status> {
     let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
     let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
-    let position = |found: &MatchedDeadLetter| wire::QueueOffset {
-        queue_id: DEAD_LETTER_QUEUE,
-        offset: found.offset,
-    };
+    let position =
+        |found: &MatchedDeadLetter| wire::QueueOffset::new(DEAD_LETTER_QUEUE, found.offset);
     let messages: Vec<_> = page.matches.iter().map(position).collect();
-    let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
+    let command = |messages| Command::Discard(wire::Discard { topic_id: topic_id.get(), messages });
     page.execute(node, topic_id, &messages, &request, command).await
 }
 
 /// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
 /// cursor.
-const DEAD_LETTER_QUEUE: u32 = 0;
+const DEAD_LETTER_QUEUE: QueueId = QueueId(0);
 
 struct DeadLetterQueue {
-    topic_id: u32,
+    topic_id: TopicId,
     queue: Queue,
 }
 
@@ -126,7 +129,7 @@ fn dead_letter_queue(
         // Dead letters outlive their consumer group.
         (Some(topic), _) => {
             let queue = topic.queues.first().copied().unwrap_or_default();
-            Ok(Some(DeadLetterQueue { topic_id: topic.record.id, queue }))
+            Ok(Some(DeadLetterQueue { topic_id: topic.id(), queue }))
         }
         (None, Some(_)) => Ok(None),
         (None, None) => Err(group_not_found(&request.group)),
@@ -137,45 +140,45 @@ fn empty_response() -> wire::DeadLettersResponse {
     wire::DeadLettersResponse::default()
 }
 
-/// Returns the (topic ID, queue ID) to redrive a dead letter to: the topic that currently has the
-/// original name, and the queue that a new send would choose. In a dry run `lite` is `None`; the
-/// queue of a lite topic is then unknown and may not exist.
+/// Returns the queue to redrive a dead letter to: the topic that currently has the original name,
+/// and the queue that a new send would choose. In a dry run `lite` is `None`; the queue of a lite
+/// topic is then unknown and may not exist.
 fn redrive_target(
     node: &Node,
     found: &MatchedDeadLetter,
     lite: Option<&LiteQueues>,
-) -> Option<(u32, u32)> {
+) -> Option<TopicQueue> {
     let state = node.state.read();
     // Skip compacted topics, which may have a newer message for the key, and topics that have moved
     // to another broker group.
     let is_eligible = |topic: &&Topic| !topic.record.compacted && topic.moved_to == 0;
     let topic = state.topic(&found.origin).filter(is_eligible)?;
     if topic.is_lite() {
-        let (topic_id, name) = (topic.record.id, found.lite_topic.as_ref()?);
-        let Some(lite) = lite else { return Some((topic_id, 0)) };
-        return Some((topic_id, *lite.get(&topic_id)?.get(name)?));
+        let (topic_id, name) = (topic.id(), found.lite_topic.as_ref()?);
+        let Some(lite) = lite else { return Some(TopicQueue::new(topic_id, QueueId(0))) };
+        return Some(TopicQueue::new(topic_id, *lite.get(&topic_id)?.get(name)?));
     }
     let priority = topic.is_priority_topic().then_some(found.priority);
-    Some((
-        topic.record.id,
+    Some(TopicQueue::new(
+        topic.id(),
         produce::choose_queue(&topic.record, found.message_group_hash, priority),
     ))
 }
 
 /// Queue IDs of lite topics, by parent topic ID and lite topic name.
-type LiteQueues = BTreeMap<u32, BTreeMap<String, u32>>;
+type LiteQueues = BTreeMap<TopicId, BTreeMap<String, QueueId>>;
 
 /// Returns the queues of the lite topics that the dead letters came from, and recreates missing
 /// ones.
 async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQueues, Status> {
-    let mut names: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
+    let mut names: BTreeMap<TopicId, BTreeSet<String>> = BTreeMap::new();
     {
         let state = node.state.read();
         for (letter, lite_topic) in
             found.iter().filter_map(|letter| Some((letter, letter.lite_topic.as_ref()?)))
         {
             if let Some(topic) = state.topic(&letter.origin).filter(|topic| topic.is_lite()) {
-                names.entry(topic.record.id).or_default().insert(lite_topic.clone());
+                names.entry(topic.id()).or_default().insert(lite_topic.clone());
             }
         }
     }
@@ -195,12 +198,12 @@ async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQue
 struct Page {
     matches: Vec<MatchedDeadLetter>,
     scanned_count: u64,
-    next_offset: Option<u64>,
+    next_offset: Option<QueueOffset>,
 }
 
 /// A dead letter that matches the request.
 struct MatchedDeadLetter {
-    offset: u64,
+    offset: QueueOffset,
     /// The topic that the message was originally sent to.
     origin: String,
     /// The hash of the message group, or 0 if the message has none.
@@ -217,8 +220,10 @@ async fn scan_page(
     let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
     let filter = request.filter.as_ref().map_or(Ok(Filter::All), api_types::parse_filter);
     let filter = filter.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let (from, topic) = (request.from_offset.max(dead_queue.queue.min), request.topic.clone());
-    let to = request.to_offset.unwrap_or(u64::MAX).min(dead_queue.queue.max).max(from);
+    let (from, topic) =
+        (QueueOffset(request.from_offset).max(dead_queue.queue.min), request.topic.clone());
+    let to =
+        request.to_offset.map_or(QueueOffset::MAX, QueueOffset).min(dead_queue.queue.max).max(from);
     run_blocking(node, move |node| {
         let mut entries = Vec::new();
         let store = node.raft.store();
@@ -247,7 +252,7 @@ async fn scan_page(
 /// Reads a dead letter. Returns `None` if it is missing or does not match `topic` and `filter`.
 fn read_if_matching(
     node: &Node,
-    offset: u64,
+    offset: QueueOffset,
     entry: &IndexEntry,
     topic: &str,
     filter: &Filter,
@@ -275,7 +280,7 @@ impl Page {
     async fn execute<T: Clone>(
         &self,
         node: &Node,
-        topic_id: u32,
+        topic_id: TopicId,
         messages: &[T],
         request: &wire::DeadLettersRequest,
         command: impl Fn(Vec<T>) -> Command,
@@ -297,7 +302,7 @@ impl Page {
         Ok(wire::DeadLettersResponse {
             done_count,
             skipped_count: self.scanned_count.saturating_sub(done_count),
-            next_offset: self.next_offset,
+            next_offset: self.next_offset.map(QueueOffset::get),
         })
     }
 }
@@ -318,7 +323,7 @@ mod tests {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, ..Default::default() }
         };
-        let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
+        let send = Send { topic_id: TopicId(1), messages: (0..600).map(message).collect() };
         propose(&node, &Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
@@ -327,7 +332,7 @@ mod tests {
             (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();
         let request = wire::DeadLettersRequest::default();
         let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
-        let response = page.execute(&node, 1, &all, &request, command).await.unwrap();
+        let response = page.execute(&node, TopicId(1), &all, &request, command).await.unwrap();
         assert_eq!(response.done_count, 600);
         assert!(applied() - before >= 3);
         raft.shutdown().await;

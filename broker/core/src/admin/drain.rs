@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use tokio::time::Instant;
 use tonic::Status;
@@ -90,18 +91,18 @@ fn fifo_topics(node: &Node) -> Vec<Arc<wire::TopicRecord>> {
 
 /// Returns whether the topic's move has started: this broker group no longer accepts messages for
 /// it, and the target group may already do so.
-fn is_closed(node: &Node, topic_id: u32) -> bool {
+fn is_closed(node: &Node, topic_id: TopicId) -> bool {
     node.state.read().topics.get(&topic_id).is_some_and(|topic| topic.moved_to == MOVING)
 }
 
 /// Returns the IDs of topics with delayed messages or pending transactions, which remoting
 /// producers can send to any topic. These messages are enqueued in this broker group, so they would
 /// never be consumed after a move. Returns `None` if there are too many timers to scan.
-fn topics_with_timers(node: &Node) -> Option<HashSet<u32>> {
+fn topics_with_timers(node: &Node) -> Option<HashSet<TopicId>> {
     let next_due_ms = node.state.read().next_due_ms;
     let (mut topic_ids, mut count) = (HashSet::new(), 0);
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, _| {
-        topic_ids.insert(timer.topic_id);
+        topic_ids.insert(timer.topic_id());
         count += 1;
         count < TIMER_SCAN_MAX
     });
@@ -114,11 +115,13 @@ fn movable_topics(node: &Node, only_closed: bool) -> Vec<Arc<wire::TopicRecord>>
     // Scan the timers only if a topic needs the result.
     let with_timers = LazyCell::new(|| topics_with_timers(node));
     let with_count = fifo_topics(node).into_iter().filter_map(|topic| {
-        let count = match is_closed(node, topic.id) {
+        let count = match is_closed(node, topic.id()) {
             true => 0,
             false if only_closed => return None,
-            false if with_timers.as_ref().is_none_or(|ids| ids.contains(&topic.id)) => return None,
-            false => node.state.read().unconsumed_count(topic.id),
+            false if with_timers.as_ref().is_none_or(|ids| ids.contains(&topic.id())) => {
+                return None;
+            }
+            false => node.state.read().unconsumed_count(topic.id()),
         };
         (count <= MOVE_BACKLOG_MAX).then_some((count, topic))
     });
@@ -133,14 +136,14 @@ async fn move_topics(
     others: &[wire::BrokerGroup],
     draining: bool,
 ) -> Result<(), Status> {
-    let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id);
+    let begin = |topic: &Arc<wire::TopicRecord>| node.cluster_view.begin_move(topic.id());
     let moving: Vec<_> = topics.iter().map(begin).collect();
     // This command is also a barrier: sends that started before the pause are ordered before it.
     propose(node, &Command::Drain(wire::Drain { draining, ..Default::default() })).await?;
     // Select the topics again, because an earlier send may have added a delayed message.
     let movable = run_blocking(node, move |node| Ok(movable_topics(node, !draining))).await?;
-    let movable_ids: HashSet<u32> = movable.iter().map(|topic| topic.id).collect();
-    let moving = topics.iter().zip(moving).filter(|(topic, _)| movable_ids.contains(&topic.id));
+    let movable_ids: HashSet<TopicId> = movable.iter().map(|topic| topic.id()).collect();
+    let moving = topics.iter().zip(moving).filter(|(topic, _)| movable_ids.contains(&topic.id()));
     let moved = moving.map(|(topic, moving)| move_topic(node, topic, moving, others));
     join_all(moved).await.into_iter().collect()
 }
@@ -152,16 +155,16 @@ async fn move_topic(
     _move_guard: TopicMoveGuard<'_>,
     others: &[wire::BrokerGroup],
 ) -> Result<(), Status> {
-    if !is_closed(node, topic.id) {
+    if !is_closed(node, topic.id()) {
         let deadline = Instant::now() + SEND_PAUSE_MAX;
-        while node.state.read().unconsumed_count(topic.id) > 0 {
+        while node.state.read().unconsumed_count(topic.id()) > 0 {
             if Instant::now() >= deadline {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        record_topic_owner(node, topic.id, MOVING).await?;
-        if !is_closed(node, topic.id) {
+        record_topic_owner(node, topic.id(), MOVING).await?;
+        if !is_closed(node, topic.id()) {
             // The close had no effect, because the topic has unconsumed messages again.
             return Ok(());
         }
@@ -171,22 +174,23 @@ async fn move_topic(
         kind: Kind::Topic.into(),
         name: topic.name.clone(),
         topic: Some(topic.clone()),
-        consumers: node.state.read().consumers(topic.id),
+        consumers: node.state.read().consumers(topic.id()),
         ..Default::default()
     };
     metadata_sync::push(node, &target, definition).await.map_err(Status::unavailable)?;
-    record_topic_owner(node, topic.id, target.group_id).await
+    record_topic_owner(node, topic.id(), target.group_id).await
 }
 
 /// Records which broker group stores the topic.
 async fn record_topic_owner(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     to_broker_group_id: u64,
 ) -> Result<(), Status> {
     // Preserve the current flag: the drain may have been cancelled concurrently.
     let draining = node.state.read().is_draining;
-    let drain = Command::Drain(wire::Drain { draining, topic_id, to_broker_group_id });
+    let drain =
+        Command::Drain(wire::Drain { draining, topic_id: topic_id.get(), to_broker_group_id });
     propose(node, &drain).await.map(drop)
 }
 
@@ -208,14 +212,15 @@ async fn choose_target(
 /// Counts the messages in all queues and lite topics of a topic that the consumer group has not
 /// started to read. Without a group, counts all messages. Releases the state lock between steps,
 /// because there may be millions of lite topics.
-fn unread_count(node: &Node, topic_id: u32, group_id: Option<u32>) -> u64 {
-    let (mut count, mut from) = (0, 0);
+fn unread_count(node: &Node, topic_id: TopicId, group_id: Option<GroupId>) -> u64 {
+    let (mut count, mut from) = (0, QueueId(0));
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return count };
-        let consumer_state = group_id.and_then(|id| state.consumer_states.get(&(id, topic_id)));
+        let consumer_state =
+            group_id.and_then(|id| state.consumer_states.get(&GroupTopic::new(id, topic_id)));
         let is_done = state.step(topic.queues_from(from), |(queue_id, queue)| {
-            from = queue_id.saturating_add(1);
+            from = queue_id.next();
             if consumer_state.is_none_or(|consumer| consumer.cursor(queue_id).is_none()) {
                 count += queue.count_from(queue.min);
             }
@@ -234,7 +239,7 @@ fn first_due_ms(node: &Node) -> u64 {
     state::timers_from(node.raft.store(), from_ms, |timer, record, _| {
         count += 1;
         let is_relevant =
-            count >= TIMER_SCAN_MAX || node.state.read().topics.contains_key(&record.topic_id);
+            count >= TIMER_SCAN_MAX || node.state.read().topics.contains_key(&record.topic_id());
         if is_relevant {
             due_ms = timer.due_ms;
         }
@@ -249,11 +254,11 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
     // queue.
     let next_due_ms = first_due_ms(node);
     let ids = node.state.consumer_state_ids();
-    let consumed: HashSet<u32> = ids.iter().map(|ids| ids.1).collect();
+    let consumed: HashSet<TopicId> = ids.iter().map(|ids| ids.topic).collect();
     let lags = ids.into_iter().filter_map(|ids| {
         // Count unread queues before the lag. A queue that the group starts to read concurrently is
         // then counted twice instead of being missed.
-        let unread = unread_count(node, ids.1, Some(ids.0));
+        let unread = unread_count(node, ids.topic, Some(ids.group));
         let lag = Lag::compute(node, ids)?;
         let count = unread + lag.ready + lag.inflight;
         Some(wire::Backlog { count, consumer_group: lag.group, topic: lag.topic })
@@ -270,11 +275,11 @@ fn drain_status(node: &Node) -> wire::DrainBrokerGroupResponse {
             compacted_topics.extend((count > 0).then(|| topic.record.name.clone()));
             return None;
         }
-        let is_unread = !consumed.contains(&topic.record.id) && topic.moved_to == 0;
+        let is_unread = !consumed.contains(&topic.id()) && topic.moved_to == 0;
         is_unread.then(|| topic.record.clone())
     });
     backlogs.extend(without_consumers.iter().map(|topic| wire::Backlog {
-        count: unread_count(node, topic.id, None),
+        count: unread_count(node, topic.id(), None),
         topic: topic.name.clone(),
         consumer_group: String::new(),
     }));
@@ -317,7 +322,7 @@ mod tests {
         })
     }
 
-    fn send(topic_id: u32) -> Command {
+    fn send(topic_id: TopicId) -> Command {
         Command::Send(Send { topic_id, messages: vec![NewMessage::default()] })
     }
 
@@ -333,7 +338,7 @@ mod tests {
         };
         move_topics(&node, &movable_topics(&node, false), &[unreachable], true).await.unwrap_err();
         // The target group may have taken over the topic even though its response was lost.
-        let reply = node.proposer.propose(&send(1)).await.unwrap();
+        let reply = node.proposer.propose(&send(TopicId(1))).await.unwrap();
         assert_eq!(reply, CommandReply::Rejected(ApplyError::TopicMoved));
         assert_eq!(
             (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
@@ -357,8 +362,8 @@ mod tests {
             (drain_status(&node).fifo_topic_count, node.route().await.unwrap().topics.len()),
             (0, 0)
         );
-        target.proposer.propose(&send(1)).await.unwrap();
-        assert_eq!(target.state.read().unconsumed_count(1), 1);
+        target.proposer.propose(&send(TopicId(1))).await.unwrap();
+        assert_eq!(target.state.read().unconsumed_count(TopicId(1)), 1);
         raft.shutdown().await;
         target_raft.shutdown().await;
     }
@@ -398,10 +403,10 @@ mod tests {
         assert_eq!(topics.len(), 1);
         let release = Visibility::Delayed(clock::now_ms() + 3_600_000);
         let messages = vec![NewMessage { visibility: release, ..NewMessage::default() }];
-        propose(&node, &Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        propose(&node, &Command::Send(Send { topic_id: TopicId(1), messages })).await.unwrap();
         // The delayed message arrived after the topic was selected.
         move_topics(&node, &topics, &[], true).await.unwrap();
-        assert!(!is_closed(&node, 1));
+        assert!(!is_closed(&node, TopicId(1)));
         assert!(movable_topics(&node, false).is_empty());
         raft.shutdown().await;
     }
@@ -414,11 +419,11 @@ mod tests {
         let create =
             names.iter().map(async |name| propose(&node, &fifo_topic(name)).await.unwrap());
         join_all(create).await;
-        let fill =
-            (1..=MOVE_BATCH_MAX as u32).map(async |id| propose(&node, &send(id)).await.unwrap());
+        let fill = (1..=MOVE_BATCH_MAX as u32)
+            .map(async |id| propose(&node, &send(TopicId(id))).await.unwrap());
         join_all(fill).await;
-        let ids: Vec<_> = movable_topics(&node, false).iter().map(|topic| topic.id).collect();
-        assert_eq!((ids[0], ids.len()), (MOVE_BATCH_MAX as u32 + 1, MOVE_BATCH_MAX));
+        let ids: Vec<_> = movable_topics(&node, false).iter().map(|topic| topic.id()).collect();
+        assert_eq!((ids[0], ids.len()), (TopicId(MOVE_BATCH_MAX as u32 + 1), MOVE_BATCH_MAX));
         raft.shutdown().await;
     }
 
@@ -434,7 +439,7 @@ mod tests {
         let group = wire::CreateGroup { name: "g".to_owned(), ..Default::default() };
         let lite = wire::CreateLiteTopics { topic_id: 1, names: vec!["a".into(), "b".into()] };
         let messages = [0_u32, 1].map(|number| NewMessage {
-            queue_id: state::FIRST_LITE_QUEUE_ID + number,
+            queue_id: QueueId(state::FIRST_LITE_QUEUE_ID.get() + number),
             message_id: number.to_string().into(),
             ..NewMessage::default()
         });
@@ -442,7 +447,7 @@ mod tests {
             Command::CreateTopic(parent),
             Command::CreateGroup(group),
             Command::CreateLiteTopics(lite),
-            Command::Send(Send { topic_id: 1, messages: messages.to_vec() }),
+            Command::Send(Send { topic_id: TopicId(1), messages: messages.to_vec() }),
         ] {
             propose(&node, &command).await.unwrap();
         }
@@ -456,7 +461,7 @@ mod tests {
         };
         propose(&node, &Command::SubscribeLite(subscribe)).await.unwrap();
         assert_eq!(drain_status(&node).unconsumed_count, 2, "lite topic b has no subscriber");
-        assert_eq!(node.state.read().unconsumed_count(1), 2);
+        assert_eq!(node.state.read().unconsumed_count(TopicId(1)), 2);
         raft.shutdown().await;
     }
 }

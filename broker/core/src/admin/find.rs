@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
@@ -45,7 +46,7 @@ pub async fn find(
             // A query by ID or key searches all lite topics.
             Vec::new()
         } else {
-            lite::select_queues(topic, &request.lite_topic, request.queue_id)?
+            lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?
         };
         (topic.record.clone(), queues)
     };
@@ -58,9 +59,9 @@ struct Search<'a> {
     node: &'a Node,
     topic: &'a wire::TopicRecord,
     /// The queues to search. Empty means all queues.
-    queues: &'a [(u32, Queue)],
+    queues: &'a [(QueueId, Queue)],
     count: usize,
-    queue_id: Option<u32>,
+    queue_id: Option<QueueId>,
     /// The total size of the messages read so far.
     bytes: Cell<usize>,
 }
@@ -69,11 +70,11 @@ impl<'a> Search<'a> {
     fn new(
         node: &'a Node,
         topic: &'a wire::TopicRecord,
-        queues: &'a [(u32, Queue)],
+        queues: &'a [(QueueId, Queue)],
         request: &wire::FindMessagesRequest,
     ) -> Result<Self, Status> {
         let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
-        let (queue_id, bytes) = (request.queue_id, Cell::new(0));
+        let (queue_id, bytes) = (request.queue_id.map(QueueId), Cell::new(0));
         Ok(Self { node, topic, queues, count, queue_id, bytes })
     }
 
@@ -89,17 +90,17 @@ impl<'a> Search<'a> {
         Ok(wire::FindMessagesResponse { messages, cut: truncated })
     }
 
-    fn topic_id(&self) -> u32 {
-        self.topic.id
+    fn topic_id(&self) -> TopicId {
+        self.topic.id()
     }
 
-    fn includes_queue(&self, queue_id: u32) -> bool {
-        let selected = |(selected, _): &(u32, Queue)| *selected == queue_id;
+    fn includes_queue(&self, queue_id: QueueId) -> bool {
+        let selected = |(selected, _): &(QueueId, Queue)| *selected == queue_id;
         (self.queues.is_empty() || self.queues.iter().any(selected))
             && self.queue_id.is_none_or(|wanted| wanted == queue_id)
     }
 
-    fn index_entry(&self, queue_id: u32, offset: u64) -> Option<IndexEntry> {
+    fn index_entry(&self, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
         state::index_entry(self.node.raft.store(), self.topic_id(), queue_id, offset)
     }
 
@@ -173,7 +174,7 @@ impl<'a> Search<'a> {
 
     /// Returns the latest message for `key` in a compacted topic. Holds the state lock so that a
     /// newer message cannot replace it between the two reads of the state store.
-    fn latest_for_key(&self, key: &str) -> Option<(u32, u64, IndexEntry)> {
+    fn latest_for_key(&self, key: &str) -> Option<(QueueId, QueueOffset, IndexEntry)> {
         let _state = self.node.state.read();
         let (queue_id, offset) =
             key_index::latest_by_key(self.node.raft.store(), self.topic_id(), key)?;
@@ -192,7 +193,7 @@ impl<'a> Search<'a> {
         let (mut found, mut truncated, mut failure) = (Vec::new(), false, None);
         key_index::by_key(store, self.topic_id(), key_hash(key), KEY_SCAN_MAX, |positions| {
             truncated |= positions.len() >= KEY_SCAN_MAX;
-            let mut entries: Vec<(u32, u64, IndexEntry)> = positions
+            let mut entries: Vec<(QueueId, QueueOffset, IndexEntry)> = positions
                 .into_iter()
                 .filter(|(queue_id, _)| self.includes_queue(*queue_id))
                 .filter_map(|(queue_id, offset)| {
@@ -230,11 +231,11 @@ impl<'a> Search<'a> {
 
     fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<wire::FoundMessage>, Status> {
         let store = self.node.raft.store();
-        let from = |&(queue_id, queue): &(u32, Queue)| {
+        let from = |&(queue_id, queue): &(QueueId, Queue)| {
             let min = state::offset_at(store, self.topic_id(), queue_id, queue, range.from_ms);
             (queue_id, Queue { min, ..queue })
         };
-        let mut remaining: BTreeMap<u32, Queue> = self.queues.iter().map(from).collect();
+        let mut remaining: BTreeMap<QueueId, Queue> = self.queues.iter().map(from).collect();
         let (mut found, mut lost) = (Vec::new(), 0);
         // Keep scanning past lost messages until enough messages are found.
         loop {
@@ -262,9 +263,9 @@ impl<'a> Search<'a> {
     /// A `to_ms` of 0 means no limit.
     fn oldest_entries(
         &self,
-        queues: &BTreeMap<u32, Queue>,
+        queues: &BTreeMap<QueueId, Queue>,
         to_ms: u64,
-    ) -> Vec<(u32, u64, IndexEntry)> {
+    ) -> Vec<(QueueId, QueueOffset, IndexEntry)> {
         let (store, count) = (self.node.raft.store(), COUNT_MAX as usize);
         let mut entries = Vec::new();
         for (&queue_id, &Queue { min, max, .. }) in queues {
@@ -288,8 +289,8 @@ impl<'a> Search<'a> {
     /// Describes a message in a queue. Returns `None` if the message was deleted or lost.
     fn describe_queued(
         &self,
-        queue_id: u32,
-        offset: u64,
+        queue_id: QueueId,
+        offset: QueueOffset,
         entry: &IndexEntry,
     ) -> Result<Option<wire::FoundMessage>, Status> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
@@ -299,8 +300,8 @@ impl<'a> Search<'a> {
         Ok(Some(wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
             message: Some(message),
-            queue_id: Some(queue_id),
-            offset: Some(offset),
+            queue_id: Some(queue_id.get()),
+            offset: Some(offset.get()),
             since_ms: entry.stored_ms,
             groups: self.group_states(queue_id, offset, entry.message_group_hash),
             copies: copies.iter().map(|copy| self.position(copy)).collect(),
@@ -332,8 +333,8 @@ impl<'a> Search<'a> {
         let topic = state.topics.get(&position.topic_id);
         wire::MessagePlace {
             topic: topic.map_or_else(String::new, |topic| topic.record.name.clone()),
-            queue_id: position.queue_id,
-            offset: position.offset,
+            queue_id: position.queue_id.get(),
+            offset: position.offset.get(),
         }
     }
 
@@ -342,15 +343,15 @@ impl<'a> Search<'a> {
     /// be found neither in the store nor in memory.
     fn group_states(
         &self,
-        queue_id: u32,
-        offset: u64,
+        queue_id: QueueId,
+        offset: QueueOffset,
         message_group_hash: u64,
     ) -> Vec<wire::GroupState> {
         let (state, store) = (&self.node.state, self.node.raft.store());
         let consumed =
             state.read().consumer_states.ids_for_topic(self.topic_id()).collect::<Vec<_>>();
         state.flat_map_in_steps(&consumed, |state, ids| {
-            let group = state.groups.get(&ids.0)?.name.clone();
+            let group = state.groups.get(&ids.group)?.name.clone();
             let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
             let is_blocked = || {
                 cursor.blocked_count > 0
@@ -375,11 +376,11 @@ impl<'a> Search<'a> {
     }
 }
 
-fn deleted_message(queue_id: u32, offset: u64, since_ms: u64) -> wire::FoundMessage {
+fn deleted_message(queue_id: QueueId, offset: QueueOffset, since_ms: u64) -> wire::FoundMessage {
     wire::FoundMessage {
         whereabouts: Whereabouts::Gone.into(),
-        queue_id: Some(queue_id),
-        offset: Some(offset),
+        queue_id: Some(queue_id.get()),
+        offset: Some(offset.get()),
         since_ms,
         ..Default::default()
     }
@@ -396,7 +397,7 @@ fn has_key(found: &wire::FoundMessage, key: &str) -> bool {
 /// found, not an entry created by the send itself.
 pub(super) fn copies(
     node: &Node,
-    own_position: (u32, u32, u64),
+    own_position: (TopicId, QueueId, QueueOffset),
     entry: &IndexEntry,
 ) -> Vec<QueuePosition> {
     let store = node.raft.store();

@@ -1,5 +1,6 @@
 //! Manages consumer groups and reports their progress.
 
+use raftmq_proto::ids::{GroupTopic, QueueId, TopicId};
 use raftmq_proto::limits::LITE_TOPICS_MAX;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::{names, raftmq as wire};
@@ -158,15 +159,15 @@ pub async fn describe(
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
         (
-            group.id,
+            group.id(),
             to_wire(group),
-            state.consumer_states.ids_for_group(group.id).collect::<Vec<_>>(),
+            state.consumer_states.ids_for_group(group.id()).collect::<Vec<_>>(),
         )
     };
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
         let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
         Some(wire::TopicFilters {
-            topic: state.topics.get(&ids.1)?.record.name.clone(),
+            topic: state.topics.get(&ids.topic)?.record.name.clone(),
             expressions: subscriptions
                 .iter()
                 .map(|subscription| subscription.expression.clone())
@@ -179,7 +180,7 @@ pub async fn describe(
         let consumer_state = state.consumer_states.get(ids)?;
         let count = consumer_state.expired_count(term);
         let last_ms_ago = now_ms.saturating_sub(consumer_state.last_expired_ms());
-        let topic = state.topics.get(&ids.1).filter(|_| count > 0)?.record.name.clone();
+        let topic = state.topics.get(&ids.topic).filter(|_| count > 0)?.record.name.clone();
         Some(wire::ExpiredMessages { topic, count, last_ms_ago })
     });
     let progress = run_blocking(node, move |node| {
@@ -216,26 +217,26 @@ pub async fn describe(
 
 /// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
 /// topics are summed into one item, because there may be millions.
-fn topic_progress(node: &Node, ids: (u32, u32)) -> Vec<(u32, wire::QueueProgress)> {
-    let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), 0);
+fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProgress)> {
+    let (mut queues, mut lite, mut from) = (Vec::new(), wire::QueueProgress::default(), QueueId(0));
     loop {
         let state = node.state.read();
-        let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.1));
+        let found = state.consumer_states.get(&ids).zip(state.topics.get(&ids.topic));
         let Some((consumer_state, topic)) = found else { return Vec::new() };
         let is_done = state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
-            from = queue_id.saturating_add(1);
+            from = queue_id.next();
             let Some(queue) = topic.queue(queue_id) else { return };
             let progress = queue_progress(&topic.record.name, queue_id, *queue, cursor);
             if state::is_lite(queue_id) {
                 add_lite(&mut lite, &progress)
             } else {
-                queues.push((ids.1, progress))
+                queues.push((ids.topic, progress))
             }
         });
         if is_done {
             if topic.is_lite() {
                 queues.push((
-                    ids.1,
+                    ids.topic,
                     wire::QueueProgress { topic: topic.record.name.clone(), ..lite },
                 ));
             }
@@ -246,17 +247,17 @@ fn topic_progress(node: &Node, ids: (u32, u32)) -> Vec<(u32, wire::QueueProgress
 
 fn queue_progress(
     topic: &str,
-    queue_id: u32,
+    queue_id: QueueId,
     queue: Queue,
     cursor: &QueueCursor,
 ) -> wire::QueueProgress {
     wire::QueueProgress {
         topic: topic.to_owned(),
-        queue_id,
-        min_offset: queue.min,
-        max_offset: queue.max,
-        next_offset: cursor.next_offset,
-        commit_offset: cursor.commit_offset(),
+        queue_id: queue_id.get(),
+        min_offset: queue.min.get(),
+        max_offset: queue.max.get(),
+        next_offset: cursor.next_offset.get(),
+        commit_offset: cursor.commit_offset().get(),
         inflight_count: (cursor.inflight.len() - cursor.deferred_count) as u64,
         ready_count: queue.count_from(cursor.next_offset),
         retry_count: cursor.retried_count as u64,
@@ -279,16 +280,16 @@ fn add_lite(total: &mut wire::QueueProgress, progress: &wire::QueueProgress) {
 fn with_lag(
     node: &Node,
     now_ms: u64,
-    progress: Vec<(u32, wire::QueueProgress)>,
+    progress: Vec<(TopicId, wire::QueueProgress)>,
 ) -> (Vec<wire::QueueProgress>, bool) {
-    let (first_local_index, mut has_remote_backlog) = (node.raft.log().log_start_index(), false);
-    let with_lag = |(topic_id, mut queue): (u32, wire::QueueProgress)| {
+    let (first_local_index, mut has_remote_backlog) = (node.raft.log_start_index(), false);
+    let with_lag = |(topic_id, mut queue): (TopicId, wire::QueueProgress)| {
         if queue.lite_topic_count > 0 {
             return queue;
         }
-        let (from, to) = (queue.commit_offset, queue.max_offset);
+        let (from, to) = (queue.commit_offset(), queue.max_offset());
         let oldest =
-            state::first_index_entry(node.raft.store(), topic_id, queue.queue_id, from, to);
+            state::first_index_entry(node.raft.store(), topic_id, queue.queue_id(), from, to);
         has_remote_backlog |=
             oldest.as_ref().is_some_and(|(_, entry)| entry.log_index < first_local_index);
         queue.lag_ms = oldest.map_or(0, |(_, entry)| now_ms.saturating_sub(entry.stored_ms));
@@ -315,6 +316,7 @@ fn to_wire(group: &wire::GroupRecord) -> wire::ConsumerGroup {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raftmq_proto::ids::{GroupId, QueueOffset};
     use raftmq_state::ConsumerStates;
 
     fn exponential(initial_ms: u64, max_ms: u64, multiplier: f32) -> wire::Backoff {
@@ -366,15 +368,22 @@ mod tests {
 
     #[test]
     fn progress_separates_inflight_retried_and_deferred_messages() {
-        let (ids, mut states) = ((1, 1), ConsumerStates::default());
-        states.get_or_insert(ids).cursor_or_insert(0).next_offset = 7;
+        let (ids, mut states) =
+            (GroupTopic::new(GroupId(1), TopicId(1)), ConsumerStates::default());
+        states.get_or_insert(ids).cursor_or_insert(QueueId(0)).next_offset = QueueOffset(7);
         for (offset, attempt) in [(3, 0), (4, 1), (5, 1), (6, 4), (2, 2)] {
+            let offset = QueueOffset(offset);
             let record = wire::InflightRecord { attempt, ..Default::default() };
-            states.insert_delivery(ids, 0, offset, record.into());
+            states.insert_delivery(ids, QueueId(0), offset, record.into());
         }
-        states.remove_delivery(ids, 0, 2);
-        let cursor = states.get(&ids).unwrap().cursor(0).unwrap();
-        let queue = queue_progress("t", 0, Queue { min: 0, max: 10, ..Queue::default() }, cursor);
+        states.remove_delivery(ids, QueueId(0), QueueOffset(2));
+        let cursor = states.get(&ids).unwrap().cursor(QueueId(0)).unwrap();
+        let queue = queue_progress(
+            "t",
+            QueueId(0),
+            Queue { min: QueueOffset(0), max: QueueOffset(10), ..Queue::default() },
+            cursor,
+        );
         assert_eq!((queue.commit_offset, queue.ready_count), (3, 3));
         assert_eq!((queue.inflight_count, queue.retry_count, queue.held_count), (3, 1, 1));
     }

@@ -5,8 +5,10 @@
 
 use std::time::{Duration, Instant};
 
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::Semaphore;
@@ -38,7 +40,7 @@ pub async fn history(
     let topic_id = {
         let state = node.state.read();
         let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
-        topic.record.id
+        topic.id()
     };
     let names = Names::from_state(&node.state);
     let Ok(permit) = SCAN_PERMITS.try_acquire() else {
@@ -55,11 +57,11 @@ pub async fn history(
 
 fn read(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     names: Names,
     request: &wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {
-    let (queue_id, offset) = (request.queue_id, request.offset);
+    let (queue_id, offset) = (request.queue_id(), request.offset());
     let entry =
         state::index_entry(node.raft.store(), topic_id, queue_id, offset).ok_or_else(|| {
             let topic = &request.topic;
@@ -99,7 +101,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
     let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
     loop {
         let Some((time_ms, commands)) = commands_at(node, location.0)? else {
-            let event = wire::HistoryEvent { log_index: location.0, ..event(Kind::Stored) };
+            let event = wire::HistoryEvent { log_index: location.0.get(), ..event(Kind::Stored) };
             return Ok(SendInfo { event, position: None });
         };
         let mut relocated_from = None;
@@ -113,7 +115,7 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                     };
                     let position = original_position(node, send.topic_id, location, position);
                     let mut stored = wire::HistoryEvent {
-                        log_index: location.0,
+                        log_index: location.0.get(),
                         time_ms,
                         ..event(Kind::Stored)
                     };
@@ -121,8 +123,8 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                         Some(position) => names.position(position),
                         None => wire::MessagePlace {
                             topic: names.topic(send.topic_id),
-                            queue_id: message.queue_id,
-                            offset: state::NO_OFFSET,
+                            queue_id: message.queue_id.get(),
+                            offset: state::NO_OFFSET.get(),
                         },
                     });
                     match message.visibility {
@@ -140,10 +142,11 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                 _ => (),
             }
         }
-        let Some(timer) = relocated_from.filter(|timer| timer.log_index < location.0) else {
+        let Some(timer) = relocated_from.filter(|timer| LogIndex(timer.log_index) < location.0)
+        else {
             return Err(Status::internal(format!("message not found in log entry {}", location.0)));
         };
-        location = (timer.log_index, timer.offset);
+        location = (LogIndex(timer.log_index), timer.offset);
     }
 }
 
@@ -151,8 +154,8 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
 /// `known` was requeued (enqueued by a later log entry, as for a dead letter).
 fn original_position(
     node: &Node,
-    topic_id: u32,
-    (log_index, record_offset): (u64, u32),
+    topic_id: TopicId,
+    (log_index, record_offset): (LogIndex, u32),
     known: &QueuePosition,
 ) -> Option<QueuePosition> {
     if known.entry.requeued_index.is_none() {
@@ -161,7 +164,7 @@ fn original_position(
     let queues = node.state.read().topics.get(&topic_id)?.queues.clone();
     let store = node.raft.store();
     let is_reached = |entry: &IndexEntry| entry.enqueued_index() >= log_index;
-    (0..).zip(queues).find_map(|(queue_id, queue)| {
+    QueueId::all().zip(queues).find_map(|(queue_id, queue)| {
         let first = |from, to| state::first_index_entry(store, topic_id, queue_id, from, to);
         let from = state::search_queue(queue, first, is_reached);
         let mut found = None;
@@ -180,8 +183,8 @@ fn original_position(
 
 /// Returns the timestamp and the commands of a log entry, or `None` if the entry is no longer in
 /// the log.
-fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)>, Status> {
-    let frames = match node.raft.read_entries(log_index..log_index + 1, 1) {
+fn commands_at(node: &Node, log_index: LogIndex) -> Result<Option<(u64, Vec<Command>)>, Status> {
+    let frames = match node.raft.read_entries(log_index.get()..log_index.get() + 1, 1) {
         Ok(frames) => frames,
         Err(ReadError::Absent { .. }) => return Ok(None),
         Err(error) => return Err(data_loss(&error)),
@@ -194,13 +197,13 @@ fn commands_at(node: &Node, log_index: u64) -> Result<Option<(u64, Vec<Command>)
 /// as truncated if the scan stops early.
 fn scan(
     node: &Node,
-    from: u64,
+    from: LogIndex,
     mut history: History,
 ) -> Result<wire::MessageHistoryResponse, Status> {
     let started = Instant::now();
     let end = node.raft.applied().position.map_or(0, |position| position.index + 1);
     let mut response = wire::MessageHistoryResponse::default();
-    let mut next = from;
+    let mut next = from.get();
     while next < end {
         response.cut = response.read_entries >= ENTRIES_MAX
             || response.read_bytes >= BYTES_MAX
@@ -227,7 +230,7 @@ fn scan(
                 command::decode_entry_filtered(&frame.body, |kind| kind != SEND)
                     .map_err(|error| data_loss(&error))?;
             response.read_until_ms = response.read_until_ms.max(time_ms);
-            history.replay_entry(frame.index, time_ms, &commands);
+            history.replay_entry(LogIndex(frame.index), time_ms, &commands);
         }
     }
     response.events = history.into_events();

@@ -1,5 +1,6 @@
 //! Lists lite topics page by page, and resolves the queues that an admin request refers to.
 
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
@@ -43,11 +44,11 @@ pub async fn list(
 pub(super) fn select_queues(
     topic: &Topic,
     lite_topic: &str,
-    queue_id: Option<u32>,
-) -> Result<Vec<(u32, Queue)>, Status> {
+    queue_id: Option<QueueId>,
+) -> Result<Vec<(QueueId, Queue)>, Status> {
     let name = &topic.record.name;
-    let mut queues: Vec<(u32, Queue)> = match (topic.is_lite(), lite_topic) {
-        (false, "") => Ok((0..).zip(topic.queues.iter().copied()).collect()),
+    let mut queues: Vec<(QueueId, Queue)> = match (topic.is_lite(), lite_topic) {
+        (false, "") => Ok(QueueId::all().zip(topic.queues.iter().copied()).collect()),
         (false, _) => Err(Status::failed_precondition(format!("topic {name} is not of type LITE"))),
         (true, "") => Err(Status::invalid_argument(format!(
             "topic {name} is of type LITE; specify a lite topic with --lite-topic NAME"
@@ -74,15 +75,15 @@ pub(super) fn select_queues(
     Ok(queues)
 }
 
-fn describe(state: &State, topic: &Topic, queue_id: u32, lite: &LiteTopic) -> wire::LiteTopic {
-    let consumer_states = state.consumer_states.for_topic(topic.record.id);
+fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -> wire::LiteTopic {
+    let consumer_states = state.consumer_states.for_topic(topic.id());
     let groups = consumer_states.filter_map(|(ids, consumer_state)| {
         let cursor = consumer_state.cursor(queue_id)?;
         let subscribers = consumer_state.lite.subscribers(queue_id);
         Some(wire::LiteTopicGroup {
-            group: state.groups.get(&ids.0)?.name.clone(),
-            next_offset: cursor.next_offset,
-            commit_offset: cursor.commit_offset(),
+            group: state.groups.get(&ids.group)?.name.clone(),
+            next_offset: cursor.next_offset.get(),
+            commit_offset: cursor.commit_offset().get(),
             inflight_count: cursor.inflight.len() as u64,
             subscriber_count: consumer_state.lite.subscriber_count(queue_id) as u64,
             client_ids: subscribers
@@ -93,9 +94,9 @@ fn describe(state: &State, topic: &Topic, queue_id: u32, lite: &LiteTopic) -> wi
     });
     wire::LiteTopic {
         name: lite.name.to_string(),
-        queue_id,
-        min_offset: lite.queue.min,
-        max_offset: lite.queue.max,
+        queue_id: queue_id.get(),
+        min_offset: lite.queue.min.get(),
+        max_offset: lite.queue.max.get(),
         touched_ms: lite.touched_ms,
         groups: groups.collect(),
     }

@@ -2,6 +2,7 @@
 //! messages in them.
 
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use tonic::Status;
 
 use super::propose;
@@ -23,7 +24,8 @@ pub(crate) async fn list(
     let unavailable = unavailable
         .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end })
         .collect();
-    let accepted = node.raft.query_state(|store| state::losses(store, 0, RECORDS_MAX)).await;
+    let accepted =
+        node.raft.query_state(|store| state::losses(store, LogIndex(0), RECORDS_MAX)).await;
     Ok(wire::ListLossesResponse {
         unavailable,
         accepted,

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
@@ -24,15 +25,18 @@ pub async fn peek(
     let (topic_id, queues) = {
         let state = node.state.read();
         let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
-        (topic.record.id, lite::select_queues(topic, &request.lite_topic, request.queue_id)?)
+        (
+            topic.id(),
+            lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?,
+        )
     };
     run_blocking(node, move |node| read(node, topic_id, &queues, &request)).await
 }
 
 fn read(
     node: &Node,
-    topic_id: u32,
-    queues: &[(u32, Queue)],
+    topic_id: TopicId,
+    queues: &[(QueueId, Queue)],
     request: &wire::PeekMessagesRequest,
 ) -> Result<wire::PeekMessagesResponse, Status> {
     let count = validate_limit("count", request.count, 1, PEEK_MAX)? as usize;
@@ -40,7 +44,7 @@ fn read(
     for (queue_id, queue) in queues.iter().copied() {
         let entries_from =
             |offset, keep| read_index_entries(node, topic_id, queue_id, (offset, queue.max), keep);
-        let (mut next, mut remaining) = (request.offset, count);
+        let (mut next, mut remaining) = (request.offset.map(QueueOffset), count);
         loop {
             let entries = match next {
                 Some(offset) => entries_from(offset.max(queue.min), Keep::First(remaining)),
@@ -48,7 +52,7 @@ fn read(
                     entries_from(offset, Keep::Last(remaining))
                 }),
             };
-            next = next.and(entries.back().map(|(offset, _)| offset + 1));
+            next = next.and(entries.back().map(|(offset, _)| *offset + 1));
             for (offset, entry) in entries {
                 let Some(message) = read_if_present(node, &entry)? else {
                     lost += 1;
@@ -79,11 +83,11 @@ enum Keep {
 
 fn read_index_entries(
     node: &Node,
-    topic_id: u32,
-    queue_id: u32,
-    (from, to): (u64, u64),
+    topic_id: TopicId,
+    queue_id: QueueId,
+    (from, to): (QueueOffset, QueueOffset),
     keep: Keep,
-) -> VecDeque<(u64, IndexEntry)> {
+) -> VecDeque<(QueueOffset, IndexEntry)> {
     let mut entries = VecDeque::new();
     state::index_entries(node.raft.store(), topic_id, queue_id, from, to, |offset, entry| {
         entries.push_back((offset, entry));
@@ -104,8 +108,8 @@ fn read_index_entries(
 /// grows backwards until it has enough. `last_from` returns the last entries from an offset on.
 fn last_entries<T>(
     count: usize,
-    (min, max): (u64, u64),
-    last_from: impl Fn(u64) -> VecDeque<T>,
+    (min, max): (QueueOffset, QueueOffset),
+    last_from: impl Fn(QueueOffset) -> VecDeque<T>,
 ) -> VecDeque<T> {
     let mut window = count as u64;
     loop {
@@ -126,9 +130,9 @@ mod tests {
     fn last_entries_are_found_across_offset_gaps() {
         let stored = [1_u64, 2, 50, 99];
         let last = |count: usize, min| {
-            last_entries(count, (min, 100), |from| {
+            last_entries(count, (QueueOffset(min), QueueOffset(100)), |from| {
                 let tail: VecDeque<u64> =
-                    stored.iter().copied().filter(|offset| *offset >= from).collect();
+                    stored.iter().copied().filter(|offset| *offset >= from.get()).collect();
                 tail.iter().copied().skip(tail.len().saturating_sub(count)).collect()
             })
         };
@@ -136,6 +140,6 @@ mod tests {
         assert_eq!(last(3, 0), [2, 50, 99]);
         assert_eq!(last(9, 0), stored);
         assert_eq!(last(9, 2), [2, 50, 99]);
-        assert!(super::last_entries(3, (0, 0), |_| VecDeque::<u64>::new()).is_empty());
+        assert!(super::last_entries(3, Default::default(), |_| VecDeque::<u64>::new()).is_empty());
     }
 }

@@ -1,5 +1,6 @@
 //! Resets the offsets of a consumer group, or previews the reset in a dry run.
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
@@ -14,9 +15,9 @@ use raftmq_state::{Queue, QueueCursor};
 
 /// A consumer group's position in one queue before the reset.
 struct Cursor {
-    queue_id: u32,
+    queue_id: QueueId,
     queue: Queue,
-    from_offset: u64,
+    from_offset: QueueOffset,
     inflight_count: u64,
 }
 
@@ -29,20 +30,22 @@ pub async fn reset(
             "no reset target; specify an offset, a time, or the beginning or end of the queue",
         ));
     };
-    let (group_id, topic_id, cursors) = current_cursors(node, &request)?;
+    let (ids, cursors) = current_cursors(node, &request)?;
     let queues = run_blocking(node, move |node| {
-        cursors.into_iter().map(|cursor| resolve_target(node, topic_id, &cursor, &to)).collect()
+        cursors.into_iter().map(|cursor| resolve_target(node, ids.topic, &cursor, &to)).collect()
     });
     let queues: Vec<wire::ResetQueue> = queues.await?;
     if !request.dry_run {
-        let target = |queue: &wire::ResetQueue| wire::QueueOffset {
-            queue_id: queue.queue_id,
-            offset: queue.to_offset,
-        };
+        let target =
+            |queue: &wire::ResetQueue| wire::QueueOffset::new(queue.queue_id(), queue.to_offset());
         let targets = queues.iter().map(target).collect();
-        let reset = wire::SetOffsets { group_id, topic_id, queues: targets };
+        let reset = wire::SetOffsets {
+            group_id: ids.group.get(),
+            topic_id: ids.topic.get(),
+            queues: targets,
+        };
         // Discard offset commits buffered from pulls, which would be applied after the reset.
-        node.pull_commits.take((group_id, topic_id));
+        node.pull_commits.take(ids);
         propose(node, &Command::SetOffsets(reset)).await?;
         notify_members(node, &request, &queues).await;
     }
@@ -66,7 +69,7 @@ async fn notify_members(
     let notification = &Notification::OffsetsReset {
         group: request.group.clone(),
         topic: request.topic.clone(),
-        offsets: queues.iter().map(|queue| (queue.queue_id, queue.to_offset)).collect(),
+        offsets: queues.iter().map(|queue| (queue.queue_id(), queue.to_offset())).collect(),
     };
     let members = node.clients.rebalancing_members(&request.group).into_iter();
     let notifications = members.map(|client_id| async move {
@@ -79,16 +82,16 @@ async fn notify_members(
 fn current_cursors(
     node: &Node,
     request: &wire::ResetOffsetRequest,
-) -> Result<(u32, u32, Vec<Cursor>), Status> {
+) -> Result<(GroupTopic, Vec<Cursor>), Status> {
     let state = node.state.read();
     let group = state.group(&request.group).ok_or_else(|| group_not_found(&request.group))?;
     // Reject a topic that has moved to another broker group: the messages left here would never be
     // redelivered.
     let topic = state.topic(&request.topic).filter(|topic| topic.is_local());
     let topic = topic.ok_or_else(|| topic_not_found(&request.topic))?;
-    let ids = (group.id, topic.record.id);
+    let ids = GroupTopic::new(group.id(), topic.id());
     let consumer_state = state.consumer_states.get(&ids);
-    let cursor = |(queue_id, queue): (u32, Queue)| {
+    let cursor = |(queue_id, queue): (QueueId, Queue)| {
         let existing = consumer_state.and_then(|existing| existing.cursor(queue_id));
         Cursor {
             queue_id,
@@ -98,19 +101,19 @@ fn current_cursors(
             inflight_count: existing.map_or(0, QueueCursor::unconsumed_count),
         }
     };
-    let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id)?;
-    Ok((ids.0, ids.1, queues.into_iter().map(cursor).collect()))
+    let queues = lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?;
+    Ok((ids, queues.into_iter().map(cursor).collect()))
 }
 
 fn resolve_target(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     cursor: &Cursor,
     to: &To,
 ) -> Result<wire::ResetQueue, Status> {
     let Cursor { queue_id, queue, from_offset, inflight_count } = *cursor;
     let to_offset = match to {
-        To::Offset(offset) => validate_offset(*offset, queue_id, queue)?,
+        To::Offset(offset) => validate_offset(QueueOffset(*offset), queue_id, queue)?,
         To::Position(start) => match Kind::try_from(start.kind) {
             Ok(Kind::First) => queue.min,
             Ok(Kind::Last) => queue.max,
@@ -123,10 +126,19 @@ fn resolve_target(
             }
         },
     };
-    Ok(wire::ResetQueue { queue_id, from_offset, to_offset, inflight_count })
+    Ok(wire::ResetQueue {
+        queue_id: queue_id.get(),
+        from_offset: from_offset.get(),
+        to_offset: to_offset.get(),
+        inflight_count,
+    })
 }
 
-fn validate_offset(offset: u64, queue_id: u32, queue: Queue) -> Result<u64, Status> {
+fn validate_offset(
+    offset: QueueOffset,
+    queue_id: QueueId,
+    queue: Queue,
+) -> Result<QueueOffset, Status> {
     if (queue.min..=queue.max).contains(&offset) {
         Ok(offset)
     } else {
@@ -174,11 +186,11 @@ mod tests {
 
     #[test]
     fn offset_must_be_within_the_queue_or_at_its_end() {
-        let queue = Queue { min: 3, max: 7, ..Queue::default() };
-        assert_eq!(validate_offset(3, 0, queue).unwrap(), 3);
-        assert_eq!(validate_offset(7, 0, queue).unwrap(), 7);
-        for offset in [2, 8] {
-            let status = validate_offset(offset, 5, queue).unwrap_err();
+        let queue = Queue { min: QueueOffset(3), max: QueueOffset(7), ..Queue::default() };
+        assert_eq!(validate_offset(QueueOffset(3), QueueId(0), queue).unwrap(), QueueOffset(3));
+        assert_eq!(validate_offset(QueueOffset(7), QueueId(0), queue).unwrap(), QueueOffset(7));
+        for offset in [2, 8].map(QueueOffset) {
+            let status = validate_offset(offset, QueueId(5), queue).unwrap_err();
             assert_eq!(status.code(), tonic::Code::OutOfRange);
             assert!(status.message().contains("queue 5 has offsets 3 to 7"), "{status}");
         }

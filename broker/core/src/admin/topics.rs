@@ -143,7 +143,7 @@ async fn update_local(
                 if queue_count.is_some_and(|count| topic.queue_count < count) => {}
             CommandReply::Topic(topic) => {
                 let state = node.state.read();
-                let count = state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len());
+                let count = state.topics.get(&topic.id()).map_or(0, |topic| topic.lite.len());
                 return Ok(to_wire(&topic, count));
             }
             other => panic!("unexpected reply to UpdateTopic: {other:?}"),
@@ -156,7 +156,8 @@ async fn split_queues(
     topic: &wire::TopicRecord,
     queue_count: u32,
 ) -> Result<(), Status> {
-    let command = Command::SplitQueues(wire::SplitQueues { topic_id: topic.id, queue_count });
+    let command =
+        Command::SplitQueues(wire::SplitQueues { topic_id: topic.id().get(), queue_count });
     let mut count = topic.queue_count;
     // One command adds a limited number of queues.
     while count < queue_count {
@@ -305,7 +306,7 @@ pub(crate) async fn undelete(
                 node.wait_for_topic_listed(&topic.name).await;
             }
             let state = node.state.read();
-            Ok(to_wire(&topic, state.topics.get(&topic.id).map_or(0, |topic| topic.lite.len())))
+            Ok(to_wire(&topic, state.topics.get(&topic.id()).map_or(0, |topic| topic.lite.len())))
         }
         other => panic!("unexpected reply to UndeleteTopic: {other:?}"),
     }
@@ -365,8 +366,8 @@ pub async fn describe(
     let topic = state.topic(name).ok_or_else(|| topic_not_found(name))?;
     let queues = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueRange {
         queue_id,
-        min_offset: queue.min,
-        max_offset: queue.max,
+        min_offset: queue.min.get(),
+        max_offset: queue.max.get(),
         message_count: queue.compacted.map(|newest| newest.count),
     });
     Ok(wire::DescribeTopicResponse {

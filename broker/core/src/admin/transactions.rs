@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
@@ -13,7 +14,7 @@ const COUNT_DEFAULT: u32 = 100;
 const COUNT_MAX: u32 = 1000;
 
 /// Half messages, ordered by (store time, topic ID, transaction ID).
-type HalfMessages = BTreeMap<(u64, u32, Vec<u8>), wire::HalfMessageRecord>;
+type HalfMessages = BTreeMap<(u64, TopicId, Vec<u8>), wire::HalfMessageRecord>;
 
 pub async fn list(
     node: &Node,
@@ -24,13 +25,13 @@ pub async fn list(
         "" => None,
         name => {
             let state = node.state.read();
-            Some(state.topic(name).ok_or_else(|| topic_not_found(name))?.record.id)
+            Some(state.topic(name).ok_or_else(|| topic_not_found(name))?.record.id())
         }
     };
     let now_ms = log_time_ms(node);
     run_blocking(node, move |node| {
         let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
-        let to_wire = |(key, half): (&(u64, u32, Vec<u8>), &wire::HalfMessageRecord)| {
+        let to_wire = |(key, half): (&(u64, TopicId, Vec<u8>), &wire::HalfMessageRecord)| {
             transaction(node, now_ms, key, half)
         };
         let transactions = oldest.iter().map(to_wire).collect();
@@ -40,7 +41,11 @@ pub async fn list(
 }
 
 /// Returns the `count` oldest half messages and the total number of half messages.
-fn oldest_half_messages(node: &Node, topic_id: Option<u32>, count: usize) -> (HalfMessages, u64) {
+fn oldest_half_messages(
+    node: &Node,
+    topic_id: Option<TopicId>,
+    count: usize,
+) -> (HalfMessages, u64) {
     let mut total_count = 0;
     let mut oldest = HalfMessages::new();
     state::half_messages(node.raft.store(), topic_id, |topic_id, transaction_id, half| {
@@ -61,7 +66,7 @@ fn oldest_half_messages(node: &Node, topic_id: Option<u32>, count: usize) -> (Ha
 fn transaction(
     node: &Node,
     now_ms: u64,
-    (stored_ms, topic_id, transaction_id): &(u64, u32, Vec<u8>),
+    (stored_ms, topic_id, transaction_id): &(u64, TopicId, Vec<u8>),
     half: &wire::HalfMessageRecord,
 ) -> wire::Transaction {
     let topic = node.state.read().topics.get(topic_id).map(|topic| topic.record.name.clone());

@@ -10,10 +10,12 @@
 //! The callers reject a throttled send and delay a throttled receive.
 
 use std::collections::HashMap;
+use std::hash::Hash;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupId, TopicId};
 
 /// The bucket count at which full buckets are first evicted. A full bucket is equivalent to a new
 /// one.
@@ -22,13 +24,13 @@ const SWEEP_THRESHOLD_MIN: usize = 1024;
 /// The token buckets for sends, by topic ID, and for receives, by consumer group ID.
 #[derive(Debug, Default)]
 pub struct RateLimiter {
-    sends: Mutex<Buckets>,
-    receives: Mutex<Buckets>,
+    sends: Mutex<Buckets<TopicId>>,
+    receives: Mutex<Buckets<GroupId>>,
 }
 
 #[derive(Debug, Default)]
-struct Buckets {
-    by_id: HashMap<u32, Bucket>,
+struct Buckets<Id> {
+    by_id: HashMap<Id, Bucket>,
     /// The bucket count that triggers the next sweep. It is twice the count after the last sweep,
     /// so that not every insertion scans all buckets.
     sweep_threshold: usize,
@@ -47,7 +49,7 @@ struct Bucket {
 impl RateLimiter {
     /// Takes `count` tokens for a send to a topic and returns whether the send is allowed. A
     /// `rate_max` of 0 means unlimited.
-    pub(crate) fn try_acquire_send(&self, topic_id: u32, rate_max: u32, count: usize) -> bool {
+    pub(crate) fn try_acquire_send(&self, topic_id: TopicId, rate_max: u32, count: usize) -> bool {
         rate_max == 0 || {
             let (mut sends, now) = (self.sends.lock(), Instant::now());
             sends.bucket(topic_id, rate_max, now).try_take_exact(count)
@@ -61,7 +63,7 @@ impl RateLimiter {
     /// Returns the time until the next token is available if the bucket is empty.
     pub(crate) fn try_acquire_receive(
         &self,
-        group_id: u32,
+        group_id: GroupId,
         rate_max: u32,
         count: usize,
     ) -> Result<usize, Duration> {
@@ -76,7 +78,7 @@ impl RateLimiter {
     /// `count`.
     pub(crate) fn refund_receive(
         &self,
-        group_id: u32,
+        group_id: GroupId,
         rate_max: u32,
         allowed: usize,
         count: usize,
@@ -88,9 +90,9 @@ impl RateLimiter {
     }
 }
 
-impl Buckets {
+impl<Id: Eq + Hash> Buckets<Id> {
     /// Returns the bucket for `id`, refilled up to `now`.
-    fn bucket(&mut self, id: u32, rate_max: u32, now: Instant) -> &mut Bucket {
+    fn bucket(&mut self, id: Id, rate_max: u32, now: Instant) -> &mut Bucket {
         let sweep_threshold = self.sweep_threshold.max(SWEEP_THRESHOLD_MIN);
         if self.by_id.len() >= sweep_threshold && !self.by_id.contains_key(&id) {
             self.by_id.retain(|_, bucket| {
@@ -184,20 +186,20 @@ mod tests {
     #[test]
     fn unused_receive_tokens_are_refunded() {
         let limiter = RateLimiter::default();
-        assert_eq!(limiter.try_acquire_receive(ID, 10, 32), Ok(10));
-        limiter.refund_receive(ID, 10, 10, 0);
-        assert_eq!(limiter.try_acquire_receive(ID, 10, 32), Ok(10));
-        assert!(limiter.try_acquire_receive(ID, 10, 32).is_err());
+        assert_eq!(limiter.try_acquire_receive(GroupId(ID), 10, 32), Ok(10));
+        limiter.refund_receive(GroupId(ID), 10, 10, 0);
+        assert_eq!(limiter.try_acquire_receive(GroupId(ID), 10, 32), Ok(10));
+        assert!(limiter.try_acquire_receive(GroupId(ID), 10, 32).is_err());
     }
 
     #[test]
     fn changed_limit_applies_immediately_and_zero_is_unlimited() {
         let limiter = RateLimiter::default();
-        assert!(limiter.try_acquire_send(ID, 1, 1));
-        assert!(!limiter.try_acquire_send(ID, 1, 1));
-        assert!(limiter.try_acquire_send(ID, 5, 5));
-        assert!(!limiter.try_acquire_send(ID, 5, 1));
-        assert!(limiter.try_acquire_send(ID, 0, 1_000_000));
+        assert!(limiter.try_acquire_send(TopicId(ID), 1, 1));
+        assert!(!limiter.try_acquire_send(TopicId(ID), 1, 1));
+        assert!(limiter.try_acquire_send(TopicId(ID), 5, 5));
+        assert!(!limiter.try_acquire_send(TopicId(ID), 5, 1));
+        assert!(limiter.try_acquire_send(TopicId(ID), 0, 1_000_000));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use serde::{Deserialize, Serialize};
 
 use crate::log::Record;
@@ -28,7 +29,7 @@ pub enum Notification {
         /// The topic in which the offsets were reset.
         topic: String,
         /// The new offsets, as `(queue_id, offset)` pairs.
-        offsets: Vec<(u32, u64)>,
+        offsets: Vec<(QueueId, QueueOffset)>,
     },
     /// A request that the client must respond to.
     Question {

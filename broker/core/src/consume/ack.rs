@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
 
@@ -193,30 +194,31 @@ impl BrokerRequest for ClientTermination {
     }
 }
 
-pub(crate) fn count_dead_letter(node: &Node, ids: (u32, u32)) {
+pub(crate) fn count_dead_letter(node: &Node, ids: GroupTopic) {
     node.counters.add(SeriesKey::consumed(ids), &[("rocketmq_send_to_dlq_messages_total", 1)]);
 }
 
-fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<(u32, u32), RequestError> {
+fn resolve_ids(node: &Node, group: &str, topic: &str) -> Result<GroupTopic, RequestError> {
     let topic_id = node.topic_id(topic)?;
-    Ok((node.group_id(group)?, topic_id))
+    Ok(GroupTopic::new(node.group_id(group)?, topic_id))
 }
 
 /// Decodes a receipt handle and checks that it belongs to this group, topic and broker group.
 /// Another broker group may use the same group and topic ids.
 fn decode_receipt(
     node: &Node,
-    ids: (u32, u32),
+    ids: GroupTopic,
     receipt_handle: &str,
 ) -> Result<wire::Receipt, RequestError> {
-    let found = handle::decode_with_issuer(receipt_handle).filter(|(receipt, issuer)| {
-        (receipt.group_id, receipt.topic_id) == ids && *issuer == node.raft.broker_group_id()
-    });
+    let found = handle::decode_with_issuer(receipt_handle)
+        .filter(|(receipt, issuer)| receipt.ids() == ids && *issuer == node.raft.broker_group_id());
     found.map(|(receipt, _)| receipt).ok_or(RequestError::ForeignReceipt)
 }
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::{GroupId, TopicId};
+
     use super::*;
     use crate::node::test_util::single_node_fixture;
 
@@ -228,7 +230,14 @@ mod tests {
         let broker_group_id = node.raft.broker_group_id();
         let foreign = Err(RequestError::ForeignReceipt);
         for (issuer, outcome) in [(broker_group_id, Ok(issued)), (broker_group_id + 1, foreign)] {
-            assert_eq!(decode_receipt(&node, (1, 2), &handle::encode(&issued, issuer)), outcome);
+            assert_eq!(
+                decode_receipt(
+                    &node,
+                    GroupTopic::new(GroupId(1), TopicId(2)),
+                    &handle::encode(&issued, issuer)
+                ),
+                outcome
+            );
         }
         raft.shutdown().await;
     }

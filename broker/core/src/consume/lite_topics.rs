@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start;
 use serde::{Deserialize, Serialize};
@@ -52,9 +53,9 @@ const NEW_LEADER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// then, which is harmless.
 pub async fn queue_ids(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     names: &BTreeSet<String>,
-) -> Result<BTreeMap<String, u32>, HandleError> {
+) -> Result<BTreeMap<String, QueueId>, HandleError> {
     // Fast path: almost no send names a lite topic.
     if names.is_empty() {
         return Ok(BTreeMap::new());
@@ -66,7 +67,10 @@ pub async fn queue_ids(
         }
         check_topic_quota(node, topic_id, new.len())?;
         new.truncate(CHANGES_MAX);
-        let command = Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, names: new });
+        let command = Command::CreateLiteTopics(wire::CreateLiteTopics {
+            topic_id: topic_id.get(),
+            names: new,
+        });
         if let CommandReply::Rejected(rejection) = node.proposer.propose(&command).await? {
             return Err(rejection.into());
         }
@@ -75,15 +79,15 @@ pub async fn queue_ids(
 
 /// Checks the quota for all new lite topics up front, so that a request that spans several commands
 /// is not partially applied.
-fn check_topic_quota(node: &Node, topic_id: u32, new: usize) -> Result<(), ApplyError> {
+fn check_topic_quota(node: &Node, topic_id: TopicId, new: usize) -> Result<(), ApplyError> {
     node.state.read().topics.get(&topic_id).map_or(Ok(()), |topic| topic.check_lite_quota(new))
 }
 
 fn partition_existing(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     names: &BTreeSet<String>,
-) -> (BTreeMap<String, u32>, Vec<String>) {
+) -> (BTreeMap<String, QueueId>, Vec<String>) {
     let state = node.state.read();
     let topic = state.topics.get(&topic_id);
     let (mut existing, mut new) = (BTreeMap::new(), Vec::new());
@@ -121,7 +125,7 @@ pub enum Start {
     /// The end of the lite topic, so that only later messages are delivered.
     End,
     /// The message at this queue offset.
-    Offset(u64),
+    Offset(QueueOffset),
     /// The given number of messages before the end.
     Last(u64),
     /// The first message stored at or after this Unix time in milliseconds.
@@ -133,7 +137,7 @@ impl From<Start> for wire::LiteStart {
         let from = match start {
             Start::Begin => lite_start::From::First(lite_start::Empty {}),
             Start::End => lite_start::From::End(lite_start::Empty {}),
-            Start::Offset(offset) => lite_start::From::Offset(offset),
+            Start::Offset(offset) => lite_start::From::Offset(offset.get()),
             Start::Last(count) => lite_start::From::LastCount(count),
             Start::Time(time_ms) => lite_start::From::TimestampMs(time_ms),
         };
@@ -206,12 +210,12 @@ fn diff_subscriptions(
         if !topic.is_lite() {
             return Err(ApplyError::NotLite(request.topic.clone()).into());
         }
-        let ids = (group.id, topic.record.id);
+        let ids = GroupTopic::new(group.id(), topic.id());
         let before = subscriptions(&state, ids, client_id).map_or(0, BTreeSet::len);
         (ids, group.lite_exclusive, state::lite_subscriptions_max(group), before)
     };
-    let id_of = |state: &State, name: &str| state.topics.get(&ids.1)?.lite.id(name);
-    let is_subscribed = |state: &State, queue_id: u32| {
+    let id_of = |state: &State, name: &str| state.topics.get(&ids.topic)?.lite.id(name);
+    let is_subscribed = |state: &State, queue_id: QueueId| {
         subscriptions(state, ids, client_id).is_some_and(|queue_ids| queue_ids.contains(&queue_id))
     };
     let mut to_remove = BTreeSet::from_iter(if request.complete {
@@ -248,7 +252,7 @@ fn diff_subscriptions(
     if count > before && total + count - before > SUBSCRIPTIONS_MAX {
         return Err(RequestError::over_limit(Limit::LiteSubscriptions { max: SUBSCRIPTIONS_MAX }));
     }
-    check_topic_quota(node, ids.1, new_count)?;
+    check_topic_quota(node, ids.topic, new_count)?;
     Ok(wire::SubscribeLite {
         added: Vec::from_iter(added),
         start: request.start.map(Into::into),
@@ -259,14 +263,14 @@ fn diff_subscriptions(
 /// Returns the queue ids of the lite topics that a client subscribes to.
 fn subscriptions<'a>(
     state: &'a State,
-    ids: (u32, u32),
+    ids: GroupTopic,
     client_id: &str,
-) -> Option<&'a BTreeSet<u32>> {
+) -> Option<&'a BTreeSet<QueueId>> {
     state.consumer_states.get(&ids)?.lite.subscriptions(client_id)
 }
 
 /// Returns a copy of the queue ids of the lite topics that a client subscribes to.
-fn copy_subscriptions(node: &Node, ids: (u32, u32), client_id: &str) -> Vec<u32> {
+fn copy_subscriptions(node: &Node, ids: GroupTopic, client_id: &str) -> Vec<QueueId> {
     let state = node.state.read();
     subscriptions(&state, ids, client_id).into_iter().flatten().copied().collect()
 }
@@ -274,16 +278,21 @@ fn copy_subscriptions(node: &Node, ids: (u32, u32), client_id: &str) -> Vec<u32>
 /// Builds the change that unsubscribes a client from these lite topics.
 fn unsubscribe_change(
     node: &Node,
-    ids: (u32, u32),
+    ids: GroupTopic,
     client_id: &str,
-    queue_ids: &[u32],
+    queue_ids: &[QueueId],
 ) -> wire::SubscribeLite {
-    let (group_id, topic_id) = ids;
     let removed = node.state.flat_map_in_steps(queue_ids, |state, queue_id| {
-        Some(state.topics.get(&topic_id)?.lite.get(*queue_id)?.name.to_string())
+        Some(state.topics.get(&ids.topic)?.lite.get(*queue_id)?.name.to_string())
     });
     let client_id = client_id.to_owned();
-    wire::SubscribeLite { group_id, topic_id, client_id, removed, ..Default::default() }
+    wire::SubscribeLite {
+        group_id: ids.group.get(),
+        topic_id: ids.topic.get(),
+        client_id,
+        removed,
+        ..Default::default()
+    }
 }
 
 /// Splits a subscription change into commands. Each command both adds and removes, so that a client
@@ -331,14 +340,18 @@ pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
         }
     }
     for (topic_id, queue_ids) in node.spawn_blocking(find_idle).await.unwrap_or_default() {
-        let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids });
+        let queue_ids = queue_ids.into_iter().map(QueueId::get).collect();
+        let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics {
+            topic_id: topic_id.get(),
+            queue_ids,
+        });
         if let Ok(CommandReply::Processed { count }) = node.proposer.propose(&command).await {
             metrics::counter!("raftmq_lite_topics_expired_total", node.labels()).increment(count);
         }
     }
 }
 
-fn find_departed_clients(node: &Node) -> Vec<((u32, u32), String)> {
+fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
     let (mut departed, mut last) = (Vec::new(), Arc::<str>::default());
     loop {
         let state = node.state.read();
@@ -347,7 +360,7 @@ fn find_departed_clients(node: &Node) -> Vec<((u32, u32), String)> {
             if node.clients.is_alive(client_id) {
                 return;
             }
-            let subscribed = |ids: &&(u32, u32)| {
+            let subscribed = |ids: &&GroupTopic| {
                 let consumer = state.consumer_states.get(ids);
                 consumer.is_some_and(|consumer| consumer.lite.subscriptions(client_id).is_some())
             };
@@ -362,8 +375,8 @@ fn find_departed_clients(node: &Node) -> Vec<((u32, u32), String)> {
 
 /// Returns the idle lite topics as (parent topic id, queue ids), in batches that each fit one
 /// command.
-fn find_idle(node: &Node) -> Vec<(u32, Vec<u32>)> {
-    let parents = node.state.filter_map_topics(|topic| topic.is_lite().then_some(topic.record.id));
+fn find_idle(node: &Node) -> Vec<(TopicId, Vec<QueueId>)> {
+    let parents = node.state.filter_map_topics(|topic| topic.is_lite().then_some(topic.id()));
     let mut idle = Vec::new();
     for topic_id in parents {
         // Expiring a lite topic also deletes every group's cursor in it.
@@ -376,15 +389,15 @@ fn find_idle(node: &Node) -> Vec<(u32, Vec<u32>)> {
     idle
 }
 
-fn find_idle_in_topic(node: &Node, topic_id: u32) -> Vec<u32> {
-    let (mut idle, mut from) = (Vec::new(), 0);
+fn find_idle_in_topic(node: &Node, topic_id: TopicId) -> Vec<QueueId> {
+    let (mut idle, mut from) = (Vec::new(), QueueId(0));
     loop {
         let state = node.state.read();
         let Some(topic) = state.topics.get(&topic_id) else { return idle };
         let now_ms = clock::not_before(state.time_ms);
         let is_done = state.step(topic.lite.iter_from(from), |(queue_id, _)| {
             idle.extend(state.is_idle_lite(topic, queue_id, now_ms).then_some(queue_id));
-            from = queue_id.saturating_add(1);
+            from = queue_id.next();
         });
         if is_done || idle.len() >= EXPIRED_MAX {
             return idle;
@@ -394,6 +407,7 @@ fn find_idle_in_topic(node: &Node, topic_id: u32) -> Vec<u32> {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::GroupId;
     use raftmq_proto::raftmq::MessageType;
 
     use super::*;
@@ -421,9 +435,9 @@ mod tests {
     async fn lite_topics_are_created_and_expired_in_batches() {
         let (node, raft, _directory) = single_node_fixture().await;
         create_parent(&node).await;
-        assert!(queue_ids(&node, 1, &named(0..1001)).await.is_err());
-        assert_eq!(node.state.read().topics[&1].lite.len(), 0);
-        let created = queue_ids(&node, 1, &named(0..600)).await;
+        assert!(queue_ids(&node, TopicId(1), &named(0..1001)).await.is_err());
+        assert_eq!(node.state.read().topics[&TopicId(1)].lite.len(), 0);
+        let created = queue_ids(&node, TopicId(1), &named(0..600)).await;
         assert!(created.is_ok_and(|ids| ids.len() == 600));
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(
@@ -457,9 +471,13 @@ mod tests {
             for command in commands {
                 node.proposer.propose(&command).await.unwrap();
             }
-            let remaining =
-                unsubscribe_change(&node, (1, 1), "c", &copy_subscriptions(&node, (1, 1), "c"))
-                    .removed;
+            let remaining = unsubscribe_change(
+                &node,
+                GroupTopic::new(GroupId(1), TopicId(1)),
+                "c",
+                &copy_subscriptions(&node, GroupTopic::new(GroupId(1), TopicId(1)), "c"),
+            )
+            .removed;
             assert_eq!(node.state.read().consumer_states.lite_subscription_count, numbers.len());
             assert_eq!(BTreeSet::from_iter(remaining), named(numbers));
         }

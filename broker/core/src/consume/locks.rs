@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
@@ -26,7 +27,7 @@ pub struct LockQueues {
     /// The id that the client reports for itself.
     pub client_id: String,
     /// The topic name and queue id of each queue.
-    pub queues: Vec<(String, u32)>,
+    pub queues: Vec<(String, QueueId)>,
     /// Whether to release the locks instead of acquiring or renewing them.
     pub release: bool,
 }
@@ -53,17 +54,17 @@ impl BrokerRequest for LockQueues {
         let group_id = node.group_id(&self.group)?;
         let queues: Vec<wire::QueueId> = {
             let state = node.state.read();
-            let id = |(topic, queue_id): &(String, u32)| wire::QueueId {
+            let id = |(topic, queue_id): &(String, QueueId)| wire::QueueId {
                 // No topic has id 0.
                 topic_id: state.topic(topic).map_or(0, |topic| topic.record.id),
-                queue_id: *queue_id,
+                queue_id: queue_id.get(),
             };
             self.queues.iter().map(id).collect()
         };
         let mut locked = Vec::with_capacity(queues.len());
         for queues in queues.chunks(QUEUES_MAX) {
             let command = Command::LockQueues(wire::LockQueues {
-                group_id,
+                group_id: group_id.get(),
                 client_id: self.client_id.clone(),
                 queues: queues.to_vec(),
                 duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },

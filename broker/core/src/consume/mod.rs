@@ -25,6 +25,7 @@ mod send_back;
 
 use std::time::Duration;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_raft_store::commit_log::ReadError;
 use serde::{Deserialize, Serialize};
 
@@ -58,9 +59,9 @@ pub struct QueuedMessage {
     /// The message as it is stored in the log.
     pub message: Record,
     /// The ID of the regular queue or lite topic queue that holds the message.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset of the message in that queue.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The time at which the message entered the queue, as Unix time in milliseconds.
     pub stored_ms: u64,
     /// Whether the message is in a group's dead-letter topic and was originally sent to another
@@ -70,7 +71,12 @@ pub struct QueuedMessage {
 
 impl QueuedMessage {
     /// Combines a message with the index entry that is stored at `offset` of the queue.
-    pub fn new(message: Record, queue_id: u32, offset: u64, entry: &IndexEntry) -> Self {
+    pub fn new(
+        message: Record,
+        queue_id: QueueId,
+        offset: QueueOffset,
+        entry: &IndexEntry,
+    ) -> Self {
         let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
     }
@@ -82,11 +88,10 @@ fn long_poll_timeout(caller: &RequestContext, requested: Duration) -> Duration {
     requested.min(caller.remaining().saturating_sub(RESPONSE_MARGIN))
 }
 
-/// Records metrics for delivered messages. `ids` is (consumer group id, topic id), and `messages`
-/// yields the size of each message in bytes.
+/// Records metrics for delivered messages. `messages` yields the size of each message in bytes.
 fn record_delivery_metrics(
     node: &Node,
-    ids: (u32, u32),
+    ids: GroupTopic,
     is_retry: bool,
     messages: impl Iterator<Item = u64>,
 ) {
@@ -103,12 +108,12 @@ fn record_delivery_metrics(
 
 /// Converts a failure to read the message at `offset` into the error for the consumer, and logs
 /// local failures.
-fn map_read_error(error: &ReadError, offset: u64) -> RequestError {
+fn map_read_error(error: &ReadError, offset: QueueOffset) -> RequestError {
     if let ReadError::Remote(text) = error {
         // The node reports an object store failure once, rather than for every message.
         return RequestError::Unavailable(text.clone());
     }
-    tracing::error!(%error, offset, "failed to read a message");
+    tracing::error!(%error, offset = offset.get(), "failed to read a message");
     metrics::counter!("raftmq_unreadable_messages_total").increment(1);
     RequestError::Unreadable(offset)
 }

@@ -1,6 +1,7 @@
 //! Offset requests of pull consumers: queue bounds, and reading and committing a group's offsets.
 
 use futures::future::join_all;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
@@ -17,8 +18,8 @@ use raftmq_state::{CommandReply, Queue};
 
 /// A queue that was resolved from its topic name and queue id.
 pub(super) struct ResolvedQueue {
-    pub(super) topic_id: u32,
-    pub(super) queue_id: u32,
+    pub(super) topic_id: TopicId,
+    pub(super) queue_id: QueueId,
     pub(super) queue: Queue,
 }
 
@@ -34,13 +35,14 @@ pub(super) fn find_queue(
         let last = found.queues.len().saturating_sub(1);
         RequestError::NoQueue { topic: topic.to_owned(), queue_id, last }
     })?;
-    Ok(ResolvedQueue { topic_id: found.record.id, queue_id: queue_id as u32, queue })
+    Ok(ResolvedQueue { topic_id: found.record.id(), queue_id: QueueId(queue_id as u32), queue })
 }
 
 /// Checks that `offset` is within the queue or at its end, and returns it.
-pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<u64, RequestError> {
+pub(super) fn check_offset(offset: i64, queue: Queue) -> Result<QueueOffset, RequestError> {
     let Queue { min, max, .. } = queue;
-    let found = u64::try_from(offset).ok().filter(|offset| (min..=max).contains(offset));
+    let found =
+        u64::try_from(offset).ok().map(QueueOffset).filter(|offset| (min..=max).contains(offset));
     found.ok_or(RequestError::OffsetOutside { offset, min, max })
 }
 
@@ -69,35 +71,39 @@ impl BrokerRequest for GetOffset {
     /// This is the first request of a remoting consumer, also for its group's retry topic, so the
     /// topic and group may not exist yet.
     const AUTO_CREATE: bool = true;
-    type Response = u64;
+    type Response = QueueOffset;
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<u64, HandleError> {
+    async fn handle(
+        &self,
+        node: &Node,
+        caller: &RequestContext,
+    ) -> Result<QueueOffset, HandleError> {
         self.store_initial_offsets(node, caller).await?;
         confirm_leadership(node).await?;
         let ResolvedQueue { topic_id, queue_id, .. } =
             find_queue(node, &self.topic, self.queue_id)?;
-        let group_id = node.group_id(&self.group)?;
+        let ids = GroupTopic::new(node.group_id(&self.group)?, topic_id);
         // Flush the offsets buffered from pulls, so that a member that takes over the queue resumes
         // at the latest one.
-        if let Some(buffered) = node.pull_commits.take((group_id, topic_id)) {
-            commit_buffered(node, (group_id, topic_id), buffered).await?;
+        if let Some(buffered) = node.pull_commits.take(ids) {
+            commit_buffered(node, ids, buffered).await?;
         }
         let state = node.state.read();
-        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let consumer = state.consumer_states.get(&ids);
         let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
         let is_newer_topic = || {
-            let (topic, group) = (state.topics.get(&topic_id), state.groups.get(&group_id));
+            let (topic, group) = (state.topics.get(&topic_id), state.groups.get(&ids.group));
             topic
                 .zip(group)
                 .is_some_and(|(topic, group)| topic.record.created_ms >= group.created_ms)
         };
         match cursor {
             Some(cursor) => Ok(cursor.commit_offset()),
-            None if self.whole_if_younger && is_newer_topic() => Ok(0),
+            None if self.whole_if_younger && is_newer_topic() => Ok(QueueOffset(0)),
             None => {
                 let (group, topic) = (self.group.clone(), self.topic.clone());
                 Err(RequestError::NoOffset { group, topic, queue_id }.into())
@@ -120,7 +126,7 @@ impl GetOffset {
         };
         let Some(initial) = self.initial_offsets(node, start) else { return Ok(()) };
         let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
-        let ids = (initial.group_id, initial.topic_id);
+        let ids = initial.ids();
         let dispatcher = node.dispatchers.get_or_create(term, ids);
         // Serialize with other members that are doing the same. Acquiring fails only if the
         // semaphore is closed, which never happens.
@@ -139,23 +145,26 @@ impl GetOffset {
     fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
         let state = node.state.read();
         let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
-        let (group_id, topic_id) = (group.id, topic.record.id);
+        let (group_id, topic_id) = (group.id(), topic.id());
         let from_first = start == ConsumeFrom::First || topic.record.created_ms >= group.created_ms;
         if topic.is_lite() || !from_first && start == ConsumeFrom::Timestamp {
             return None;
         }
-        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
         let has_offset =
             |queue_id| consumer.is_some_and(|consumer| consumer.cursor(queue_id).is_some());
-        let new = (0..).zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
+        let new = QueueId::all().zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
         let queues: Vec<_> = new
-            .map(|(queue_id, queue)| wire::QueueOffset {
-                queue_id,
-                offset: if from_first { queue.min } else { queue.max },
+            .map(|(queue_id, queue)| {
+                wire::QueueOffset::new(queue_id, if from_first { queue.min } else { queue.max })
             })
             .collect();
         let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
-        is_new.then_some(wire::SetOffsets { group_id, topic_id, queues })
+        is_new.then_some(wire::SetOffsets {
+            group_id: group_id.get(),
+            topic_id: topic_id.get(),
+            queues,
+        })
     }
 }
 
@@ -195,7 +204,7 @@ impl BrokerRequest for CommitOffset {
         let found = find_queue(node, &self.topic, self.queue_id)?;
         let group_id = node.group_id(&self.group)?;
         let offset = check_offset(self.offset, found.queue)?;
-        node.pull_commits.discard((group_id, found.topic_id), found.queue_id);
+        node.pull_commits.discard(GroupTopic::new(group_id, found.topic_id), found.queue_id);
         let Some(command) = commit_command(node, group_id, &found, offset) else { return Ok(()) };
         match node.proposer.propose(&command).await? {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -209,18 +218,20 @@ impl CommitOffset {
     /// or the caller has left the group and would rewind the remaining members.
     fn is_stale(&self, node: &Node, caller: &RequestContext) -> bool {
         let state = node.state.read();
-        let group_id = state.group(&self.group).map(|group| group.id);
-        let ids = group_id.zip(state.topic(&self.topic).map(|topic| topic.record.id));
-        let consumer = ids.and_then(|ids| state.consumer_states.get(&ids));
-        let lock = consumer.and_then(|consumer| consumer.locks.get(&(self.queue_id as u32)));
+        let group_id = state.group(&self.group).map(|group| group.id());
+        let ids = group_id.zip(state.topic(&self.topic).map(|topic| topic.id()));
+        let consumer =
+            ids.and_then(|(group, topic)| state.consumer_states.get(&GroupTopic { group, topic }));
+        let lock = consumer.and_then(|consumer| consumer.locks.get(&QueueId(self.queue_id as u32)));
         let is_locked = |lock: &wire::LockRecord| {
             lock.client_id != caller.client_id && lock.until_ms > clock::not_before(state.time_ms)
         };
         if node.clients.is_member(&caller.client_id, &self.group) {
             return lock.is_some_and(is_locked);
         }
-        let cursor = consumer.and_then(|consumer| consumer.cursor(self.queue_id as u32));
-        let rewinds = cursor.is_some_and(|cursor| (self.offset as u64) < cursor.commit_offset());
+        let cursor = consumer.and_then(|consumer| consumer.cursor(QueueId(self.queue_id as u32)));
+        let rewinds =
+            cursor.is_some_and(|cursor| QueueOffset(self.offset as u64) < cursor.commit_offset());
         // Admin tools are not members either, but they may rewind a group.
         self.has_joined && rewinds && node.clients.uses_client_rebalance(&self.group)
     }
@@ -230,31 +241,39 @@ impl CommitOffset {
 /// is common because most consumers commit the same offset repeatedly.
 fn commit_command(
     node: &Node,
-    group_id: u32,
+    group_id: GroupId,
     found: &ResolvedQueue,
-    offset: u64,
+    offset: QueueOffset,
 ) -> Option<Command> {
     let ResolvedQueue { topic_id, queue_id, .. } = *found;
     let rewinds = {
         let state = node.state.read();
-        let consumer = state.consumer_states.get(&(group_id, topic_id));
+        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
         let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
         if cursor.is_some_and(|cursor| cursor.next_offset == offset && cursor.inflight.is_empty()) {
             return None;
         }
         cursor.is_some_and(|cursor| offset < cursor.next_offset)
     };
-    let queues = vec![wire::QueueOffset { queue_id, offset }];
+    let queues = vec![wire::QueueOffset::new(queue_id, offset)];
     Some(if rewinds {
-        Command::SetOffsets(wire::SetOffsets { group_id, topic_id, queues })
+        Command::SetOffsets(wire::SetOffsets {
+            group_id: group_id.get(),
+            topic_id: topic_id.get(),
+            queues,
+        })
     } else {
-        advance_command((group_id, topic_id), queues)
+        advance_command(GroupTopic::new(group_id, topic_id), queues)
     })
 }
 
 /// Builds the command that advances a group's offsets.
-fn advance_command((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffset>) -> Command {
-    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
+fn advance_command(ids: GroupTopic, queues: Vec<wire::QueueOffset>) -> Command {
+    Command::CommitOffsets(wire::CommitOffsets {
+        group_id: ids.group.get(),
+        topic_id: ids.topic.get(),
+        queues,
+    })
 }
 
 /// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log
@@ -264,15 +283,15 @@ fn advance_command((group_id, topic_id): (u32, u32), queues: Vec<wire::QueueOffs
 /// the queue would start at the end.
 pub(super) async fn buffer_commit(
     node: &Node,
-    group_id: u32,
+    group_id: GroupId,
     found: &ResolvedQueue,
-    offset: u64,
+    offset: QueueOffset,
 ) -> Result<(), HandleError> {
     let ResolvedQueue { topic_id, queue_id, queue: Queue { min, max, .. } } = *found;
     if !(min..=max).contains(&offset) {
         return Ok(());
     }
-    let ids = (group_id, topic_id);
+    let ids = GroupTopic::new(group_id, topic_id);
     let stored = node.state.read().consumer_states.get(&ids).and_then(|consumer| {
         Some((consumer.cursor(queue_id)?.next_offset, consumer.last_reset_index))
     });
@@ -280,7 +299,7 @@ pub(super) async fn buffer_commit(
         Some((stored, _)) if stored >= offset => (),
         Some((_, reset_at)) => node.pull_commits.record(ids, reset_at, queue_id, offset),
         None => {
-            let first = advance_command(ids, vec![wire::QueueOffset { queue_id, offset }]);
+            let first = advance_command(ids, vec![wire::QueueOffset::new(queue_id, offset)]);
             node.proposer.propose(&first).await?;
         }
     }
@@ -296,18 +315,18 @@ pub(crate) async fn flush_buffered_commits(node: &Node) {
 
 async fn commit_buffered(
     node: &Node,
-    ids: (u32, u32),
+    ids: GroupTopic,
     buffered: BufferedOffsets,
 ) -> Result<(), HandleError> {
     let queues = node.state.read().consumer_states.get(&ids).map_or(Vec::new(), |consumer| {
         // Discard offsets that were buffered before a reset, because they would undo it.
         let offsets =
             buffered.offsets.into_iter().filter(|_| consumer.last_reset_index == buffered.reset_at);
-        let is_ahead = |(queue_id, offset): &(u32, u64)| {
+        let is_ahead = |(queue_id, offset): &(QueueId, QueueOffset)| {
             consumer.cursor(*queue_id).is_some_and(|cursor| cursor.next_offset < *offset)
         };
         let ahead = offsets.filter(is_ahead);
-        ahead.map(|(queue_id, offset)| wire::QueueOffset { queue_id, offset }).collect()
+        ahead.map(|(queue_id, offset)| wire::QueueOffset::new(queue_id, offset)).collect()
     });
     if !queues.is_empty() {
         node.proposer.propose(&advance_command(ids, queues)).await?;
@@ -339,13 +358,13 @@ pub struct QueryOffset {
 
 impl BrokerRequest for QueryOffset {
     const NAME: &'static str = "query-offset";
-    type Response = u64;
+    type Response = QueueOffset;
 
     fn resources(&self) -> Resources<'_> {
         Resources::topic(&self.topic)
     }
 
-    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<u64, HandleError> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<QueueOffset, HandleError> {
         confirm_leadership(node).await?;
         let ResolvedQueue { topic_id, queue_id, queue } =
             find_queue(node, &self.topic, self.queue_id)?;

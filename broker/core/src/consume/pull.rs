@@ -10,9 +10,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_raft_store::commit_log::ReadError;
 use raftmq_raft_store::state::StateStore;
-use raftmq_raft_store::{Leadership, ProposeError};
+use raftmq_raft_store::{Leadership, LogIndex, ProposeError};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -57,11 +58,11 @@ pub struct Pull {
     /// The maximum time to wait for the first message.
     pub wait: Duration,
     /// The group's commit offset in this queue, if the consumer piggybacks one on the pull.
-    pub commit: Option<u64>,
+    pub commit: Option<QueueOffset>,
     /// The applied log index of the receiving node when the request arrived. A pull is retried on
     /// the next leader, and its commit must not undo an offset reset that happened after this
     /// index.
-    pub commit_at: Option<u64>,
+    pub commit_at: Option<LogIndex>,
 }
 
 /// The response to a pull request.
@@ -70,13 +71,13 @@ pub struct Pulled {
     /// The matching messages in offset order. May be empty even if `next_offset` has advanced.
     pub messages: Vec<QueuedMessage>,
     /// The offset at which the next pull starts.
-    pub next_offset: u64,
+    pub next_offset: QueueOffset,
     /// The topic's ID, from which the remoting protocol derives physical offsets.
-    pub topic_id: u32,
+    pub topic_id: TopicId,
     /// The first offset of the queue.
-    pub min_offset: u64,
+    pub min_offset: QueueOffset,
     /// The end offset of the queue (exclusive).
-    pub max_offset: u64,
+    pub max_offset: QueueOffset,
 }
 
 impl Pulled {
@@ -92,14 +93,14 @@ impl Pulled {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ReportPull {
     pull: Pull,
-    topic_id: u32,
+    topic_id: TopicId,
     /// The size of each message in bytes.
     pub sizes: Vec<u64>,
 }
 
 impl ReportPull {
     /// Returns the consumer group, topic id and queue id of the pull.
-    pub(crate) fn reader_key(&self) -> (String, u32, i64) {
+    pub(crate) fn reader_key(&self) -> (String, TopicId, i64) {
         (self.pull.group.clone(), self.topic_id, self.pull.queue_id)
     }
 
@@ -132,7 +133,7 @@ impl BrokerRequest for ReportPull {
         }
         super::record_delivery_metrics(
             node,
-            (group_id, found.topic_id),
+            GroupTopic::new(group_id, found.topic_id),
             false,
             self.sizes.iter().copied(),
         );
@@ -154,11 +155,11 @@ impl BrokerRequest for Pull {
     }
 
     fn empty_response(&self) -> Option<Pulled> {
-        let offset = self.offset.max(0) as u64;
+        let offset = QueueOffset(self.offset.max(0) as u64);
         Some(Pulled {
             messages: Vec::new(),
             next_offset: offset,
-            topic_id: 0,
+            topic_id: TopicId(0),
             min_offset: offset,
             max_offset: offset,
         })
@@ -179,7 +180,7 @@ impl BrokerRequest for Pull {
                 let Queue { min, max, .. } = found.queue;
                 return Err(RequestError::OffsetOutside { offset, min, max }.into());
             }
-            let waiters = node.pulls.register((found.topic_id, found.queue_id));
+            let waiters = node.pulls.register(TopicQueue::new(found.topic_id, found.queue_id));
             // Register before reading the queue, so that no wakeup is lost.
             let arrived = waiters.arrived.notified();
             let group_id = node.group_id(&self.group)?;
@@ -195,7 +196,7 @@ impl BrokerRequest for Pull {
             };
             let count = *allowed.as_ref().unwrap_or(&0);
             let get_dispatcher =
-                || node.dispatchers.get_or_create(term, (group_id, found.topic_id));
+                || node.dispatchers.get_or_create(term, GroupTopic::new(group_id, found.topic_id));
             let filter_dispatcher = self.filter.needs_properties().then(get_dispatcher);
             let pulled = self
                 .read(
@@ -214,7 +215,7 @@ impl BrokerRequest for Pull {
             if !pulled.messages.is_empty() || now >= poll_deadline {
                 super::record_delivery_metrics(
                     node,
-                    (group_id, found.topic_id),
+                    GroupTopic::new(group_id, found.topic_id),
                     false,
                     pulled.sizes(),
                 );
@@ -222,7 +223,7 @@ impl BrokerRequest for Pull {
             }
             caller.response_permit.resize(0);
             // Do not rescan messages that the filter rejected.
-            offset = pulled.next_offset as i64;
+            offset = pulled.next_offset.get() as i64;
             if allowed.is_ok() && pulled.next_offset < found.queue.max {
                 tokio::task::yield_now().await;
                 continue;
@@ -245,17 +246,17 @@ impl BrokerRequest for Pull {
 /// The messages selected for one response, based only on their index entries.
 #[derive(Default)]
 struct Batch {
-    entries: Vec<(u64, IndexEntry)>,
+    entries: Vec<(QueueOffset, IndexEntry)>,
     bytes: usize,
     scanned: usize,
     /// The offset at which reading resumes.
-    next_offset: u64,
+    next_offset: QueueOffset,
 }
 
 impl Batch {
     /// Charges the messages to the response memory budget. If other requests have exhausted the
     /// budget, drops the messages and resumes at `from`.
-    fn reserve_memory(&mut self, response_permit: &ResponsePermit, from: u64) {
+    fn reserve_memory(&mut self, response_permit: &ResponsePermit, from: QueueOffset) {
         if !self.entries.is_empty() && !response_permit.try_reserve(self.bytes) {
             *self = Self { next_offset: from, ..Self::default() };
         }
@@ -267,7 +268,7 @@ impl Batch {
             || self.scanned >= SCANNED_MAX
     }
 
-    fn add(&mut self, filter: &Filter, offset: u64, entry: IndexEntry) {
+    fn add(&mut self, filter: &Filter, offset: QueueOffset, entry: IndexEntry) {
         self.scanned += 1;
         self.next_offset = offset + 1;
         if filter.may_match(entry.tag_hash) {
@@ -297,7 +298,7 @@ impl Pull {
             return None;
         }
         let (_, found) = self.resolve_if_unthrottled(node)?;
-        if self.offset >= found.queue.max as i64 - self.count as i64
+        if self.offset >= found.queue.max.get() as i64 - self.count as i64
             || !caller.response_permit.has_capacity()
         {
             return None;
@@ -322,9 +323,9 @@ impl Pull {
     }
 
     /// Returns the consumer group id and the queue if both exist and the group has no rate limit.
-    fn resolve_if_unthrottled(&self, node: &Node) -> Option<(u32, ResolvedQueue)> {
+    fn resolve_if_unthrottled(&self, node: &Node) -> Option<(GroupId, ResolvedQueue)> {
         let group_id =
-            node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id;
+            node.state.read().group(&self.group).filter(|group| group.receive_rate_max == 0)?.id();
         Some((group_id, offsets::find_queue(node, &self.topic, self.queue_id).ok()?))
     }
 
@@ -334,14 +335,15 @@ impl Pull {
     /// `GetOffset` normally stores the initial offset, but cannot if the group starts at a
     /// timestamp that only its members know. Storing it before the first commit prevents a member
     /// that takes over the queue from starting at a later timestamp and skipping messages.
-    fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<u64> {
+    fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<QueueOffset> {
         let reset_at = {
             let state = node.state.read();
             let ids = state.group(&self.group).zip(state.topic(&self.topic));
-            let consumer = ids
-                .and_then(|(group, topic)| state.consumer_states.get(&(group.id, topic.record.id)));
+            let consumer = ids.and_then(|(group, topic)| {
+                state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()))
+            });
             consumer
-                .filter(|consumer| consumer.cursor(self.queue_id as u32).is_some())
+                .filter(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some())
                 .map(|consumer| consumer.last_reset_index)
         };
         if self.commit.is_some() {
@@ -351,7 +353,7 @@ impl Pull {
         {
             return None;
         }
-        u64::try_from(self.offset).ok()
+        u64::try_from(self.offset).ok().map(QueueOffset)
     }
 
     /// Selects at most `count` messages starting at offset `from`, and reads them. The index
@@ -361,7 +363,7 @@ impl Pull {
         node: &Node,
         response_permit: &Arc<ResponsePermit>,
         found: &ResolvedQueue,
-        from: u64,
+        from: QueueOffset,
         count: usize,
     ) -> (Batch, Vec<Result<Record, ReadError>>) {
         let ResolvedQueue { topic_id, queue_id, queue } = *found;
@@ -505,7 +507,7 @@ mod tests {
             ..NewMessage::default()
         };
         recreate_topic(&node, vec![message("1"), message("2")]).await;
-        node.pulls.wake(&[(1, 0)]);
+        node.pulls.wake(&[TopicQueue::new(TopicId(1), QueueId(0))]);
         let pulled = pulling.await;
         let is_out_of_range =
             matches!(pulled, Err(HandleError::Rejected(RequestError::OffsetOutside { .. })));
@@ -540,7 +542,7 @@ mod tests {
         join(&node, &caller, "g", ConsumeFrom::Timestamp);
         Pull::for_test(1, Duration::ZERO).handle(&node, &caller).await.unwrap();
         let offset = get_offset("g", 0).handle(&node, &caller).await;
-        assert!(matches!(offset, Ok(1)), "{offset:?}");
+        assert!(matches!(offset, Ok(QueueOffset(1))), "{offset:?}");
         raft.shutdown().await;
     }
 
@@ -552,11 +554,20 @@ mod tests {
         fill(&node, false, (0..9).map(message).collect()).await;
         let caller = RequestContext::for_test(&node);
         let commit = async |offset| {
-            let pull = Pull { commit: Some(offset), ..Pull::for_test(9, Duration::ZERO) };
+            let pull =
+                Pull { commit: Some(QueueOffset(offset)), ..Pull::for_test(9, Duration::ZERO) };
             pull.handle(&node, &caller).await.unwrap();
         };
-        let stored =
-            || node.state.read().consumer_states.get(&(1, 1)).unwrap().queues[&0].next_offset;
+        let stored = || {
+            node.state
+                .read()
+                .consumer_states
+                .get(&GroupTopic::new(GroupId(1), TopicId(1)))
+                .unwrap()
+                .queues[&QueueId(0)]
+                .next_offset
+                .get()
+        };
         for offset in 1..=4 {
             commit(offset).await;
         }
@@ -564,15 +575,18 @@ mod tests {
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 4);
         commit(5).await;
-        assert!(matches!(get_offset("g", 0).handle(&node, &caller).await, Ok(5)));
+        assert!(matches!(get_offset("g", 0).handle(&node, &caller).await, Ok(QueueOffset(5))));
         commit(6).await;
         let queues = vec![wire::QueueOffset { queue_id: 0, offset: 2 }];
         let reset = wire::SetOffsets { group_id: 1, topic_id: 1, queues };
         node.proposer.propose(&Command::SetOffsets(reset)).await.unwrap();
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 2);
-        let before_reset =
-            Pull { commit: Some(7), commit_at: Some(1), ..Pull::for_test(9, Duration::ZERO) };
+        let before_reset = Pull {
+            commit: Some(QueueOffset(7)),
+            commit_at: Some(LogIndex(1)),
+            ..Pull::for_test(9, Duration::ZERO)
+        };
         before_reset.handle(&node, &caller).await.unwrap();
         flush_buffered_commits(&node).await;
         assert_eq!(stored(), 2, "a retried pull must not undo the reset");
@@ -585,8 +599,9 @@ mod tests {
         fill(&node, false, vec![NewMessage::default()]).await;
         let name = "t".to_owned();
         let update = wire::UpdateTopic { name, queue_count: Some(2), ..Default::default() };
-        let message = NewMessage { queue_id: 1, message_id: "1".into(), ..Default::default() };
-        let send = state::command::Send { topic_id: 1, messages: vec![message] };
+        let message =
+            NewMessage { queue_id: QueueId(1), message_id: "1".into(), ..Default::default() };
+        let send = state::command::Send { topic_id: TopicId(1), messages: vec![message] };
         for command in [Command::UpdateTopic(update), Command::Send(send)] {
             node.proposer.propose(&command).await.unwrap();
         }
@@ -604,11 +619,17 @@ mod tests {
             node.proposer.propose(&Command::CreateGroup(create)).await.unwrap();
             join(&node, &caller, group, start);
             let offset = get_offset(group, 1).handle(&node, &caller).await;
-            assert!(matches!(offset, Ok(offset) if offset == begins_at), "{group}: {offset:?}");
-            let ids = (node.group_id(group).unwrap(), 1);
+            assert!(
+                matches!(offset, Ok(offset) if offset.get() == begins_at),
+                "{group}: {offset:?}"
+            );
+            let ids = GroupTopic::new(node.group_id(group).unwrap(), TopicId(1));
             let state = node.state.read();
             let queues = state.consumer_states.get(&ids).unwrap().queues.values();
-            assert_eq!(queues.map(|cursor| cursor.next_offset).collect::<Vec<_>>(), [begins_at; 2]);
+            assert_eq!(
+                queues.map(|cursor| cursor.next_offset.get()).collect::<Vec<_>>(),
+                [begins_at; 2]
+            );
         }
         raft.shutdown().await;
     }
@@ -628,7 +649,7 @@ mod tests {
         let other = node.memory.response_permit(&caller.client_id, &caller.address);
         other.resize(32 << 20);
         let pulled = read().await;
-        assert_eq!((pulled.messages.len(), pulled.next_offset), (0, 0));
+        assert_eq!((pulled.messages.len(), pulled.next_offset), (0, QueueOffset(0)));
         raft.shutdown().await;
     }
 }

@@ -7,8 +7,10 @@
 
 use std::time::Duration;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::MessageType;
 use raftmq_proto::{names, raftmq as wire};
+use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 
 use super::ack::count_dead_letter;
@@ -58,9 +60,9 @@ pub struct SendBack {
     /// The topic from which the message was consumed.
     pub topic: String,
     /// The ID of the queue in `topic` that holds the message.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset of the message in that queue.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The retry delay as a level in [`DELAY_LEVELS`]. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
     pub delay_level: i32,
@@ -83,8 +85,12 @@ impl BrokerRequest for SendBack {
             let state = node.state.read();
             let group = state.group(&self.group);
             let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
-            let consumer = state.consumer_states.get(&(group.id, topic_id));
-            (group.id, group.max_attempts, consumer.map_or(0, |consumer| consumer.last_reset_index))
+            let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic_id));
+            (
+                group.id(),
+                group.max_attempts,
+                consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index),
+            )
         };
         let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
         if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
@@ -122,7 +128,7 @@ impl BrokerRequest for SendBack {
         let command = Command::Send(command::Send {
             topic_id: target_topic_id,
             messages: vec![NewMessage {
-                queue_id: 0,
+                queue_id: QueueId(0),
                 tag_hash: entry.tag_hash,
                 message_group_hash: entry.message_group_hash,
                 key_hashes,
@@ -136,7 +142,7 @@ impl BrokerRequest for SendBack {
             CommandReply::Rejected(rejection) => Err(rejection.into()),
             _ => {
                 if delay.is_none() {
-                    count_dead_letter(node, (group_id, topic_id));
+                    count_dead_letter(node, GroupTopic::new(group_id, topic_id));
                 }
                 Ok(())
             }
@@ -160,7 +166,7 @@ impl SendBack {
 /// # Errors
 /// Returns `HandleError::Rejected` if the creation is rejected, or `HandleError::RetryOnLeader` if
 /// the proposal fails, in which case the topic may have been created.
-pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<u32, HandleError> {
+pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<TopicId, HandleError> {
     if let Ok(topic_id) = node.topic_id(name) {
         return Ok(topic_id);
     }
@@ -171,7 +177,7 @@ pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<u32
         ..Default::default()
     });
     match node.proposer.propose(&command).await? {
-        CommandReply::Topic(topic) => Ok(topic.id),
+        CommandReply::Topic(topic) => Ok(topic.id()),
         // A concurrent request created the topic first.
         CommandReply::Rejected(ApplyError::Exists(_)) => Ok(node.topic_id(name)?),
         CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -181,6 +187,8 @@ pub(crate) async fn ensure_internal_topic(node: &Node, name: &str) -> Result<u32
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::{QueueId, QueueOffset};
+
     use super::SendBack;
 
     #[test]
@@ -189,8 +197,8 @@ mod tests {
             let request = SendBack {
                 group: "g".to_owned(),
                 topic: "t".to_owned(),
-                queue_id: 0,
-                offset: 0,
+                queue_id: QueueId(0),
+                offset: QueueOffset(0),
                 delay_level,
                 retries_max: None,
             };

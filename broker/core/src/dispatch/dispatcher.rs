@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -44,7 +45,7 @@ pub(crate) struct Dispatcher {
     pub(crate) index_read_permit: Semaphore,
     /// The nonces (unique receipt numbers) of the deliveries that were sent to their client in this
     /// term, by (queue id, offset).
-    confirmed: Mutex<BTreeMap<(u32, u64), u64>>,
+    confirmed: Mutex<BTreeMap<(QueueId, QueueOffset), u64>>,
     /// A single permit for evaluating SQL92 filters. See `Dispatchers::acquire_filter_permits`.
     pub(crate) filter_permit: Arc<Semaphore>,
 }
@@ -70,19 +71,19 @@ impl Dispatcher {
     }
 
     pub(crate) fn confirm(&self, receipt: &wire::Receipt) {
-        self.confirmed.lock().insert((receipt.queue_id, receipt.offset), receipt.nonce);
+        self.confirmed.lock().insert((receipt.queue_id(), receipt.offset()), receipt.nonce);
     }
 
     pub(crate) fn is_confirmed(&self, receipt: &wire::Receipt) -> bool {
-        self.confirmed.lock().get(&(receipt.queue_id, receipt.offset)) == Some(&receipt.nonce)
+        self.confirmed.lock().get(&(receipt.queue_id(), receipt.offset())) == Some(&receipt.nonce)
     }
 
     /// Drops completed deliveries, stale filters, departed lite topic clients and the read-ahead
     /// entries, which may no longer be needed.
-    pub(crate) fn prune(&self, state: &SharedState, ids: (u32, u32)) {
+    pub(crate) fn prune(&self, state: &SharedState, ids: GroupTopic) {
         self.queues.prune(state, ids);
         self.lite.remove_inactive(state, ids);
-        let mut from = (0, 0);
+        let mut from = (QueueId(0), QueueOffset(0));
         loop {
             let confirmed = self.confirmed.lock();
             let next = confirmed.range(from..).take(CLEANUP_BATCH_SIZE);
@@ -102,7 +103,7 @@ impl Dispatcher {
                 }
             }
             let Some(((queue_id, offset), _)) = batch.get(CLEANUP_BATCH_SIZE - 1) else { return };
-            from = (*queue_id, offset + 1);
+            from = (*queue_id, *offset + 1);
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::log::Record;
@@ -77,19 +78,19 @@ pub(crate) struct FilterResults {
     /// The filters of the group's other subscriptions. The results are valid only for this list.
     pub(super) other_filters: Vec<Filter>,
     /// The results, by (queue id, offset).
-    pub(super) matches: HashMap<(u32, u64), FilterMatch>,
+    pub(super) matches: HashMap<(QueueId, QueueOffset), FilterMatch>,
     /// Messages that could not be read and so were not evaluated. They may be selected, but must
     /// not be delivered.
-    pub(crate) unreadable: HashSet<(u32, u64)>,
+    pub(crate) unreadable: HashSet<(QueueId, QueueOffset)>,
     /// The message at which the last round stopped, and the number of filters that had already
     /// rejected it.
-    unfinished: Option<((u32, u64), usize)>,
+    unfinished: Option<((QueueId, QueueOffset), usize)>,
 }
 
 /// Messages that must be evaluated before selection can continue, with the filters of the group's
 /// other subscriptions.
 pub(crate) struct PendingFilter {
-    pub entries: Vec<((u32, u64), IndexEntry)>,
+    pub entries: Vec<((QueueId, QueueOffset), IndexEntry)>,
     pub(crate) other_filters: Vec<Filter>,
 }
 
@@ -180,11 +181,12 @@ impl FilterMatch {
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq as wire;
+    use raftmq_raft_store::LogIndex;
 
     use super::*;
 
     const ENTRY: IndexEntry = IndexEntry {
-        log_index: 1,
+        log_index: LogIndex(1),
         offset: 0,
         length: 0,
         tag_hash: 0,
@@ -196,7 +198,7 @@ mod tests {
 
     #[test]
     fn unreadable_message_is_recorded_and_counts_as_a_match() {
-        let position = (0, 1);
+        let position = (QueueId(0), QueueOffset(1));
         let own_filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
         let pending = PendingFilter { entries: vec![(position, ENTRY)], other_filters: Vec::new() };
         let mut results = FilterResults::default();
@@ -214,9 +216,12 @@ mod tests {
         for _ in 0..4 {
             assert!(results.matches.is_empty());
             let other_filters = ["b", "c", "d"].map(filter).into();
-            let pending = PendingFilter { entries: vec![((0, 1), ENTRY)], other_filters };
+            let pending = PendingFilter {
+                entries: vec![((QueueId(0), QueueOffset(1)), ENTRY)],
+                other_filters,
+            };
             results.evaluate_until(&filter("a"), pending, &messages, || true);
         }
-        assert_eq!(results.matches[&(0, 1)], FilterMatch::OtherMember);
+        assert_eq!(results.matches[&(QueueId(0), QueueOffset(1))], FilterMatch::OtherMember);
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_raft_store::state::StateStore;
 
 use raftmq_filter::Filter;
@@ -22,21 +23,21 @@ pub(super) const SCANNED_MAX: usize = 2048;
 /// Data that a selection needs from the state store.
 pub(crate) enum CacheMiss {
     /// The index entry at a queue id and offset.
-    Entry(u32, u64),
     /// The deferred messages (passed by the cursor but not delivered yet) that are queued behind a
     /// message: (queue id, message group hash, offset of that message).
-    DeferredBehind(u32, u64, u64),
+    Entry(QueueId, QueueOffset),
+    DeferredBehind(QueueId, u64, QueueOffset),
     /// A range of new messages: (queue id, offsets, number of entries in the previous read). The
     /// next read may fetch twice that number.
-    New(u32, Range<u64>, usize),
+    New(QueueId, Range<QueueOffset>, usize),
 }
 
 /// The index entries of a range of new messages in one queue.
 pub(super) struct NewEntries {
     /// The range for which `entries` is complete.
-    offsets: Range<u64>,
+    offsets: Range<QueueOffset>,
     /// The entries, sorted by offset.
-    entries: Vec<(u64, IndexEntry)>,
+    entries: Vec<(QueueOffset, IndexEntry)>,
 }
 
 impl NewEntries {
@@ -45,7 +46,7 @@ impl NewEntries {
     }
 
     /// Returns whether `offset` is in the range or directly follows it.
-    fn reaches(&self, offset: u64) -> bool {
+    fn reaches(&self, offset: QueueOffset) -> bool {
         (self.offsets.start..=self.offsets.end).contains(&offset)
     }
 }
@@ -54,12 +55,12 @@ impl NewEntries {
 #[derive(Default)]
 pub(crate) struct IndexCache {
     /// Entries by (queue id, offset). `None` means that the entry does not exist.
-    entries: BTreeMap<(u32, u64), Option<IndexEntry>>,
+    entries: BTreeMap<(QueueId, QueueOffset), Option<IndexEntry>>,
     /// The offsets of the deferred messages that are queued behind a message, keyed like
     /// [`CacheMiss::DeferredBehind`].
-    deferred_behind: HashMap<(u32, u64, u64), Vec<u64>>,
+    deferred_behind: HashMap<(QueueId, u64, QueueOffset), Vec<QueueOffset>>,
     /// The entries of new messages, by queue id.
-    pub(super) new: BTreeMap<u32, NewEntries>,
+    pub(super) new: BTreeMap<QueueId, NewEntries>,
 }
 
 impl IndexCache {
@@ -70,10 +71,10 @@ impl IndexCache {
 
     /// Reads the cache misses of a request for `count` messages from the state store. Stops after
     /// `matches_max` entries that may match the filter, or later for new messages (see
-    /// [`CacheMiss::New`]). `ids` is (consumer group id, topic id).
+    /// [`CacheMiss::New`]).
     pub fn read(
         store: &StateStore,
-        ids: (u32, u32),
+        ids: GroupTopic,
         misses: Vec<CacheMiss>,
         filter: &Filter,
         count: usize,
@@ -88,7 +89,7 @@ impl IndexCache {
         for miss in misses {
             let is_done = match miss {
                 CacheMiss::Entry(queue_id, offset) => {
-                    let entry = state::index_entry(store, ids.1, queue_id, offset);
+                    let entry = state::index_entry(store, ids.topic, queue_id, offset);
                     cache.entries.insert((queue_id, offset), entry);
                     entry.is_some_and(|entry| should_stop(&entry, matches_max))
                 }
@@ -102,7 +103,7 @@ impl IndexCache {
                         count,
                     );
                     for offset in &behind {
-                        let entry = state::index_entry(store, ids.1, queue_id, *offset);
+                        let entry = state::index_entry(store, ids.topic, queue_id, *offset);
                         cache.entries.insert((queue_id, *offset), entry);
                     }
                     cache.deferred_behind.insert((queue_id, message_group_hash, offset), behind);
@@ -111,12 +112,19 @@ impl IndexCache {
                 CacheMiss::New(queue_id, mut offsets, last_count) => {
                     let matches_max = matches_max.max(2 * last_count);
                     let (mut entries, mut end) = (Vec::new(), None);
-                    let add = |offset: u64, entry: IndexEntry| {
+                    let add = |offset: QueueOffset, entry: IndexEntry| {
                         entries.push((offset, entry));
                         end = should_stop(&entry, matches_max).then_some(offset + 1);
                         end.is_none()
                     };
-                    state::index_entries(store, ids.1, queue_id, offsets.start, offsets.end, add);
+                    state::index_entries(
+                        store,
+                        ids.topic,
+                        queue_id,
+                        offsets.start,
+                        offsets.end,
+                        add,
+                    );
                     offsets.end = end.unwrap_or(offsets.end);
                     cache.new.insert(queue_id, NewEntries { offsets, entries });
                     end.is_some()
@@ -155,8 +163,8 @@ impl IndexCache {
     /// the dispatcher's read-ahead, whichever reaches further.
     pub(super) fn new_entries<'a>(
         &'a self,
-        queue_id: u32,
-        offset: u64,
+        queue_id: QueueId,
+        offset: QueueOffset,
         read_ahead: Option<&'a NewEntries>,
     ) -> Option<&'a NewEntries> {
         let read = self.new.get(&queue_id).into_iter().chain(read_ahead);
@@ -168,9 +176,9 @@ impl IndexCache {
     pub(super) fn deferred_behind(
         &self,
         misses: &mut Vec<CacheMiss>,
-        (queue_id, offset): (u32, u64),
+        (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
-    ) -> Option<&[u64]> {
+    ) -> Option<&[QueueOffset]> {
         let behind = self.deferred_behind.get(&(queue_id, message_group_hash, offset));
         if behind.is_none() {
             misses.push(CacheMiss::DeferredBehind(queue_id, message_group_hash, offset));
@@ -184,8 +192,8 @@ impl IndexCache {
 /// and read the entries from there on.
 pub(super) fn new_candidates<'a>(
     state: PopReader<'a>,
-    queue_id: u32,
-    new: Range<u64>,
+    queue_id: QueueId,
+    new: Range<QueueOffset>,
     read: Option<&'a NewEntries>,
 ) -> impl Iterator<Item = Candidate> {
     let (cached, cached_end) = read.map_or((&[][..], new.start), |read| {
@@ -193,7 +201,7 @@ pub(super) fn new_candidates<'a>(
         (&read.entries[first..], read.offsets.end)
     });
     let cached = cached.iter().map(move |(offset, entry)| ((queue_id, *offset), Some(*entry)));
-    state.candidates_with_entries(
-        cached.chain((cached_end..new.end).map(move |offset| ((queue_id, offset), None))),
-    )
+    state.candidates_with_entries(cached.chain(
+        QueueOffset::range(cached_end..new.end).map(move |offset| ((queue_id, offset), None)),
+    ))
 }

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use tokio::sync::Notify;
 
@@ -48,8 +49,8 @@ struct Members {
     by_client: HashMap<String, Member>,
     /// The lite topics that have a pending pop, each with the client that submitted it and the
     /// clients that have polled the lite topic since.
-    busy: HashMap<u32, HashSet<String>>,
-    shared: HashMap<u32, SharedLiteTopic>,
+    busy: HashMap<QueueId, HashSet<String>>,
+    shared: HashMap<QueueId, SharedLiteTopic>,
 }
 
 /// A lite topic with several subscribers.
@@ -78,24 +79,24 @@ impl SharedLiteTopic {
 #[derive(Default)]
 struct Member {
     /// The lite topics that may have messages for this client.
-    ready: BTreeSet<u32>,
+    ready: BTreeSet<QueueId>,
     /// The queue id at which polling resumes. It rotates for fairness.
-    first: u32,
+    first: QueueId,
     /// The time of the last full scan of the client's subscriptions.
     last_full_scan: Option<Instant>,
     /// Wakes the client's receive requests. Each request holds a strong reference, and also a weak
     /// one while it waits for messages.
     notifier: Arc<Notify>,
     /// Lite topics for which this client is the only subscriber that was woken.
-    woken_for: BTreeSet<u32>,
+    woken_for: BTreeSet<QueueId>,
 }
 
 impl Member {
     /// Removes and returns the next ready lite topic, in round-robin order.
-    fn next(&mut self) -> Option<u32> {
+    fn next(&mut self) -> Option<QueueId> {
         let next = self.ready.range(self.first..).next().or_else(|| self.ready.first()).copied()?;
         self.ready.remove(&next);
-        self.first = next.wrapping_add(1);
+        self.first = QueueId(next.get().wrapping_add(1));
         Some(next)
     }
 }
@@ -111,7 +112,7 @@ impl LiteSelector {
     }
 
     /// Wakes a subscriber of a lite topic that may have deliverable messages.
-    pub(super) fn notify_ready(&self, state: &SharedState, ids: (u32, u32), queue_id: u32) {
+    pub(super) fn notify_ready(&self, state: &SharedState, ids: GroupTopic, queue_id: QueueId) {
         let mut members = self.0.lock();
         let subscriber_count = {
             let state = state.read();
@@ -173,7 +174,7 @@ impl LiteSelector {
 
     /// Releases these lite topics after their pop has completed, and wakes the clients that waited
     /// for it.
-    pub(super) fn complete_pop(&self, queue_ids: &[u32]) {
+    pub(super) fn complete_pop(&self, queue_ids: &[QueueId]) {
         let Members { by_client, busy, .. } = &mut *self.0.lock();
         for queue_id in queue_ids {
             for client_id in busy.remove(queue_id).into_iter().flatten() {
@@ -186,7 +187,7 @@ impl LiteSelector {
     }
 
     /// Removes clients that have neither subscriptions nor an active receive request.
-    pub(super) fn remove_inactive(&self, state: &SharedState, ids: (u32, u32)) {
+    pub(super) fn remove_inactive(&self, state: &SharedState, ids: GroupTopic) {
         let is_receiving = |member: &Member| Arc::strong_count(&member.notifier) > 1;
         let idle = {
             let members = self.0.lock();
@@ -214,7 +215,7 @@ impl LiteSelector {
 impl Members {
     /// Marks a lite topic as ready for one subscriber after another, and stops at the first one
     /// that is waiting for messages.
-    fn wake_one(&mut self, queue_id: u32) {
+    fn wake_one(&mut self, queue_id: QueueId) {
         let Some(shared) = self.shared.get_mut(&queue_id) else { return };
         while let Some(client_id) = shared.next() {
             let Some(member) = self.by_client.get_mut(&*client_id) else { continue };
@@ -311,7 +312,7 @@ impl Members {
         let member = by_client.entry(request.client_id.to_owned()).or_default();
         loop {
             let state = state.read();
-            let topic = state.topics.get(&request.ids.1)?;
+            let topic = state.topics.get(&request.ids.topic)?;
             let consumer = state.consumer_states.get(&request.ids)?;
             let subscribed = consumer.lite.subscriptions(request.client_id)?;
             loop {
@@ -338,23 +339,30 @@ impl Members {
 /// `age` ago.
 fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
-    let expired = || consumer.unowned(.., (since_ms, 0, 0)..(now_ms + 1, 0, 0)).next();
+    let expired = || {
+        consumer
+            .unowned(
+                ..,
+                (since_ms, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0)),
+            )
+            .next()
+    };
     age >= FULL_SCAN_INTERVAL || (age >= EXPIRED_SCAN_INTERVAL && expired().is_some())
 }
 
 /// The deliverable messages of one lite topic: either expired deliveries, starting with the oldest,
 /// or new messages.
 struct Deliverable {
-    queue_id: u32,
-    redeliveries: Vec<u64>,
-    new: Range<u64>,
+    queue_id: QueueId,
+    redeliveries: Vec<QueueOffset>,
+    new: Range<QueueOffset>,
 }
 
 impl Deliverable {
     fn find(
         topic: &Topic,
         consumer: &ConsumerState,
-        queue_id: u32,
+        queue_id: QueueId,
         request: &SelectQuery<'_>,
     ) -> Option<Self> {
         let (cursor, queue) = (consumer.cursor(queue_id)?, topic.queue(queue_id)?);
@@ -369,7 +377,7 @@ impl Deliverable {
         let new = if cursor.inflight.is_empty() {
             cursor.next_offset.max(queue.min)..queue.max
         } else {
-            0..0
+            Range::default()
         };
         (!redeliveries.is_empty() || !new.is_empty()).then_some(Self {
             queue_id,
@@ -405,9 +413,9 @@ fn select_deliverable(
         return true;
     }
     let mut queue_pop = wire::QueuePop {
-        queue_id,
-        from_offset: new.start,
-        next_offset: new.end,
+        queue_id: queue_id.get(),
+        from_offset: new.start.get(),
+        next_offset: new.end.get(),
         ..Default::default()
     };
     let cached = request.index_cache.new_entries(queue_id, new.start, None);
@@ -416,14 +424,14 @@ fn select_deliverable(
             selection.misses.push(CacheMiss::New(queue_id, new.clone(), 0));
         }
         let Some(entry) = entry.filter(|_| !selection.is_full(request)) else {
-            queue_pop.next_offset = offset;
+            queue_pop.next_offset = offset.get();
             break;
         };
-        queue_pop.taken.push(offset);
+        queue_pop.taken.push(offset.get());
         queue_pop.taken_message_groups.push(entry.message_group_hash);
         selection.add(queue_id, offset, entry);
     }
-    let has_advanced = queue_pop.next_offset > new.start;
+    let has_advanced = queue_pop.next_offset() > new.start;
     if has_advanced {
         selection.queues.insert(queue_id, queue_pop);
     }
@@ -433,6 +441,7 @@ fn select_deliverable(
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use raftmq_proto::ids::{GroupId, TopicId};
 
     use super::*;
     use crate::dispatch::{FilterResults, IndexCache};
@@ -442,17 +451,23 @@ mod tests {
     #[test]
     fn ready_lite_topics_are_polled_round_robin() {
         let mut member = Member::default();
-        member.ready.extend([3, 5, 7]);
-        assert_eq!(member.next(), Some(3));
-        member.ready.insert(3);
-        assert_eq!((member.next(), member.next(), member.next()), (Some(5), Some(7), Some(3)));
+        member.ready.extend([3, 5, 7].map(QueueId));
+        assert_eq!(member.next(), Some(QueueId(3)));
+        member.ready.insert(QueueId(3));
+        assert_eq!(
+            (member.next(), member.next(), member.next()),
+            (Some(QueueId(5)), Some(QueueId(7)), Some(QueueId(3)))
+        );
         assert_eq!(member.next(), None);
     }
 
     #[test]
     fn owned_deliveries_are_not_redelivered_until_abandoned() {
-        let (ids, filter_results, index_cache) =
-            ((1, 2), FilterResults::default(), IndexCache::default());
+        let (ids, filter_results, index_cache) = (
+            GroupTopic::new(GroupId(1), TopicId(2)),
+            FilterResults::default(),
+            IndexCache::default(),
+        );
         let request = SelectQuery {
             ids,
             filter: &Filter::All,
@@ -484,19 +499,19 @@ mod tests {
             };
             let mut all = ConsumerStates::default();
             all.get_or_insert(ids);
-            all.insert_delivery(ids, 0, 0, record.into());
-            Deliverable::find(&topic, all.get(&ids).unwrap(), 0, &request).is_some()
+            all.insert_delivery(ids, QueueId(0), QueueOffset(0), record.into());
+            Deliverable::find(&topic, all.get(&ids).unwrap(), QueueId(0), &request).is_some()
         };
         assert_eq!([false, true].map(is_deliverable), [false, true]);
     }
 
     #[test]
     fn full_scan_runs_early_when_a_wakeup_may_have_been_missed() {
-        let (ids, mut all) = ((1, 2), ConsumerStates::default());
+        let (ids, mut all) = (GroupTopic::new(GroupId(1), TopicId(2)), ConsumerStates::default());
         all.get_or_insert(ids);
         let record =
             wire::InflightRecord { attempt: 1, visible_at_ms: 50_000, ..Default::default() };
-        all.insert_delivery(ids, 0, 0, record.into());
+        all.insert_delivery(ids, QueueId(0), QueueOffset(0), record.into());
         let consumer = all.get(&ids).unwrap();
         let is_due = |age_s, now_ms| is_full_scan_due(consumer, Duration::from_secs(age_s), now_ms);
         // Check before the delivery expires, when it expires, and after a regular full scan must
@@ -507,40 +522,44 @@ mod tests {
 
     #[test]
     fn message_wakes_one_subscriber_which_can_forward_the_wakeup() {
-        let (selector, ids, state) = (LiteSelector::default(), (1, 2), SharedState::default());
+        let (selector, ids, state) = (
+            LiteSelector::default(),
+            GroupTopic::new(GroupId(1), TopicId(2)),
+            SharedState::default(),
+        );
         let client_ids = ["a", "b", "c"];
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
         for client_id in client_ids {
-            changed.consumer_states.subscribe_lite(ids, client_id, 9);
+            changed.consumer_states.subscribe_lite(ids, client_id, QueueId(9));
         }
         drop(changed);
         let notifiers = client_ids.map(|client_id| selector.notifier(client_id));
         let woken =
             || notifiers.each_ref().map(|notifier| notifier.notified().now_or_never().is_some());
         let waiting = notifiers.each_ref().map(Arc::downgrade);
-        selector.notify_ready(&state, ids, 9);
+        selector.notify_ready(&state, ids, QueueId(9));
         assert_eq!(woken(), [true, false, false]);
         selector.forward_wakeups("a");
         assert_eq!(woken(), [false, true, false]);
         drop(waiting);
-        selector.notify_ready(&state, ids, 9);
+        selector.notify_ready(&state, ids, QueueId(9));
         assert_eq!(woken(), [false, false, true], "the other subscribers were already notified");
     }
 
     #[test]
     fn subscribers_are_woken_and_inactive_clients_are_removed() {
         let selector = LiteSelector::default();
-        let (ids, state) = ((1, 2), SharedState::default());
+        let (ids, state) = (GroupTopic::new(GroupId(1), TopicId(2)), SharedState::default());
         let mut changed = state.write();
         changed.consumer_states.get_or_insert(ids);
-        changed.consumer_states.subscribe_lite(ids, "a", 9);
+        changed.consumer_states.subscribe_lite(ids, "a", QueueId(9));
         drop(changed);
         drop(selector.notifier("a"));
         drop(selector.notifier("b"));
         let waiting = selector.notifier("c");
-        selector.notify_ready(&state, ids, 9);
-        assert!(selector.0.lock().by_client["a"].ready.contains(&9));
+        selector.notify_ready(&state, ids, QueueId(9));
+        assert!(selector.0.lock().by_client["a"].ready.contains(&QueueId(9)));
         assert!(selector.0.lock().by_client["b"].ready.is_empty());
         selector.remove_inactive(&state, ids);
         let mut remaining: Vec<_> = selector.0.lock().by_client.keys().cloned().collect();

@@ -6,15 +6,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
+use raftmq_raft_store::LogIndex;
 use tokio::sync::Notify;
 
-/// The wake-up signals of long-polling pulls, by `(topic_id, queue_id)`.
+/// The wake-up signals of long-polling pulls, by queue.
 #[derive(Debug, Default)]
-pub struct WaitingPulls(Mutex<HashMap<(u32, u32), Arc<Notify>>>);
+pub struct WaitingPulls(Mutex<HashMap<TopicQueue, Arc<Notify>>>);
 
 impl WaitingPulls {
     /// Wakes all pulls that are waiting on any of `queues`.
-    pub(crate) fn wake(&self, queues: &[(u32, u32)]) {
+    pub(crate) fn wake(&self, queues: &[TopicQueue]) {
         let waiting = self.0.lock();
         if !waiting.is_empty() {
             queues
@@ -25,7 +27,7 @@ impl WaitingPulls {
     }
 
     /// Registers a waiter on `queue` until the returned guard is dropped.
-    pub fn register(self: &Arc<Self>, queue: (u32, u32)) -> WaitingPull {
+    pub fn register(self: &Arc<Self>, queue: TopicQueue) -> WaitingPull {
         let arrived = self.0.lock().entry(queue).or_default().clone();
         WaitingPull { registry: self.clone(), queue, arrived }
     }
@@ -34,7 +36,7 @@ impl WaitingPulls {
 /// A registration in [`WaitingPulls`], removed on drop.
 pub struct WaitingPull {
     registry: Arc<WaitingPulls>,
-    queue: (u32, u32),
+    queue: TopicQueue,
     /// Notified when messages arrive in the queue.
     pub arrived: Arc<Notify>,
 }
@@ -49,21 +51,27 @@ impl Drop for WaitingPull {
     }
 }
 
-/// Offset commits from pull requests that are not in the log yet, by `(group_id, topic_id)`.
+/// Offset commits from pull requests that are not in the log yet.
 #[derive(Debug, Default)]
-pub(crate) struct PullCommitBuffer(Mutex<BTreeMap<(u32, u32), BufferedOffsets>>);
+pub(crate) struct PullCommitBuffer(Mutex<BTreeMap<GroupTopic, BufferedOffsets>>);
 
 /// The pending offset commits of one consumer group in one topic.
 #[derive(Debug, Default)]
 pub(crate) struct BufferedOffsets {
     /// The group's most recent offset reset when these commits were recorded.
-    pub(crate) reset_at: u64,
+    pub(crate) reset_at: LogIndex,
     /// The offsets to commit, by queue ID.
-    pub offsets: BTreeMap<u32, u64>,
+    pub offsets: BTreeMap<QueueId, QueueOffset>,
 }
 
 impl PullCommitBuffer {
-    pub fn record(&self, ids: (u32, u32), reset_at: u64, queue_id: u32, offset: u64) {
+    pub fn record(
+        &self,
+        ids: GroupTopic,
+        reset_at: LogIndex,
+        queue_id: QueueId,
+        offset: QueueOffset,
+    ) {
         let mut all = self.0.lock();
         let pending = all.entry(ids).or_default();
         if pending.reset_at != reset_at {
@@ -73,17 +81,17 @@ impl PullCommitBuffer {
     }
 
     /// Discards the pending commit of one queue.
-    pub(crate) fn discard(&self, ids: (u32, u32), queue_id: u32) {
+    pub(crate) fn discard(&self, ids: GroupTopic, queue_id: QueueId) {
         if let Some(pending) = self.0.lock().get_mut(&ids) {
             pending.offsets.remove(&queue_id);
         }
     }
 
-    pub fn take(&self, ids: (u32, u32)) -> Option<BufferedOffsets> {
+    pub fn take(&self, ids: GroupTopic) -> Option<BufferedOffsets> {
         self.0.lock().remove(&ids)
     }
 
-    pub(crate) fn take_all(&self) -> BTreeMap<(u32, u32), BufferedOffsets> {
+    pub(crate) fn take_all(&self) -> BTreeMap<GroupTopic, BufferedOffsets> {
         std::mem::take(&mut self.0.lock())
     }
 }

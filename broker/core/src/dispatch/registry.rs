@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -61,20 +62,20 @@ impl Default for Dispatchers {
 struct Registry {
     term: u64,
     /// The dispatchers, by topic id and then by consumer group id.
-    by_topic: HashMap<u32, HashMap<u32, Arc<Dispatcher>>>,
+    by_topic: HashMap<TopicId, HashMap<GroupId, Arc<Dispatcher>>>,
 }
 
 impl Dispatchers {
-    /// Returns the dispatcher for `ids` (group id, topic id), creating it if necessary. A newer
-    /// `term` discards all existing dispatchers. A caller with a stale term gets the current
-    /// dispatcher, because its request is about to end anyway.
-    pub(crate) fn get_or_create(&self, term: u64, ids: (u32, u32)) -> Arc<Dispatcher> {
+    /// Returns the dispatcher for `ids`, creating it if necessary. A newer `term` discards all
+    /// existing dispatchers. A caller with a stale term gets the current dispatcher, because its
+    /// request is about to end anyway.
+    pub(crate) fn get_or_create(&self, term: u64, ids: GroupTopic) -> Arc<Dispatcher> {
         let mut registry = self.registry.lock();
         if registry.term < term {
             *registry = Registry { term, by_topic: HashMap::new() };
         }
-        let by_group = registry.by_topic.entry(ids.1).or_default();
-        by_group.entry(ids.0).or_insert_with(|| Arc::new(Dispatcher::new())).clone()
+        let by_group = registry.by_topic.entry(ids.topic).or_default();
+        by_group.entry(ids.group).or_insert_with(|| Arc::new(Dispatcher::new())).clone()
     }
 
     /// Checks that the filter budget can hold another subscription.
@@ -93,17 +94,19 @@ impl Dispatchers {
         Ok(())
     }
 
-    /// Returns the dispatchers that were used in `term`, each with its (group id, topic id).
-    pub(crate) fn active(&self, term: u64) -> Vec<((u32, u32), Arc<Dispatcher>)> {
+    /// Returns the dispatchers that were used in `term`, each with its group and topic.
+    pub(crate) fn active(&self, term: u64) -> Vec<(GroupTopic, Arc<Dispatcher>)> {
         let topic_ids: Vec<_> = self.registry.lock().by_topic.keys().copied().collect();
         // Lock once per topic, because sends, receives and the state machine all contend for this
         // lock.
-        let for_topic = |topic_id: u32| {
+        let for_topic = |topic_id: TopicId| {
             let registry = self.registry.lock();
             let dispatchers = registry.by_topic.get(&topic_id).filter(|_| registry.term == term);
             let dispatchers = dispatchers.into_iter().flatten();
             dispatchers
-                .map(|(group_id, dispatcher)| ((*group_id, topic_id), dispatcher.clone()))
+                .map(|(group_id, dispatcher)| {
+                    (GroupTopic::new(*group_id, topic_id), dispatcher.clone())
+                })
                 .collect::<Vec<_>>()
         };
         topic_ids.into_iter().flat_map(for_topic).collect()
@@ -139,7 +142,7 @@ impl Dispatchers {
     /// leader.
     pub(crate) fn confirm(&self, term: Option<u64>, receipt: wire::Receipt) {
         if let Some(term) = term {
-            self.get_or_create(term, (receipt.group_id, receipt.topic_id)).confirm(&receipt);
+            self.get_or_create(term, receipt.ids()).confirm(&receipt);
         }
         let mut awaiting_renewal = self.awaiting_renewal.lock();
         if awaiting_renewal.len() >= AWAITING_RENEWAL_MAX {
@@ -193,56 +196,54 @@ impl Dispatchers {
         unrenewed
     }
 
-    /// Removes the dispatcher for `ids` (group id, topic id), for example after the group or topic
-    /// was deleted.
-    pub fn remove(&self, ids: (u32, u32)) {
+    /// Removes the dispatcher for `ids`, for example after the group or topic was deleted.
+    pub fn remove(&self, ids: GroupTopic) {
         let mut registry = self.registry.lock();
-        if let Some(by_group) = registry.by_topic.get_mut(&ids.1) {
-            by_group.remove(&ids.0);
+        if let Some(by_group) = registry.by_topic.get_mut(&ids.topic) {
+            by_group.remove(&ids.group);
             if by_group.is_empty() {
-                registry.by_topic.remove(&ids.1);
+                registry.by_topic.remove(&ids.topic);
             }
         }
     }
 
-    /// Wakes receive requests of every group that consumes one of the given topics. `queues` holds
-    /// (topic id, queue id) pairs, grouped by topic.
-    pub(crate) fn wake(&self, queues: &[(u32, u32)]) {
+    /// Wakes receive requests of every group that consumes one of the given topics. `queues` must
+    /// be grouped by topic.
+    pub(crate) fn wake(&self, queues: &[TopicQueue]) {
         let registry = self.registry.lock();
-        for same_topic in queues.chunk_by(|one, other| one.0 == other.0) {
+        for same_topic in queues.chunk_by(|one, other| one.topic == other.topic) {
             let dispatchers =
-                registry.by_topic.get(&same_topic[0].0).into_iter().flat_map(HashMap::values);
+                registry.by_topic.get(&same_topic[0].topic).into_iter().flat_map(HashMap::values);
             dispatchers.for_each(|dispatcher| dispatcher.queues.wake());
         }
     }
 
-    /// Wakes receive requests of the subscribers of `lite_topics`, which holds (topic id, queue id)
-    /// pairs, grouped by topic.
-    pub(crate) fn wake_lite(&self, state: &SharedState, lite_topics: &[(u32, u32)]) {
-        for same_topic in lite_topics.chunk_by(|one, other| one.0 == other.0) {
-            let topic_id = same_topic[0].0;
+    /// Wakes receive requests of the subscribers of `lite_topics`, which must be grouped by topic.
+    pub(crate) fn wake_lite(&self, state: &SharedState, lite_topics: &[TopicQueue]) {
+        for same_topic in lite_topics.chunk_by(|one, other| one.topic == other.topic) {
+            let topic_id = same_topic[0].topic;
             let dispatchers =
                 self.registry.lock().by_topic.get(&topic_id).cloned().unwrap_or_default();
             for (group_id, dispatcher) in dispatchers {
-                let ids = (group_id, topic_id);
+                let ids = GroupTopic::new(group_id, topic_id);
                 // There may be many groups, but each lite topic has subscribers in only a few.
                 let subscribed = state.read().consumer_states.get(&ids).map(|consumer| {
                     let has_subscribers =
-                        |(_, queue_id): &&(u32, u32)| consumer.lite.subscriber_count(*queue_id) > 0;
+                        |lite: &&TopicQueue| consumer.lite.subscriber_count(lite.queue) > 0;
                     same_topic.iter().filter(has_subscribers).collect::<Vec<_>>()
                 });
-                for (_, queue_id) in subscribed.unwrap_or_default() {
-                    dispatcher.lite.notify_ready(state, ids, *queue_id);
+                for lite in subscribed.unwrap_or_default() {
+                    dispatcher.lite.notify_ready(state, ids, lite.queue);
                 }
             }
         }
     }
 
-    /// Wakes receive requests of the dispatcher for `ids` (group id, topic id), if it exists.
-    pub(crate) fn wake_dispatcher(&self, ids: (u32, u32)) {
+    /// Wakes receive requests of the dispatcher for `ids`, if it exists.
+    pub(crate) fn wake_dispatcher(&self, ids: GroupTopic) {
         let registry = self.registry.lock();
         if let Some(dispatcher) =
-            registry.by_topic.get(&ids.1).and_then(|dispatchers| dispatchers.get(&ids.0))
+            registry.by_topic.get(&ids.topic).and_then(|dispatchers| dispatchers.get(&ids.group))
         {
             dispatcher.queues.wake();
         }
@@ -273,17 +274,25 @@ mod tests {
     #[test]
     fn stale_term_does_not_discard_current_dispatchers() {
         let dispatchers = Dispatchers::default();
-        let dispatcher = dispatchers.get_or_create(3, (1, 1));
-        dispatchers.get_or_create(2, (1, 2));
-        assert!(Arc::ptr_eq(&dispatcher, &dispatchers.get_or_create(3, (1, 1))));
-        assert!(!Arc::ptr_eq(&dispatcher, &dispatchers.get_or_create(4, (1, 1))));
+        let dispatcher = dispatchers.get_or_create(3, GroupTopic::new(GroupId(1), TopicId(1)));
+        dispatchers.get_or_create(2, GroupTopic::new(GroupId(1), TopicId(2)));
+        assert!(Arc::ptr_eq(
+            &dispatcher,
+            &dispatchers.get_or_create(3, GroupTopic::new(GroupId(1), TopicId(1)))
+        ));
+        assert!(!Arc::ptr_eq(
+            &dispatcher,
+            &dispatchers.get_or_create(4, GroupTopic::new(GroupId(1), TopicId(1)))
+        ));
     }
 
     #[tokio::test]
     async fn filter_evaluation_of_a_busy_group_does_not_starve_others() {
         let dispatchers = Dispatchers::default();
-        let (busy, other) =
-            (dispatchers.get_or_create(1, (1, 1)), dispatchers.get_or_create(1, (2, 1)));
+        let (busy, other) = (
+            dispatchers.get_or_create(1, GroupTopic::new(GroupId(1), TopicId(1))),
+            dispatchers.get_or_create(1, GroupTopic::new(GroupId(2), TopicId(1))),
+        );
         let permits = dispatchers.acquire_filter_permits(&busy, None, false).await;
         let mut waiting: Vec<_> = (0..3)
             .map(|_| Box::pin(dispatchers.acquire_filter_permits(&busy, None, false)))
@@ -291,7 +300,7 @@ mod tests {
         assert!(waiting.iter_mut().all(|acquire| acquire.as_mut().now_or_never().is_none()));
         let mut neighbour = Box::pin(dispatchers.acquire_filter_permits(&other, None, false));
         assert!(neighbour.as_mut().now_or_never().is_none());
-        let third = dispatchers.get_or_create(1, (3, 1));
+        let third = dispatchers.get_or_create(1, GroupTopic::new(GroupId(3), TopicId(1)));
         assert!(dispatchers.acquire_filter_permits(&third, None, true).now_or_never().is_some());
         drop(permits);
         assert!(neighbour.as_mut().now_or_never().is_some());

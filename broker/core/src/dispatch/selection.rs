@@ -3,6 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
 use super::filter_eval::{FilterResults, PendingFilter, ROUND_BYTES_MAX, ROUND_MESSAGES_MAX};
@@ -17,12 +18,12 @@ use raftmq_state::{IndexEntry, PopReader, SharedState};
 const RESPONSE_BYTES_MAX: u64 = 2 << 20;
 
 /// Index entries by queue id and offset.
-pub(crate) type IndexEntries = HashMap<(u32, u64), IndexEntry>;
+pub(crate) type IndexEntries = HashMap<(QueueId, QueueOffset), IndexEntry>;
 
 /// The parameters of one selection.
 pub(crate) struct SelectQuery<'a> {
-    /// The consumer group id and the topic id.
-    pub ids: (u32, u32),
+    /// The consumer group and the topic.
+    pub ids: GroupTopic,
     pub filter: &'a Filter,
     /// The hash of `filter`, as stored with the group's deliveries.
     pub(crate) filter_hash: u64,
@@ -84,12 +85,11 @@ pub(crate) struct PendingPop {
 
 /// The resources that one pop reserves until its outcome is known.
 pub(super) struct Reservation {
-    pub(super) queue_ids: Vec<u32>,
+    pub(super) queue_ids: Vec<QueueId>,
     /// The queues in which the pop advances the cursor, a subset of `queue_ids`.
-    pub(super) advanced_queue_ids: Vec<u32>,
-    /// The (queue id, offset) of each message in the pop that is expired or deferred (passed by the
-    /// cursor but not delivered yet).
-    pub(super) redeliveries: Vec<(u32, u64)>,
+    pub(super) advanced_queue_ids: Vec<QueueId>,
+    /// The (queue id, offset) of each expired or deferred message in the pop.
+    pub(super) redeliveries: Vec<(QueueId, QueueOffset)>,
     /// The hash of the request's attempt id, or 0 if it has none.
     pub(super) attempt_hash: u64,
 }
@@ -97,21 +97,21 @@ pub(super) struct Reservation {
 /// The result of one selection.
 #[derive(Default)]
 pub(super) struct Selection {
-    pub(super) queues: HashMap<u32, wire::QueuePop>,
+    pub(super) queues: HashMap<QueueId, wire::QueuePop>,
     pub(super) entries: IndexEntries,
     /// The (queue id, hash) of each message group from which no further new message may be
     /// selected.
-    pub(super) blocked: HashSet<(u32, u64)>,
+    pub(super) blocked: HashSet<(QueueId, u64)>,
     bytes: u64,
     pub(super) has_more: bool,
     /// Whether the scan of expired or deferred messages stopped early and the next selection will
     /// get further.
     pub(super) scan_incomplete: bool,
-    pub(super) pending_filter: Vec<((u32, u64), IndexEntry)>,
+    pub(super) pending_filter: Vec<((QueueId, QueueOffset), IndexEntry)>,
     pub(super) pending_filter_bytes: u64,
     pub(super) misses: Vec<CacheMiss>,
     /// The new value for `Reservations::expired_from`.
-    pub(super) expired_from: Option<(u64, u32, u64)>,
+    pub(super) expired_from: Option<(u64, QueueId, QueueOffset)>,
     /// The new value of the request's filter in `Reservations::ready_from`.
     pub(super) ready_from: Option<u64>,
 }
@@ -144,25 +144,30 @@ impl Selection {
         !self.misses.is_empty()
     }
 
-    pub(super) fn add(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
+    pub(super) fn add(&mut self, queue_id: QueueId, offset: QueueOffset, entry: IndexEntry) {
         self.bytes += u64::from(entry.length);
         self.entries.insert((queue_id, offset), entry);
     }
 
-    pub(super) fn add_reread(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
-        self.queue(queue_id).reread.push(offset);
+    pub(super) fn add_reread(&mut self, queue_id: QueueId, offset: QueueOffset, entry: IndexEntry) {
+        self.queue(queue_id).reread.push(offset.get());
         self.add(queue_id, offset, entry);
     }
 
-    pub(super) fn add_redelivery(&mut self, queue_id: u32, offset: u64, entry: IndexEntry) {
-        self.queue(queue_id).again.push(offset);
+    pub(super) fn add_redelivery(
+        &mut self,
+        queue_id: QueueId,
+        offset: QueueOffset,
+        entry: IndexEntry,
+    ) {
+        self.queue(queue_id).again.push(offset.get());
         self.add(queue_id, offset, entry);
     }
 
-    pub(super) fn queue(&mut self, queue_id: u32) -> &mut wire::QueuePop {
+    pub(super) fn queue(&mut self, queue_id: QueueId) -> &mut wire::QueuePop {
         self.queues
             .entry(queue_id)
-            .or_insert_with(|| wire::QueuePop { queue_id, ..Default::default() })
+            .or_insert_with(|| wire::QueuePop { queue_id: queue_id.get(), ..Default::default() })
     }
 
     /// Submits the pop command for this selection.
@@ -171,23 +176,23 @@ impl Selection {
         queues.sort_by_key(|queue| queue.queue_id);
         // A message group must be delivered in queue order.
         queues.iter_mut().for_each(|queue| queue.again.sort_unstable());
-        let redeliveries = queues
-            .iter()
-            .flat_map(|queue| queue.again.iter().map(|offset| (queue.queue_id, *offset)));
+        let redeliveries = queues.iter().flat_map(|queue| {
+            queue.again.iter().map(|offset| (queue.queue_id(), QueueOffset(*offset)))
+        });
         let advanced = queues.iter().filter(|queue| queue.next_offset > queue.from_offset);
         // Only FIFO and auto-renewed deliveries need the attempt id. Otherwise the messages of a
         // lost response soon become visible again and block no others.
         let needs_attempt_id = request.fifo || request.renew;
         let attempt_hash = if needs_attempt_id { request.attempt_hash } else { 0 };
         let reservation = Reservation {
-            queue_ids: queues.iter().map(|queue| queue.queue_id).collect(),
-            advanced_queue_ids: advanced.map(|queue| queue.queue_id).collect(),
+            queue_ids: queues.iter().map(|queue| queue.queue_id()).collect(),
+            advanced_queue_ids: advanced.map(|queue| queue.queue_id()).collect(),
             redeliveries: redeliveries.collect(),
             attempt_hash,
         };
         let command = Command::Pop(wire::Pop {
-            group_id: request.ids.0,
-            topic_id: request.ids.1,
+            group_id: request.ids.group.get(),
+            topic_id: request.ids.topic.get(),
             queues,
             visible_at_ms: request.visible_at_ms,
             renew_client_id: if request.renew {

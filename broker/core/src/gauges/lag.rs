@@ -3,6 +3,7 @@
 use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
 use crate::node::Node;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
 
@@ -26,28 +27,28 @@ pub struct Lag {
     /// node became the leader.
     expired: u64,
     /// The lagging queues, as `(queue ID, first unconsumed offset, first undelivered offset)`.
-    queues: Vec<(u32, u64, u64)>,
+    queues: Vec<(QueueId, QueueOffset, QueueOffset)>,
 }
 
 impl Lag {
-    /// Computes the lag for `(group_id, topic_id)`. Releases the state lock between batches,
-    /// because there may be millions of lite topics.
-    pub fn compute(node: &Node, ids: (u32, u32)) -> Option<Self> {
-        let (mut lag, mut from) = (Self::default(), 0);
+    /// Computes the lag of a group on a topic. Releases the state lock between batches, because
+    /// there may be millions of lite topics.
+    pub fn compute(node: &Node, ids: GroupTopic) -> Option<Self> {
+        let (mut lag, mut from) = (Self::default(), QueueId(0));
         let term = node.leading_term().unwrap_or_default();
         loop {
             let state = node.state.read();
             let (consumer_state, topic) =
-                (state.consumer_states.get(&ids)?, state.topics.get(&ids.1)?);
+                (state.consumer_states.get(&ids)?, state.topics.get(&ids.topic)?);
             let is_complete =
                 state.step(consumer_state.cursors_from(from), |(queue_id, cursor)| {
-                    from = queue_id.saturating_add(1);
+                    from = queue_id.next();
                     if let Some(queue) = topic.queue(queue_id) {
                         lag.add(queue_id, cursor, queue);
                     }
                 });
             if is_complete {
-                lag.group = state.groups.get(&ids.0)?.name.clone();
+                lag.group = state.groups.get(&ids.group)?.name.clone();
                 lag.topic = topic.record.name.clone();
                 lag.expired = consumer_state.expired_count(term);
                 return Some(lag);
@@ -55,17 +56,17 @@ impl Lag {
         }
     }
 
-    fn add(&mut self, queue_id: u32, cursor: &QueueCursor, queue: &Queue) {
+    fn add(&mut self, queue_id: QueueId, cursor: &QueueCursor, queue: &Queue) {
         self.ready += queue.count_from(cursor.next_offset);
         self.inflight += cursor.unconsumed_count();
-        self.passed += cursor.next_offset;
+        self.passed += cursor.next_offset.get();
         if cursor.commit_offset() < queue.max && self.queues.len() < LAGGING_QUEUES_MAX {
             self.queues.push((queue_id, cursor.commit_offset(), cursor.next_offset));
         }
     }
 
     /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
-    pub fn oldest_age_ms(&self, node: &Node, topic_id: u32, now_ms: u64) -> u64 {
+    pub fn oldest_age_ms(&self, node: &Node, topic_id: TopicId, now_ms: u64) -> u64 {
         let ages = self.queues.iter().filter_map(|(queue_id, commit, _)| {
             age_ms(node, topic_id, (*queue_id, *commit), now_ms)
         });
@@ -73,11 +74,16 @@ impl Lag {
     }
 }
 
-fn age_ms(node: &Node, topic_id: u32, (queue_id, offset): (u32, u64), now_ms: u64) -> Option<u64> {
+fn age_ms(
+    node: &Node,
+    topic_id: TopicId,
+    (queue_id, offset): (QueueId, QueueOffset),
+    now_ms: u64,
+) -> Option<u64> {
     let store = node.raft.store();
     let entry = state::index_entry(store, topic_id, queue_id, offset).or_else(|| {
         // In a compacted topic an offset may have no message.
-        let next = state::first_index_entry(store, topic_id, queue_id, offset, u64::MAX);
+        let next = state::first_index_entry(store, topic_id, queue_id, offset, QueueOffset::MAX);
         next.map(|(_, entry)| entry)
     })?;
     Some(now_ms.saturating_sub(entry.stored_ms))
@@ -98,11 +104,11 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
             continue;
         }
         written += 1;
-        let lag_ms = lag.oldest_age_ms(node, ids.1, now_ms);
+        let lag_ms = lag.oldest_age_ms(node, ids.topic, now_ms);
         let oldest_ready = lag
             .queues
             .iter()
-            .filter_map(|(queue_id, _, next)| age_ms(node, ids.1, (*queue_id, *next), now_ms));
+            .filter_map(|(queue_id, _, next)| age_ms(node, ids.topic, (*queue_id, *next), now_ms));
         let queueing_ms = oldest_ready.max().unwrap_or(0);
         let labels = [
             ("consumer_group", lag.group.as_str()),

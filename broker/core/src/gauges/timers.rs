@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::TopicId;
 
 use crate::log::clock::now_ms;
 use crate::metrics::{MetricsPage, SERIES_MAX};
@@ -24,7 +25,7 @@ pub struct TimerCache(Option<Counts>);
 #[derive(Debug)]
 struct Counts {
     /// The counts by topic ID.
-    topics: Vec<(u32, PendingCounts)>,
+    topics: Vec<(TopicId, PendingCounts)>,
     is_truncated: bool,
     valid_until: Instant,
 }
@@ -61,7 +62,7 @@ pub(super) fn write(node: &Node, timers: &mut TimerCache, page: &mut MetricsPage
 
 fn scan_timers(node: &Node, next_due_ms: u64) -> Counts {
     let started = Instant::now();
-    let (mut topics, mut count) = (BTreeMap::<u32, PendingCounts>::new(), 0);
+    let (mut topics, mut count) = (BTreeMap::<TopicId, PendingCounts>::new(), 0);
     state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
         count += 1;
         if timer.newest.is_some() {
@@ -70,7 +71,7 @@ fn scan_timers(node: &Node, next_due_ms: u64) -> Counts {
             return count < TIMERS_MAX;
         }
         let empty = PendingCounts { delayed: 0, half_messages: 0, oldest_half_ms: u64::MAX };
-        let topic = topics.entry(timer.topic_id).or_insert(empty);
+        let topic = topics.entry(timer.topic_id()).or_insert(empty);
         if timer.check {
             topic.half_messages += 1;
             topic.oldest_half_ms = topic.oldest_half_ms.min(entry.stored_ms);

@@ -10,8 +10,10 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::history_event::Kind;
+use raftmq_raft_store::LogIndex;
 
 use raftmq_state::command::Command;
 use raftmq_state::{Delivery, IndexEntry, PopContext, SharedState, command};
@@ -19,9 +21,9 @@ use raftmq_state::{Delivery, IndexEntry, PopContext, SharedState, command};
 /// A position of the message in a queue, with its index entry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct QueuePosition {
-    pub topic_id: u32,
-    pub queue_id: u32,
-    pub offset: u64,
+    pub topic_id: TopicId,
+    pub queue_id: QueueId,
+    pub offset: QueueOffset,
     pub entry: IndexEntry,
 }
 
@@ -35,31 +37,30 @@ impl QueuePosition {
 /// The names of topics and consumer groups, by ID.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
-    pub topics: BTreeMap<u32, String>,
-    pub groups: BTreeMap<u32, String>,
+    pub topics: BTreeMap<TopicId, String>,
+    pub groups: BTreeMap<GroupId, String>,
 }
 
 impl Names {
     pub(crate) fn from_state(state: &SharedState) -> Self {
-        let topics =
-            state.filter_map_topics(|topic| Some((topic.record.id, topic.record.name.clone())));
-        let groups = state.map_groups(|group| (group.id, group.name.clone()));
+        let topics = state.filter_map_topics(|topic| Some((topic.id(), topic.record.name.clone())));
+        let groups = state.map_groups(|group| (group.id(), group.name.clone()));
         Self { topics: topics.into_iter().collect(), groups: groups.into_iter().collect() }
     }
 
-    fn group(&self, id: u32) -> String {
+    fn group(&self, id: GroupId) -> String {
         self.groups.get(&id).cloned().unwrap_or_else(|| format!("(deleted group {id})"))
     }
 
-    pub fn topic(&self, id: u32) -> String {
+    pub fn topic(&self, id: TopicId) -> String {
         self.topics.get(&id).cloned().unwrap_or_else(|| format!("(deleted topic {id})"))
     }
 
     pub fn position(&self, position: &QueuePosition) -> wire::MessagePlace {
         wire::MessagePlace {
             topic: self.topic(position.topic_id),
-            queue_id: position.queue_id,
-            offset: position.offset,
+            queue_id: position.queue_id.get(),
+            offset: position.offset.get(),
         }
     }
 }
@@ -74,19 +75,19 @@ pub struct History {
     message_id: Vec<u8>,
     positions: Vec<QueuePosition>,
     /// The delivery state, by (index in `positions`, consumer group ID).
-    group_states: BTreeMap<(usize, u32), GroupState>,
+    group_states: BTreeMap<(usize, GroupId), GroupState>,
     events: Vec<wire::HistoryEvent>,
     /// The latest entry timestamp. As in the state machine, it never decreases.
     time_ms: u64,
     /// The log index of the current entry.
-    log_index: u64,
+    log_index: LogIndex,
 }
 
 /// The replayed state of one consumer group for one position of the message.
 #[derive(Debug, Default)]
 struct GroupState {
     /// The group's next offset in the queue, or `None` if it is unknown.
-    cursor: Option<u64>,
+    cursor: Option<QueueOffset>,
     delivery: Option<Delivery>,
 }
 
@@ -100,7 +101,7 @@ impl History {
             group_states: BTreeMap::new(),
             events: Vec::new(),
             time_ms: 0,
-            log_index: 0,
+            log_index: LogIndex(0),
         }
     }
 
@@ -122,14 +123,14 @@ impl History {
     /// be omitted.
     pub(crate) fn replay_entry(
         &mut self,
-        log_index: u64,
+        log_index: LogIndex,
         time_ms: u64,
         commands: &[(u64, Command)],
     ) {
         self.log_index = log_index;
         self.time_ms = self.time_ms.max(time_ms);
         for (ordinal, command) in commands {
-            self.replay_command(log_index * command::COMMANDS_MAX as u64 + ordinal, command);
+            self.replay_command(log_index.get() * command::COMMANDS_MAX as u64 + ordinal, command);
         }
         self.record_requeues(commands);
     }
@@ -142,12 +143,8 @@ impl History {
             Command::DeadLetter(dead_letter) => self.dead_letter(dead_letter),
             Command::Renew(renew) => self.renew(renew),
             Command::ReleaseClient(release) => self.release_client(release),
-            Command::SetOffsets(reset) => {
-                self.move_cursors((reset.group_id, reset.topic_id), &reset.queues, false)
-            }
-            Command::CommitOffsets(commit) => {
-                self.move_cursors((commit.group_id, commit.topic_id), &commit.queues, true)
-            }
+            Command::SetOffsets(reset) => self.move_cursors(reset.ids(), &reset.queues, false),
+            Command::CommitOffsets(commit) => self.move_cursors(commit.ids(), &commit.queues, true),
             // A trim moves cursors past the deleted messages, so their positions become unknown.
             Command::Trim(_) | Command::TrimQueues(_) => {
                 self.group_states.values_mut().for_each(|state| state.cursor = None);
@@ -168,14 +165,14 @@ impl History {
                     let is_target = redrive
                         .messages
                         .iter()
-                        .any(|message| message.to_topic_id == position.topic_id);
-                    is_target.then_some(redrive.topic_id)
+                        .any(|message| message.to_topic_id() == position.topic_id);
+                    is_target.then_some(redrive.topic_id())
                 }
                 _ => None,
             });
             let committed = commands.iter().any(|(_, command)| {
                 matches!(command, Command::EndTransaction(end)
-                    if end.topic_id == position.topic_id && end.transaction_id == self.message_id)
+                    if end.topic_id() == position.topic_id && end.transaction_id == self.message_id)
             });
             let kind = match redriven_from {
                 _ if position.entry.dead_letter => Kind::BecameDeadLetter,
@@ -190,10 +187,10 @@ impl History {
 
     fn pop(&mut self, nonce: u64, pop: &wire::Pop) {
         for (index, position) in self.positions.clone().into_iter().enumerate() {
-            if position.topic_id != pop.topic_id {
+            if position.topic_id != pop.topic_id() {
                 continue;
             }
-            for part in pop.queues.iter().filter(|part| part.queue_id == position.queue_id) {
+            for part in pop.queues.iter().filter(|part| part.queue_id() == position.queue_id) {
                 self.pop_queue(nonce, pop, part, index, &position);
             }
         }
@@ -209,8 +206,8 @@ impl History {
         index: usize,
         position: &QueuePosition,
     ) {
-        let (time_ms, offset) = (self.time_ms, position.offset);
-        let state = self.group_states.entry((index, pop.group_id)).or_default();
+        let (time_ms, offset) = (self.time_ms, position.offset.get());
+        let state = self.group_states.entry((index, pop.group_id())).or_default();
         let mut events = Vec::new();
         let context = PopContext::new(pop, nonce, time_ms);
         if part.dropped.contains(&offset)
@@ -234,9 +231,9 @@ impl History {
             state.delivery = Some(record.into());
         }
         // If the pop starts at a different cursor, a leader change made it stale.
-        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset);
+        let at_cursor = state.cursor.is_none_or(|cursor| cursor == part.from_offset());
         if part.next_offset != part.from_offset && at_cursor {
-            state.cursor = Some(part.next_offset);
+            state.cursor = Some(part.next_offset());
             if (part.from_offset..part.next_offset).contains(&offset) {
                 let (kind, delivery) = if part.held.contains(&offset) {
                     (Kind::HeldBack, Some(Delivery::Deferred { message_group_hash: 0 }))
@@ -251,7 +248,7 @@ impl History {
         }
         for (kind, attempt) in events {
             let is_delivered = attempt > 0;
-            self.push_event(index, pop.group_id, |event| wire::HistoryEvent {
+            self.push_event(index, pop.group_id(), |event| wire::HistoryEvent {
                 kind: kind.into(),
                 attempt,
                 client_id: if is_delivered { pop.client_id.clone() } else { String::new() },
@@ -275,7 +272,7 @@ impl History {
         if kind == Kind::Acked {
             state.delivery = None;
         }
-        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             ..event
@@ -295,7 +292,7 @@ impl History {
                 (Kind::InvisibleChanged, change.visible_at_ms)
             }
         };
-        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             until_ms,
@@ -318,7 +315,7 @@ impl History {
         if kind == Kind::DeadLettered {
             state.delivery = None;
         }
-        self.push_event(index, receipt.group_id, |event| wire::HistoryEvent {
+        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
             kind: kind.into(),
             attempt,
             ..event
@@ -335,7 +332,7 @@ impl History {
             let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
             let attempt = record.attempt;
             state.delivery = Some(record.into());
-            self.record_renewal(index, receipt.group_id, attempt, client_id, renew.visible_at_ms);
+            self.record_renewal(index, receipt.group_id(), attempt, client_id, renew.visible_at_ms);
         }
     }
 
@@ -344,7 +341,7 @@ impl History {
     fn record_renewal(
         &mut self,
         index: usize,
-        group_id: u32,
+        group_id: GroupId,
         attempt: u32,
         client_id: String,
         until_ms: u64,
@@ -393,7 +390,7 @@ impl History {
 
     fn move_cursors(
         &mut self,
-        (group_id, topic_id): (u32, u32),
+        GroupTopic { group: group_id, topic: topic_id }: GroupTopic,
         queues: &[wire::QueueOffset],
         is_commit: bool,
     ) {
@@ -401,10 +398,10 @@ impl History {
             if position.topic_id != topic_id {
                 continue;
             }
-            for queue in queues.iter().filter(|queue| queue.queue_id == position.queue_id) {
+            for queue in queues.iter().filter(|queue| queue.queue_id() == position.queue_id) {
                 let state = self.group_states.entry((index, group_id)).or_default();
                 let passed = state.cursor.is_some_and(|cursor| cursor > position.offset);
-                if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset) {
+                if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset()) {
                     continue;
                 }
                 let is_inflight = state
@@ -413,8 +410,8 @@ impl History {
                     .is_some_and(|delivery| !delivery.is_visible(self.time_ms));
                 let keeps_delivery = is_commit && is_inflight;
                 let is_revoked = !keeps_delivery && state.delivery.take().is_some();
-                state.cursor = Some(queue.offset);
-                if is_revoked || passed != (queue.offset > position.offset) {
+                state.cursor = Some(queue.offset());
+                if is_revoked || passed != (queue.offset() > position.offset) {
                     self.push_event(index, group_id, |event| wire::HistoryEvent {
                         kind: Kind::OffsetReset.into(),
                         cursor: queue.offset,
@@ -430,15 +427,15 @@ impl History {
     fn state_for_receipt(&mut self, receipt: &wire::Receipt) -> Option<(usize, &mut GroupState)> {
         let index = self.positions.iter().position(|position| {
             (position.topic_id, position.queue_id, position.offset)
-                == (receipt.topic_id, receipt.queue_id, receipt.offset)
+                == (receipt.topic_id(), receipt.queue_id(), receipt.offset())
         })?;
-        Some((index, self.group_states.get_mut(&(index, receipt.group_id))?))
+        Some((index, self.group_states.get_mut(&(index, receipt.group_id()))?))
     }
 
     fn push_event(
         &mut self,
         index: usize,
-        group_id: u32,
+        group_id: GroupId,
         fill: impl FnOnce(wire::HistoryEvent) -> wire::HistoryEvent,
     ) {
         let Some(position) = self.positions.get(index) else { return };
@@ -452,7 +449,7 @@ impl History {
     fn event(&self, kind: Kind, position: &QueuePosition) -> wire::HistoryEvent {
         wire::HistoryEvent {
             kind: kind.into(),
-            log_index: self.log_index,
+            log_index: self.log_index.get(),
             time_ms: self.time_ms,
             place: Some(self.names.position(position)),
             ..Default::default()
@@ -464,12 +461,12 @@ impl History {
 mod tests {
     use super::*;
 
-    const IDS: (u32, u32) = (1, 2);
+    const IDS: GroupTopic = GroupTopic::new(GroupId(1), TopicId(2));
 
     /// Returns an empty history for a message that entry 10 stored at offset 5 of queue 0.
     fn history() -> History {
         let entry = IndexEntry {
-            log_index: 10,
+            log_index: LogIndex(10),
             offset: 0,
             length: 1,
             tag_hash: 0,
@@ -478,14 +475,19 @@ mod tests {
             dead_letter: false,
             requeued_index: None,
         };
-        let position = QueuePosition { topic_id: IDS.1, queue_id: 0, offset: 5, entry };
+        let position = QueuePosition {
+            topic_id: IDS.topic,
+            queue_id: QueueId(0),
+            offset: QueueOffset(5),
+            entry,
+        };
         History::new(Names::default(), b"id", vec![position])
     }
 
     fn pop(part: wire::QueuePop, visible_at_ms: u64, renew: &str) -> Command {
         Command::Pop(wire::Pop {
-            group_id: IDS.0,
-            topic_id: IDS.1,
+            group_id: IDS.group.get(),
+            topic_id: IDS.topic.get(),
             queues: vec![part],
             visible_at_ms,
             renew_client_id: renew.to_owned(),
@@ -507,14 +509,20 @@ mod tests {
     /// Returns the receipt of the delivery made by the first command of entry `log_index`.
     fn receipt(log_index: u64) -> wire::Receipt {
         let nonce = log_index * command::COMMANDS_MAX as u64;
-        wire::Receipt { group_id: IDS.0, topic_id: IDS.1, queue_id: 0, offset: 5, nonce }
+        wire::Receipt {
+            group_id: IDS.group.get(),
+            topic_id: IDS.topic.get(),
+            queue_id: 0,
+            offset: 5,
+            nonce,
+        }
     }
 
     /// Replays each (time, command) pair as one entry. Returns the kind and attempt of each event.
     fn replay(commands: Vec<(u64, Command)>) -> Vec<(Kind, u32)> {
         let mut history = history();
         for (log_index, (time_ms, command)) in (11..).zip(commands) {
-            history.replay_entry(log_index, time_ms, &[(0, command)]);
+            history.replay_entry(LogIndex(log_index), time_ms, &[(0, command)]);
         }
         history.into_events().iter().map(|event| (event.kind(), event.attempt)).collect()
     }
@@ -612,7 +620,7 @@ mod tests {
             Command::DeadLetter(dead_letter),
         ];
         for (log_index, command) in (11..).zip(commands) {
-            history.replay_entry(log_index, log_index, &[(0, command)]);
+            history.replay_entry(LogIndex(log_index), log_index, &[(0, command)]);
         }
         let events = history.into_events();
         let kinds: Vec<Kind> = events.iter().map(wire::HistoryEvent::kind).collect();

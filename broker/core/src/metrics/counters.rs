@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmq_env::sync::RwLock;
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 
 use super::SERIES_MAX;
 use super::page::MetricsPage;
@@ -17,28 +18,28 @@ use raftmq_state::{SharedState, State};
 /// The upper bounds in bytes of the size histogram buckets, matching RocketMQ.
 const SIZE_BUCKETS: [usize; 6] = [1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20];
 /// The label value of the overflow series, which aggregates the topics and groups beyond the series
-/// limit. No real topic or group can have this name or the ID `OTHERS_ID`.
+/// limit. No real topic or group can have this name or the maximum ID.
 const OTHERS: &str = "(others)";
-const OTHERS_ID: u32 = u32::MAX;
+const OTHER_TOPICS: TopicId = TopicId::MAX;
 
 /// The key that identifies a series within a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SeriesKey {
-    topic_id: u32,
-    group_id: Option<u32>,
+    topic_id: TopicId,
+    group_id: Option<GroupId>,
     /// An optional extra label, as a name and a value.
     extra_label: Option<(&'static str, &'static str)>,
 }
 
 impl SeriesKey {
     /// Returns the key for the messages of a topic.
-    pub fn topic(topic_id: u32) -> Self {
+    pub fn topic(topic_id: TopicId) -> Self {
         Self { topic_id, group_id: None, extra_label: None }
     }
 
     /// Returns the key for the messages that a consumer group receives from a topic.
-    pub fn consumed((group_id, topic_id): (u32, u32)) -> Self {
-        Self { topic_id, group_id: Some(group_id), extra_label: None }
+    pub fn consumed(ids: GroupTopic) -> Self {
+        Self { topic_id: ids.topic, group_id: Some(ids.group), extra_label: None }
     }
 
     /// Returns the key with an extra label.
@@ -47,12 +48,12 @@ impl SeriesKey {
     }
 
     fn overflow_key(self) -> Self {
-        Self { topic_id: OTHERS_ID, group_id: self.group_id.map(|_| OTHERS_ID), ..self }
+        Self { topic_id: OTHER_TOPICS, group_id: self.group_id.map(|_| GroupId::MAX), ..self }
     }
 
     /// Resolves the key to labels. Returns `None` if the topic or group no longer exists.
     fn labels(&self, state: &State) -> Option<Vec<(&'static str, String)>> {
-        let others = || (self.topic_id == OTHERS_ID).then(|| OTHERS.to_owned());
+        let others = || (self.topic_id == OTHER_TOPICS).then(|| OTHERS.to_owned());
         let topic = state.topics.get(&self.topic_id).map(|topic| topic.record.name.clone());
         let mut labels = vec![("topic", topic.or_else(others)?)];
         if let Some(group_id) = &self.group_id {
@@ -116,7 +117,7 @@ impl Counters {
         let all = self.0.read().clone();
         for (name, metric) in all {
             let last = metric.last_key_value();
-            let has_others = last.is_some_and(|(key, _)| key.topic_id == OTHERS_ID);
+            let has_others = last.is_some_and(|(key, _)| key.topic_id == OTHER_TOPICS);
             page.set_truncated(name, has_others && metric.len() >= SERIES_MAX);
             let metric = Vec::from_iter(metric);
             let labels = state.flat_map_in_steps(&metric, |state, (key, _)| [key.labels(state)]);
@@ -170,7 +171,7 @@ mod tests {
             lite: LiteTopics::default(),
             moved_to: 0,
         };
-        state.write().topics.insert(1, topic);
+        state.write().topics.insert(TopicId(1), topic);
         counters.write(&state, &mut page);
         page.into_text()
     }
@@ -178,10 +179,12 @@ mod tests {
     #[test]
     fn series_of_deleted_topics_and_groups_are_removed() {
         let counters = Counters::default();
-        counters
-            .add(SeriesKey::topic(1).with_label("message_type", "FIFO"), &[("in", 1), ("out", 2)]);
-        counters.add(SeriesKey::topic(2), &[("in", 3)]);
-        counters.add(SeriesKey::consumed((1, 1)), &[("in", 4)]);
+        counters.add(
+            SeriesKey::topic(TopicId(1)).with_label("message_type", "FIFO"),
+            &[("in", 1), ("out", 2)],
+        );
+        counters.add(SeriesKey::topic(TopicId(2)), &[("in", 3)]);
+        counters.add(SeriesKey::consumed(GroupTopic::new(GroupId(1), TopicId(1))), &[("in", 4)]);
         let page = page(&counters);
         let labels = r#"{,topic="t",message_type="fifo",is_system="false"}"#;
         assert!(page.contains(&format!("in{labels} 1")), "{page}");
@@ -193,7 +196,7 @@ mod tests {
     fn series_beyond_the_limit_are_aggregated() {
         let counters = Counters::default();
         for topic_id in 0..SERIES_MAX as u32 + 5 {
-            counters.add(SeriesKey::topic(topic_id), &[("in", 1)]);
+            counters.add(SeriesKey::topic(TopicId(topic_id)), &[("in", 1)]);
         }
         assert_eq!(counters.0.read()["in"].len(), SERIES_MAX + 1);
         let page = page(&counters);
@@ -204,7 +207,7 @@ mod tests {
     #[test]
     fn histogram_buckets_are_cumulative() {
         let counters = Counters::default();
-        counters.add_sizes(SeriesKey::topic(1), "size", &[1024, 1025, 5 << 20]);
+        counters.add_sizes(SeriesKey::topic(TopicId(1)), "size", &[1024, 1025, 5 << 20]);
         let page = page(&counters);
         for (bound, count) in [("1024", 1), ("4096", 2), ("4194304", 2), ("+Inf", 3)] {
             let end = format!("is_system=\"false\",le=\"{bound}\"}} {count}\n");

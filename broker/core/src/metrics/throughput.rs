@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use serde::{Deserialize, Serialize};
 
 /// The windows over which rates are averaged.
@@ -56,8 +57,8 @@ impl MinuteWindow {
 /// Message counters and their periodic samples.
 #[derive(Debug, Default)]
 pub struct Throughput {
-    /// The windows with deliveries in the last two minutes, by `(group_id, topic_id)`.
-    consumed: Mutex<BTreeMap<(u32, u32), MinuteWindow>>,
+    /// The windows with deliveries in the last two minutes.
+    consumed: Mutex<BTreeMap<GroupTopic, MinuteWindow>>,
     stored: AtomicU64,
     delivered: AtomicU64,
     /// The number of stored send requests. `sends_us` is their total latency in microseconds.
@@ -94,8 +95,8 @@ impl Throughput {
         self.sends_us.fetch_add(latency.as_micros() as u64, Ordering::Relaxed);
     }
 
-    /// Records a delivery. `ids` is `(group_id, topic_id)`.
-    pub(crate) fn record_delivery(&self, ids: (u32, u32), count: u64, bytes: u64) {
+    /// Records a delivery.
+    pub(crate) fn record_delivery(&self, ids: GroupTopic, count: u64, bytes: u64) {
         self.delivered.fetch_add(count, Ordering::Relaxed);
         let mut consumed = self.consumed.lock();
         let window = consumed.entry(ids).or_insert_with(|| MinuteWindow {
@@ -110,11 +111,14 @@ impl Throughput {
 
     /// Returns a group's deliveries in the last minute from one topic, or from all topics if
     /// `topic_id` is `None`.
-    pub fn consumed(&self, group_id: u32, topic_id: Option<u32>) -> ConsumedVolume {
-        let (first, last) = topic_id.map_or((0, u32::MAX), |topic_id| (topic_id, topic_id));
+    pub fn consumed(&self, group_id: GroupId, topic_id: Option<TopicId>) -> ConsumedVolume {
+        let range = match topic_id.map(|topic_id| GroupTopic::new(group_id, topic_id)) {
+            Some(ids) => ids..=ids,
+            None => GroupTopic::all_in_group(group_id),
+        };
         let mut sum = ConsumedVolume::default();
         let mut consumed = self.consumed.lock();
-        for (_, window) in consumed.range_mut((group_id, first)..=(group_id, last)) {
+        for (_, window) in consumed.range_mut(range) {
             window.rotate();
             let ConsumedVolume { messages, bytes } = window.estimate();
             sum.messages += messages;
@@ -186,12 +190,12 @@ mod tests {
         throughput.record_send(5, Duration::ZERO);
         throughput.sample();
         throughput.record_send(70, Duration::from_millis(3));
-        throughput.record_delivery((1, 2), 7, 700);
+        throughput.record_delivery(GroupTopic::new(GroupId(1), TopicId(2)), 7, 700);
         // An interval shorter than a second is rounded up to one second.
         assert_eq!(throughput.rates(), [[70.0; 3], [7.0; 3]]);
         assert_eq!(throughput.send_latency_ms(), 3.0);
-        assert_eq!(throughput.consumed(1, None).messages, 7.0);
-        assert_eq!(throughput.consumed(1, Some(2)).bytes, 700.0);
-        assert_eq!(throughput.consumed(1, Some(3)), ConsumedVolume::default());
+        assert_eq!(throughput.consumed(GroupId(1), None).messages, 7.0);
+        assert_eq!(throughput.consumed(GroupId(1), Some(TopicId(2))).bytes, 700.0);
+        assert_eq!(throughput.consumed(GroupId(1), Some(TopicId(3))), ConsumedVolume::default());
     }
 }

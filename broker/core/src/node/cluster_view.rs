@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::relay_client::RelayClient;
 use tokio::sync::watch;
@@ -33,7 +34,7 @@ pub(crate) struct ClusterView {
     /// The cached list of other broker groups and the time at which it was fetched.
     cached_groups: Mutex<Option<(Instant, BrokerGroups)>>,
     /// The IDs of topics that are being moved to another broker group. Sends to these topics wait.
-    moving: watch::Sender<BTreeSet<u32>>,
+    moving: watch::Sender<BTreeSet<TopicId>>,
     /// The term in which this node synced metadata as the leader, and the time at which that sync
     /// expires unless it is renewed.
     synced: watch::Sender<Option<(u64, Instant)>>,
@@ -42,7 +43,7 @@ pub(crate) struct ClusterView {
 /// A guard that marks a topic as moving to another broker group until it is dropped.
 pub(crate) struct TopicMoveGuard<'a> {
     cluster_view: &'a ClusterView,
-    topic_id: u32,
+    topic_id: TopicId,
 }
 
 impl ClusterView {
@@ -53,7 +54,7 @@ impl ClusterView {
         self.synced.send_replace(Some((term, Instant::now() + valid_for)));
     }
 
-    pub(crate) fn begin_move(&self, topic_id: u32) -> TopicMoveGuard<'_> {
+    pub(crate) fn begin_move(&self, topic_id: TopicId) -> TopicMoveGuard<'_> {
         self.moving.send_modify(|topics| {
             topics.insert(topic_id);
         });
@@ -280,7 +281,7 @@ impl Node {
     pub(crate) async fn moved_to(&self, topic: &str) -> Option<u64> {
         let lookup = || {
             let state = self.state.read();
-            state.topic(topic).map(|topic| (topic.record.id, topic.moved_to))
+            state.topic(topic).map(|topic| (topic.id(), topic.moved_to))
         };
         let (topic_id, mut broker_group_id) = lookup()?;
         if self.cluster_view.moving.borrow().contains(&topic_id) {

@@ -23,6 +23,7 @@ use bytes::Bytes;
 use metrics::Label;
 use raftmq_env::sync::Mutex;
 use raftmq_env::task;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::{GroupRoute, RouteMember, RouteTopic};
 use raftmq_proto::route::auto_created_topic;
 use raftmq_proto::{names, raftmq as wire};
@@ -83,7 +84,7 @@ pub struct Node {
     pub(crate) last_slow_read: Arc<Mutex<Option<tokio::time::Instant>>>,
     /// The content hashes of message copies that are being stored, by topic ID and message ID. See
     /// `produce::copies`.
-    pub(crate) pending_copies: Arc<Mutex<HashMap<(u32, String), u64>>>,
+    pub(crate) pending_copies: Arc<Mutex<HashMap<(TopicId, String), u64>>>,
     pub(crate) rate_limiter: Arc<RateLimiter>,
     pub(crate) throughput: Arc<Throughput>,
     pub(crate) counters: Arc<Counters>,
@@ -229,8 +230,8 @@ impl Node {
     ///
     /// # Errors
     /// Returns [`RequestError::TopicNotFound`] if the topic does not exist.
-    pub fn topic_id(&self, name: &str) -> Result<u32, RequestError> {
-        let id = self.state.read().topic(name).map(|topic| topic.record.id);
+    pub fn topic_id(&self, name: &str) -> Result<TopicId, RequestError> {
+        let id = self.state.read().topic(name).map(|topic| topic.id());
         id.ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))
     }
 
@@ -238,16 +239,16 @@ impl Node {
     ///
     /// # Errors
     /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
-    pub fn group_id(&self, name: &str) -> Result<u32, RequestError> {
-        let id = self.state.read().group(name).map(|group| group.id);
+    pub fn group_id(&self, name: &str) -> Result<GroupId, RequestError> {
+        let id = self.state.read().group(name).map(|group| group.id());
         id.ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
     }
 
-    /// Returns a `(group_id, topic_id)` pair for each topic that a consumer group consumes.
+    /// Returns a pair for each topic that a consumer group consumes.
     ///
     /// # Errors
     /// Returns [`RequestError::GroupNotFound`] if the group does not exist.
-    pub fn consumed_topics(&self, group: &str) -> Result<Vec<(u32, u32)>, RequestError> {
+    pub fn consumed_topics(&self, group: &str) -> Result<Vec<GroupTopic>, RequestError> {
         let group_id = self.group_id(group)?;
         Ok(self.state.read().consumer_states.ids_for_group(group_id).collect::<Vec<_>>())
     }
@@ -260,7 +261,7 @@ impl Node {
         // The members of a deleted group may still be connected.
         groups.retain(|group| state.group(group).is_some());
         if let Some(topic) = state.topic(topic) {
-            groups.extend(state.consumers(topic.record.id));
+            groups.extend(state.consumers(topic.id()));
         }
         groups
     }
@@ -278,9 +279,9 @@ impl Node {
     /// Returns the index entry at `offset` of a queue, without blocking the async runtime.
     pub async fn index_entry(
         &self,
-        topic_id: u32,
-        queue_id: u32,
-        offset: u64,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        offset: QueueOffset,
     ) -> Option<IndexEntry> {
         let cached = {
             let state = self.state.read();
@@ -304,7 +305,7 @@ impl Node {
     pub async fn read_one(&self, entry: &IndexEntry) -> Result<Record, ReadError> {
         let read = self.read_all([entry].into_iter()).await.pop();
         // `read_all` returns one result per entry, so the fallback is never used.
-        read.unwrap_or(Err(ReadError::Absent { index: entry.log_index }))
+        read.unwrap_or(Err(ReadError::Absent { index: entry.log_index.get() }))
     }
 
     /// Reads the messages that the index entries point to, in order, without blocking the async
@@ -425,8 +426,9 @@ mod tests {
         let names: Vec<_> = topics.map(|topic| topic.name).collect();
         assert_eq!(names, ["%RETRY%g"]);
         // Placeholder retry topics must not crowd out real topics.
-        let group =
-            |id| (id, wire::GroupRecord { id, name: format!("g{id}"), ..Default::default() });
+        let group = |id| {
+            (GroupId(id), wire::GroupRecord { id, name: format!("g{id}"), ..Default::default() })
+        };
         node.state.write().groups.extend((2..2000).map(group));
         assert_eq!(node.route().await.unwrap().topics.len(), RETRY_PLACEHOLDERS_MAX);
         raft.shutdown().await;

@@ -6,6 +6,7 @@
 //! batch. The consumer groups' offsets would then refer to different messages than in the source
 //! cluster.
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::names::COPY_OF;
 use raftmq_raft_store::state::StateStore;
 
@@ -17,7 +18,7 @@ use raftmq_state::{command, key_index};
 /// A guard that reserves message ids, so that concurrent copies cannot use them.
 pub(super) struct IdClaim<'a> {
     node: &'a Node,
-    ids: Vec<(u32, String)>,
+    ids: Vec<(TopicId, String)>,
 }
 
 impl Drop for IdClaim<'_> {
@@ -39,7 +40,7 @@ pub(super) fn is_copy(record: &Record) -> bool {
 /// `messages` must correspond to `records`. Hold the returned guard until the messages are stored.
 pub(super) async fn disambiguate_ids<'a>(
     node: &'a Node,
-    topic_id: u32,
+    topic_id: TopicId,
     records: &[Record],
     messages: &mut [NewMessage],
 ) -> IdClaim<'a> {
@@ -85,7 +86,11 @@ pub(super) async fn disambiguate_ids<'a>(
 
 /// Returns the content hash of the message at `position`, or `None` if it is not in a queue or
 /// cannot be read.
-async fn content_hash_at(node: &Node, topic_id: u32, position: Option<(u32, u64)>) -> Option<u64> {
+async fn content_hash_at(
+    node: &Node,
+    topic_id: TopicId,
+    position: Option<(QueueId, QueueOffset)>,
+) -> Option<u64> {
     let (queue_id, offset) = position?;
     let entry = node.index_entry(topic_id, queue_id, offset).await?;
     node.read_one(&entry).await.ok().map(|record| command::content_hash(&record))
@@ -108,7 +113,7 @@ mod tests {
         let topic =
             wire::CreateTopic { name: "t".to_owned(), queue_count: 3, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        let send = async |queue_id: u32, ids: [&str; 3]| {
+        let send = async |queue_id: QueueId, ids: [&str; 3]| {
             let copy = |(offset, id): (usize, &str)| {
                 let properties = [(COPY_OF.to_owned(), format!("b:{queue_id}:{offset}"))].into();
                 let (topic, message_id, body) = ("t".to_owned(), id.to_owned(), "x".into());
@@ -124,15 +129,18 @@ mod tests {
             let send = SendMessages::new("t".to_owned(), messages, Some(queue_id));
             let stored = send.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
             assert_eq!(
-                stored.iter().map(|message| message.offset).collect::<Vec<_>>(),
+                stored.iter().map(|message| message.offset.get()).collect::<Vec<_>>(),
                 [0, 1, 2],
                 "{ids:?}"
             );
         };
         // The second round repeats the requests.
         for _ in 0..2 {
-            tokio::join!(send(0, ["same", "same", "a"]), send(1, ["same", "b", "c"]));
-            send(2, ["a", "d", "e"]).await;
+            tokio::join!(
+                send(QueueId(0), ["same", "same", "a"]),
+                send(QueueId(1), ["same", "b", "c"])
+            );
+            send(QueueId(2), ["a", "d", "e"]).await;
         }
         assert!(node.pending_copies.lock().is_empty());
         raft.shutdown().await;

@@ -34,7 +34,8 @@ impl BrokerRequest for Recall {
             .filter(|(handle_topic_id, _)| *handle_topic_id == topic_id)
             .map(|(_, timer)| timer)
             .ok_or_else(|| RequestError::ForeignRecallHandle(self.topic.clone()))?;
-        let command = Command::Recall(wire::Recall { topic_id, timer: Some(timer) });
+        let command =
+            Command::Recall(wire::Recall { topic_id: topic_id.get(), timer: Some(timer) });
         match node.proposer.propose(&command).await? {
             CommandReply::Recalled { message_id } => {
                 node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);

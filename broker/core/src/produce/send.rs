@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::{
     BODY_BYTES_MAX, KEYS_MAX, MESSAGE_ID_BYTES_MAX, PROPERTY_BYTES_MAX, TIME_MS_MAX,
 };
@@ -48,21 +49,21 @@ pub struct SendMessages {
     pub messages: Vec<Record>,
     /// The queue that a remoting client chose, or `None` for a gRPC client. An id that the topic
     /// does not have is mapped to an existing queue. Remoting clients are unaware of topic types.
-    pub queue_id: Option<u32>,
+    pub queue_id: Option<QueueId>,
     /// The queue id of each message if several remoting requests were merged. Empty otherwise.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub queue_ids: Vec<u32>,
+    pub queue_ids: Vec<QueueId>,
 }
 
 /// The position at which a message was stored.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Stored {
     /// The ID of the topic that stores the message.
-    pub topic_id: u32,
+    pub topic_id: TopicId,
     /// The queue that holds the message, or that will hold it once it is due or committed.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The queue offset, or [`raftmq_state::NO_OFFSET`] if the message is not in a queue yet.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The handle for recalling a delayed message. Empty for other messages.
     pub recall_handle: String,
     /// The replacement id if the message's id already belonged to a different message. Empty
@@ -119,7 +120,7 @@ impl BrokerRequest for SendMessages {
         let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
         let _room = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
-        let topic_id = topic.id;
+        let topic_id = topic.id();
         let mut messages = choose_queues(node, self, &topic).await?;
         let id_claim = if self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
             Some(
@@ -152,7 +153,7 @@ impl BrokerRequest for SendMessages {
 
 impl SendMessages {
     /// Creates a send from the messages of a single client request.
-    pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<u32>) -> Self {
+    pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<QueueId>) -> Self {
         Self { topic, messages, queue_id, queue_ids: Vec::new() }
     }
 
@@ -176,7 +177,8 @@ impl SendMessages {
             let mut changed = BTreeMap::new();
             for (index, (message, sent)) in self.messages.iter().zip(&*sent).enumerate() {
                 let id = new_ids.get(&index).unwrap_or(&message.message_id);
-                if sent.is_duplicate && differs_from_stored(node, topic.id, id, message, sent).await
+                if sent.is_duplicate
+                    && differs_from_stored(node, topic.id(), id, message, sent).await
                 {
                     let suffix = if is_second_pass {
                         clock::now_ms()
@@ -194,7 +196,7 @@ impl SendMessages {
                 message_id: id.clone().into(),
                 ..std::mem::take(&mut messages[*index])
             });
-            let resent = store(node, topic.id, resent.collect()).await?;
+            let resent = store(node, topic.id(), resent.collect()).await?;
             changed.keys().zip(resent).for_each(|(index, stored)| sent[*index] = stored);
             new_ids.extend(changed);
         }
@@ -206,7 +208,7 @@ impl SendMessages {
 /// longer exists.
 async fn differs_from_stored(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     id: &str,
     message: &Record,
     sent: &Sent,
@@ -236,7 +238,7 @@ async fn differs_from_stored(
 
 async fn store(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     messages: Vec<NewMessage>,
 ) -> Result<Vec<Sent>, HandleError> {
     let command = Command::Send(command::Send { topic_id, messages });
@@ -261,7 +263,7 @@ async fn choose_queues(
     let is_ordered = route::is_ordered(&topic.message_types, topic.compacted);
     let names: BTreeSet<String> =
         send.messages.iter().filter_map(|message| message.lite_topic.clone()).collect();
-    let lite_ids = lite_topics::queue_ids(node, topic.id, &names).await?;
+    let lite_ids = lite_topics::queue_ids(node, topic.id(), &names).await?;
     let now_ms = clock::not_before(node.state.read().time_ms);
     let messages = send.messages.iter().enumerate().map(|(index, record)| {
         let key = record.keys.iter().find(|key| topic.compacted && !key.is_empty());
@@ -321,11 +323,11 @@ pub(crate) fn choose_queue(
     topic: &wire::TopicRecord,
     message_group_hash: u64,
     priority: Option<u32>,
-) -> u32 {
+) -> QueueId {
     match priority {
-        Some(priority) => priority.min(topic.queue_count - 1),
+        Some(priority) => QueueId(priority.min(topic.queue_count - 1)),
         None if message_group_hash != 0 => state::Splits::new(topic).queue(message_group_hash),
-        None => NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count,
+        None => QueueId(NEXT_QUEUE.fetch_add(1, Ordering::Relaxed) % topic.queue_count),
     }
 }
 
@@ -346,7 +348,7 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
         });
     }
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
-    let (topic_id, rate_max) = (topic.record.id, topic.record.send_rate_max);
+    let (topic_id, rate_max) = (topic.id(), topic.record.send_rate_max);
     if !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len()) {
         return Err(RequestError::over_limit(Limit::SendRate {
             topic: name.to_owned(),
@@ -365,7 +367,7 @@ fn type_names(numbers: &[i32]) -> String {
 
 fn record_send_metrics(
     node: &Node,
-    topic_id: u32,
+    topic_id: TopicId,
     send: &SendMessages,
     sizes: &[usize],
     duplicates: u64,
@@ -609,8 +611,8 @@ mod tests {
             ..Default::default()
         };
         let (topic, messages) = (topic.to_owned(), vec![Record::new(message)]);
-        let send = SendMessages::new(topic, messages, Some(0));
-        send.handle(node, &RequestContext::for_test(node)).await.unwrap()[0].offset
+        let send = SendMessages::new(topic, messages, Some(QueueId(0)));
+        send.handle(node, &RequestContext::for_test(node)).await.unwrap()[0].offset.get()
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -647,7 +649,7 @@ mod tests {
             ..Default::default()
         };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        for queue_id in [0_u32, 1] {
+        for queue_id in [0, 1].map(QueueId) {
             let mut message = wire::Message {
                 topic: "t".to_owned(),
                 message_id: queue_id.to_string(),

@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use futures::StreamExt;
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
@@ -61,7 +62,7 @@ impl BrokerRequest for EndTransaction {
         };
         let topic_id = node.topic_id(&self.topic)?;
         let command = Command::EndTransaction(wire::EndTransaction {
-            topic_id,
+            topic_id: topic_id.get(),
             transaction_id: Bytes::from(self.transaction_id.clone()),
             resolution: resolution.into(),
         });
@@ -81,7 +82,7 @@ impl EndTransaction {
     fn check_outcome(
         &self,
         node: &Node,
-        topic_id: u32,
+        topic_id: TopicId,
         ended: &wire::TransactionOutcomeRecord,
     ) -> Result<(), RequestError> {
         let was_committed = ended.how() == Outcome::Committed;
@@ -109,7 +110,7 @@ impl EndTransaction {
     }
 }
 
-pub(crate) fn count_abandoned(node: &Node, topic_id: u32) {
+pub(crate) fn count_abandoned(node: &Node, topic_id: TopicId) {
     node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_transactions_given_up_total", 1)]);
 }
 

@@ -11,6 +11,7 @@
 
 use std::fmt::Write;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq::{Receipt, Timer};
 
 /// Encodes `receipt` as a receipt handle issued by the given broker group.
@@ -43,18 +44,18 @@ pub fn decode_with_issuer(handle: &str) -> Option<(Receipt, u64)> {
 }
 
 /// Encodes the recall handle for a delayed message.
-pub fn encode_recall(topic_id: u32, timer: &Timer) -> String {
-    let (due_ms, log_index, offset) = (timer.due_ms, timer.log_index, timer.offset);
+pub fn encode_recall(topic_id: TopicId, timer: &Timer) -> String {
+    let (topic_id, Timer { due_ms, log_index, offset }) = (topic_id.get(), timer);
     append_checksum(format!("r{topic_id:x}-{due_ms:x}-{log_index:x}-{offset:x}"))
 }
 
 /// Decodes a recall handle into its topic ID and timer. Returns `None` if [`encode_recall`] did not
 /// produce it.
-pub fn decode_recall(handle: &str) -> Option<(u32, Timer)> {
+pub fn decode_recall(handle: &str) -> Option<(TopicId, Timer)> {
     let numbers = parse_numbers(strip_checksum(handle)?.strip_prefix('r')?)?;
     let [topic_id, due_ms, log_index, offset] = numbers[..] else { return None };
     let timer = Timer { due_ms, log_index, offset: offset.try_into().ok()? };
-    Some((topic_id.try_into().ok()?, timer))
+    Some((TopicId(topic_id.try_into().ok()?), timer))
 }
 
 fn parse_numbers(text: &str) -> Option<Vec<u64>> {
@@ -84,6 +85,7 @@ fn checksum(text: &str) -> u32 {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     #[test]
@@ -102,8 +104,8 @@ mod tests {
     #[test]
     fn recall_and_receipt_handles_are_not_interchangeable() {
         let timer = Timer { due_ms: 1 << 41, log_index: 9, offset: 77 };
-        let handle = encode_recall(3, &timer);
-        assert_eq!(decode_recall(&handle), Some((3, timer)));
+        let handle = encode_recall(TopicId(3), &timer);
+        assert_eq!(decode_recall(&handle), Some((TopicId(3), timer)));
         assert_eq!(decode(&handle), None);
         let receipt = Receipt { group_id: 1, topic_id: 2, queue_id: 3, offset: 4, nonce: 5 };
         assert_eq!(decode_recall(&encode(&receipt, 6)), None);

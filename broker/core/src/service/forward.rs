@@ -450,6 +450,7 @@ pub fn fuzz(bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::QueueId;
     use raftmq_proto::raftmq::Message;
     use raftmq_proto::raftmq::relay_server::RelayServer;
     use raftmq_transport::Listener;
@@ -630,7 +631,7 @@ mod tests {
         let message =
             Message { topic: "t".into(), body: vec![7; 100].into(), ..Default::default() };
         let messages = vec![Record::new(message)];
-        let send = SendMessages::new("t".into(), messages, Some(1));
+        let send = SendMessages::new("t".into(), messages, Some(QueueId(1)));
         assert_eq!(round_trip(&send).messages, send.messages);
         let filter = Filter::parse(wire::FilterType::Sql, "a > 1").unwrap();
         assert_eq!(round_trip(&filter), filter);

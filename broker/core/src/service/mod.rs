@@ -321,6 +321,7 @@ fn leader_failures_error() -> RequestError {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::{QueueId, QueueOffset};
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
 
@@ -412,7 +413,7 @@ mod tests {
         let (received, pulled) =
             tokio::join!(service.call(&context, &receive), service.call(&context, &pull));
         assert!(received.unwrap().is_empty());
-        assert_eq!(pulled.unwrap().next_offset, 7);
+        assert_eq!(pulled.unwrap().next_offset, QueueOffset(7));
         raft.shutdown().await;
     }
 
@@ -432,7 +433,7 @@ mod tests {
         let (topic, message_id) = ("t".to_owned(), "id".to_owned());
         let message =
             wire::Message { topic, message_id, keys: tags, body: "x".into(), ..Default::default() };
-        let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(0));
+        let send = SendMessages::new("t".to_owned(), vec![Record::new(message)], Some(QueueId(0)));
         let over_budget = Some(RequestError::OverLimit(Limit::RequestBytes));
         assert_eq!(service.call(&context, &pull).await.err(), over_budget);
         assert_eq!(service.call(&context, &send).await.err(), over_budget);

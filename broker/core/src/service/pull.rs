@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
+use raftmq_proto::ids::TopicId;
 use tokio::time::Instant;
 
 use super::Service;
@@ -21,7 +22,7 @@ const READ_LEASE_TTL: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The key of a lease: the client's address and [`ReportPull::reader_key`].
-type Reader = (String, (String, u32, i64));
+type Reader = (String, (String, TopicId, i64));
 
 /// The readers that hold a lease, with the sizes of the messages that they have read but not yet
 /// reported.
@@ -81,6 +82,7 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
+    use raftmq_proto::ids::QueueOffset;
     use raftmq_raft_store::Leadership;
 
     use super::*;
@@ -102,7 +104,7 @@ mod tests {
         let read = async |offset| {
             let pull = Pull::for_test(offset, Duration::ZERO);
             let (pulled, report) = pull.read_at_follower(&follower, &context).await?;
-            assert_eq!((pulled.messages.len(), pulled.next_offset), (32, 32));
+            assert_eq!((pulled.messages.len(), pulled.next_offset), (32, QueueOffset(32)));
             Some(report)
         };
         assert!(read(1).await.is_none(), "only the leader can confirm the end of the queue");

@@ -1,5 +1,6 @@
 //! Requests for the throughput statistics of the broker group, which the leader maintains.
 
+use raftmq_proto::ids::GroupId;
 use serde::{Deserialize, Serialize};
 
 use crate::log::clock;
@@ -86,9 +87,10 @@ impl BrokerRequest for GetConsumed {
         _: &RequestContext,
     ) -> Result<Vec<ConsumedVolume>, HandleError> {
         // ID 0 is never assigned, so an unknown topic or group yields zero.
-        let topic_id = self.topic.as_ref().map(|topic| node.topic_id(topic).unwrap_or(0));
-        let id =
-            |state: &State, group: &String| Some(state.group(group).map_or(0, |record| record.id));
+        let topic_id = self.topic.as_ref().map(|topic| node.topic_id(topic).unwrap_or_default());
+        let id = |state: &State, group: &String| {
+            Some(state.group(group).map_or(GroupId(0), |record| record.id()))
+        };
         let group_ids = node.state.flat_map_in_steps(&self.groups, id).into_iter();
         Ok(group_ids.map(|group_id| node.throughput.consumed(group_id, topic_id)).collect())
     }

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message;
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
@@ -471,7 +472,9 @@ fn delete_command(kind: Kind, name: &str, deletion: &wire::Deletion) -> Command 
 /// Returns whether the topic has never stored a message in this broker group.
 fn is_unused(node: &Node, topic: &str) -> bool {
     let state = node.state.read();
-    state.topic(topic).is_some_and(|topic| topic.queues.iter().all(|queue| queue.max == 0))
+    state
+        .topic(topic)
+        .is_some_and(|topic| topic.queues.iter().all(|queue| queue.max == QueueOffset(0)))
 }
 
 /// Builds the command that creates the item, or updates its mutable settings if it exists. Returns
@@ -540,15 +543,15 @@ fn create_topic(topic: &wire::TopicRecord) -> Command {
 /// Takes over an ordered topic, so that this broker group stores its messages.
 async fn adopt_topic(node: &Node, definition: &wire::MetadataEntry) -> Result<(), ProposeError> {
     let Some(topic) = &definition.topic else { return Ok(()) };
-    let before =
-        node.state.read().topic(&topic.name).map(|topic| (topic.record.id, topic.moved_to));
+    let before = node.state.read().topic(&topic.name).map(|topic| (topic.id(), topic.moved_to));
     if before.is_none() {
         let version = wire::MetadataVersion { id: topic.uid, ..Default::default() };
         node.proposer.propose(&Command::Versioned(Box::new(create_topic(topic)), version)).await?;
     } else if let Some((topic_id, 1..)) = before {
         // The topic is moving back. Its queue count and settings may have changed since it left.
         let queue_count = topic.queue_count;
-        let split = Command::SplitQueues(wire::SplitQueues { topic_id, queue_count });
+        let split =
+            Command::SplitQueues(wire::SplitQueues { topic_id: topic_id.get(), queue_count });
         for command in std::iter::once(split).chain(upsert_command(node, definition, true)) {
             // One command adds a limited number of queues.
             while let CommandReply::Topic(changed) = node.proposer.propose(&command).await?
@@ -559,10 +562,10 @@ async fn adopt_topic(node: &Node, definition: &wire::MetadataEntry) -> Result<()
     init_consumer_offsets(node, definition).await?;
     let (draining, local) = {
         let state = node.state.read();
-        (state.is_draining, state.topic(&topic.name).map(|topic| (topic.record.id, topic.moved_to)))
+        (state.is_draining, state.topic(&topic.name).map(|topic| (topic.id(), topic.moved_to)))
     };
     if let Some((topic_id, 1..)) = local {
-        let back = wire::Drain { draining, topic_id, to_broker_group_id: 0 };
+        let back = wire::Drain { draining, topic_id: topic_id.get(), to_broker_group_id: 0 };
         node.proposer.propose(&Command::Drain(back)).await?;
     }
     Ok(())
@@ -579,18 +582,23 @@ async fn init_consumer_offsets(
         let state = node.state.read();
         let topic = state.topic(&definition.name).filter(|topic| !topic.is_lite());
         let Some(topic) = topic else { return Ok(()) };
-        let topic_id = topic.record.id;
-        let cursors = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueOffset {
-            queue_id,
-            // A topic that moves back still has old messages, which were already consumed.
-            offset: if topic.moved_to == 0 { 0 } else { queue.max },
-        });
+        let topic_id = topic.id();
+        let cursors =
+            topic.queues.iter().zip(QueueId::all()).map(|(queue, queue_id)| wire::QueueOffset {
+                queue_id: queue_id.get(),
+                // A topic that moves back still has old messages, which were already consumed.
+                offset: if topic.moved_to == 0 { 0 } else { queue.max.get() },
+            });
         let queues = cursors.collect::<Vec<_>>();
         let consumers = definition.consumers.iter().filter_map(|name| state.group(name));
-        let ids = consumers.map(|group| group.id);
-        let new = ids.filter(|id| state.consumer_states.get(&(*id, topic_id)).is_none());
-        let set_offsets =
-            |group_id| wire::SetOffsets { group_id, topic_id, queues: queues.clone() };
+        let ids = consumers.map(|group| group.id());
+        let new =
+            ids.filter(|id| state.consumer_states.get(&GroupTopic::new(*id, topic_id)).is_none());
+        let set_offsets = |group_id: GroupId| wire::SetOffsets {
+            group_id: group_id.get(),
+            topic_id: topic_id.get(),
+            queues: queues.clone(),
+        };
         new.map(set_offsets).map(Command::SetOffsets).collect::<Vec<_>>()
     };
     for command in &commands {

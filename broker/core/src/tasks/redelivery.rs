@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use tokio_util::sync::CancellationToken;
 
@@ -163,7 +164,7 @@ async fn purge_topics(node: &Node, now_ms: u64) {
     loop {
         let expired = node.state.read().last_deleted(|topic| topic.deleted_ms <= until_ms);
         let Some(topic) = expired else { return };
-        let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id });
+        let purge = Command::PurgeTopic(wire::PurgeTopic { topic_id: topic.id().get() });
         if node.proposer.propose(&purge).await.is_err() {
             // The next sweep retries.
             return;
@@ -191,9 +192,9 @@ struct DueActions {
     /// Deliveries whose owner is gone.
     abandoned: Vec<wire::Receipt>,
     exhausted: Vec<wire::Receipt>,
-    wake: Vec<(u32, u32)>,
-    /// The lite topics whose long polls to wake, as (topic ID, queue ID).
-    wake_lite: Vec<(u32, u32)>,
+    wake: Vec<GroupTopic>,
+    /// The lite topics whose long polls to wake.
+    wake_lite: Vec<TopicQueue>,
 }
 
 /// Adds the messages that this node has delivered since the last report to the replicated total.
@@ -236,8 +237,8 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
         dispatcher.prune(&node.state, ids);
         let unseen = dispatcher.queues.idle_subscriptions(SUBSCRIPTION_TTL, &node.state, ids);
         unused.extend(unseen.into_iter().map(|subscription| wire::Unsubscribe {
-            group_id: ids.0,
-            topic_id: ids.1,
+            group_id: ids.group.get(),
+            topic_id: ids.topic.get(),
             subscription: Some(subscription),
         }));
     }
@@ -293,7 +294,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
         let command =
             Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: true });
         if let Ok(CommandReply::Done) = node.proposer.propose(&command).await {
-            ack::count_dead_letter(node, (receipt.group_id, receipt.topic_id));
+            ack::count_dead_letter(node, receipt.ids());
         }
     });
     join_all(exhausted).await;
@@ -305,22 +306,26 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
 }
 
 /// Collects the actions for one consumer group and topic, within the limit for each action.
-fn collect(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+fn collect(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
     collect_overdue(node, term, ids, now_ms, due);
     let state = node.state.read();
     let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
-    let max_attempts = state.groups.get(&ids.0).map_or(u32::MAX, |group| group.max_attempts);
-    let past = (0, 0, 0)..(now_ms + 1, 0, 0);
+    let max_attempts = state.groups.get(&ids.group).map_or(u32::MAX, |group| group.max_attempts);
+    let past = (0, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0));
     // Stale index entries left by an offset reset count towards the limit. They are removed soon.
     let exhausted = consumer_state.unowned(max_attempts.., past.clone());
     let exhausted = exhausted.take(DUE_MAX.saturating_sub(due.exhausted.len()));
     due.exhausted.extend(exhausted.filter_map(|(_, queue_id, offset)| {
         delivery(consumer_state, ids, queue_id, offset).map(|(_, receipt)| receipt)
     }));
-    let recent = (now_ms.saturating_sub(WAKE_WINDOW_MS), 0, 0)..past.end;
+    let recent = (now_ms.saturating_sub(WAKE_WINDOW_MS), QueueId(0), QueueOffset(0))..past.end;
     let mut redeliverable = consumer_state.unowned(..max_attempts, recent);
-    if state.topics.get(&ids.1).is_some_and(Topic::is_lite) {
-        due.wake_lite.extend(redeliverable.take(DUE_MAX).map(|(_, queue_id, _)| (ids.1, queue_id)));
+    if state.topics.get(&ids.topic).is_some_and(Topic::is_lite) {
+        due.wake_lite.extend(
+            redeliverable
+                .take(DUE_MAX)
+                .map(|(_, queue_id, _)| TopicQueue::new(ids.topic, queue_id)),
+        );
     } else if redeliverable.next().is_some() {
         due.wake.push(ids);
     }
@@ -334,7 +339,7 @@ fn grace_cutoff_ms(now_ms: u64) -> u64 {
 
 /// Collects the deliveries of live clients that are about to expire. They are scanned separately,
 /// so that a large backlog from dead clients cannot delay them.
-fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+fn collect_renewals(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
     let soon = grace_cutoff_ms(now_ms)..now_ms + RENEWAL_LEAD_MS + 1;
     for_each_owned(node, term, ids, now_ms, soon, |receipt, should_renew| {
         let has_capacity = due.renew.len() < DUE_MAX;
@@ -347,7 +352,7 @@ fn collect_renewals(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &
 
 /// Collects owned deliveries whose grace period is over. They are renewed if the owner is alive,
 /// and abandoned otherwise.
-fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &mut DueActions) {
+fn collect_overdue(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueActions) {
     for_each_owned(node, term, ids, now_ms, 0..grace_cutoff_ms(now_ms), |receipt, should_renew| {
         let has_capacity = due.renew.len() < 2 * DUE_MAX && due.abandoned.len() < DUE_MAX;
         if has_capacity {
@@ -363,19 +368,19 @@ fn collect_overdue(node: &Node, term: u64, ids: (u32, u32), now_ms: u64, due: &m
 fn for_each_owned(
     node: &Node,
     term: u64,
-    ids: (u32, u32),
+    ids: GroupTopic,
     now_ms: u64,
     times: Range<u64>,
     mut add: impl FnMut(wire::Receipt, bool) -> bool,
 ) {
     let dispatcher = node.dispatchers.get_or_create(term, ids);
-    let mut from = (times.start, 0, 0);
+    let mut from = (times.start, QueueId(0), QueueOffset(0));
     'steps: loop {
         let state = node.state.read();
         let Some(consumer_state) = state.consumer_states.get(&ids) else { return };
         // Cache liveness per client, because one client may own thousands of deliveries.
         let mut alive: HashMap<&str, bool> = HashMap::new();
-        for key in consumer_state.owned.range(from..(times.end, 0, 0)) {
+        for key in consumer_state.owned.range(from..(times.end, QueueId(0), QueueOffset(0))) {
             let (visible_at_ms, queue_id, offset) = *key;
             // Skip stale index entries. An offset reset may leave very many of them.
             if let Some((record, receipt)) = delivery(consumer_state, ids, queue_id, offset) {
@@ -400,17 +405,19 @@ fn for_each_owned(
 /// Returns the in-flight record and the receipt of a delivery.
 fn delivery(
     consumer_state: &ConsumerState,
-    (group_id, topic_id): (u32, u32),
-    queue_id: u32,
-    offset: u64,
+    ids: GroupTopic,
+    queue_id: QueueId,
+    offset: QueueOffset,
 ) -> Option<(&Inflight, wire::Receipt)> {
     let record = consumer_state.delivery(queue_id, offset).and_then(Delivery::inflight)?;
-    let receipt = wire::Receipt { group_id, topic_id, queue_id, offset, nonce: record.nonce };
+    let receipt = wire::Receipt::new(ids, queue_id, offset, record.nonce);
     Some((record, receipt))
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use raftmq_proto::ids::{GroupId, TopicId};
+
     use super::*;
     use crate::node::test_util::single_node_fixture;
 
@@ -440,8 +447,8 @@ pub(crate) mod tests {
             other => panic!("{other:?}"),
         };
         let last = popped.last().unwrap();
-        let (queue_id, offset, nonce) = (last.queue_id, last.offset, last.nonce);
-        wire::Receipt { group_id: 1, topic_id: 1, queue_id, offset, nonce }
+        let (queue_id, offset, nonce) = (last.queue_id, last.offset.get(), last.nonce);
+        wire::Receipt { group_id: 1, topic_id: 1, queue_id: queue_id.get(), offset, nonce }
     }
 
     /// Creates topic 1 and consumer group 1. Returns the leader's term.
@@ -470,11 +477,15 @@ pub(crate) mod tests {
         }
         assert!(sweep_dispatchers(&node, term).is_empty());
         assert_eq!(node.dispatchers.filter_bytes.load(Ordering::Relaxed), 2000);
-        let unseen = node.dispatchers.get_or_create(term, (1, 1)).queues.idle_subscriptions(
-            Duration::ZERO,
-            &node.state,
-            (1, 1),
-        );
+        let unseen = node
+            .dispatchers
+            .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))
+            .queues
+            .idle_subscriptions(
+                Duration::ZERO,
+                &node.state,
+                GroupTopic::new(GroupId(1), TopicId(1)),
+            );
         assert_eq!(unseen.len(), 2);
         raft.shutdown().await;
     }
@@ -502,7 +513,7 @@ pub(crate) mod tests {
             process_due(&node, term, &mut next).await;
             // Scanning a consumer group creates its dispatcher.
             assert_eq!(!node.dispatchers.active(term).is_empty(), is_scanned);
-            node.dispatchers.remove((1, 1));
+            node.dispatchers.remove(GroupTopic::new(GroupId(1), TopicId(1)));
         }
         raft.shutdown().await;
     }
@@ -514,12 +525,21 @@ pub(crate) mod tests {
         let mut next = ScanSchedule::default();
         let count = DUE_MAX as u64 + 1;
         deliver(&node, 0..count, "lives", clock::now_ms() + RENEWAL_LEAD_MS).await;
-        for offset in 0..count {
+        for offset in (0..count).map(QueueOffset) {
             let state = node.state.read();
-            let consumer_state = state.consumer_states.get(&(1, 1)).unwrap();
-            let (_, receipt) = delivery(consumer_state, (1, 1), 0, offset).unwrap();
+            let consumer_state =
+                state.consumer_states.get(&GroupTopic::new(GroupId(1), TopicId(1))).unwrap();
+            let (_, receipt) = delivery(
+                consumer_state,
+                GroupTopic::new(GroupId(1), TopicId(1)),
+                QueueId(0),
+                offset,
+            )
+            .unwrap();
             drop(state);
-            node.dispatchers.get_or_create(term, (1, 1)).confirm(&receipt);
+            node.dispatchers
+                .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))
+                .confirm(&receipt);
         }
         assert!(process_due(&node, term, &mut next).await);
         assert_eq!(next.renewals_ms, 0, "one renewal remains");
@@ -538,7 +558,9 @@ pub(crate) mod tests {
         let soon_ms = clock::now_ms() + RENEWAL_LEAD_MS / 2;
         let receipt = deliver(&node, 2 * MANY..2 * MANY + 1, "lives", soon_ms).await;
         // Confirm only the live client's delivery.
-        node.dispatchers.get_or_create(term, (1, 1)).confirm(&receipt);
+        node.dispatchers
+            .get_or_create(term, GroupTopic::new(GroupId(1), TopicId(1)))
+            .confirm(&receipt);
         // The first scan must renew it, regardless of the backlog.
         process_due(&node, term, &mut ScanSchedule::default()).await;
         let record = node.state.read().delivery(&receipt).and_then(Delivery::inflight).cloned();
@@ -613,7 +635,7 @@ pub(crate) mod tests {
         for command in [create, Command::DeleteTopic(wire::DeleteTopic { name: "t".to_owned() })] {
             node.proposer.propose(&command).await.unwrap();
         }
-        let deleted_ms = node.state.read().deleted_topics[&1].record.deleted_ms;
+        let deleted_ms = node.state.read().deleted_topics[&TopicId(1)].record.deleted_ms;
         for (age_ms, count) in [(DELETED_TOPIC_TTL_MS - 1, 1), (DELETED_TOPIC_TTL_MS, 0)] {
             purge_topics(&node, deleted_ms + age_ms).await;
             assert_eq!(node.state.read().deleted_topics.len(), count);

@@ -29,10 +29,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raftmq_env::time;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::RecordLocation;
 use raftmq_raft_store::state::manifest::SegmentRecord;
 use raftmq_raft_store::state::{StateStore, manifest};
+use raftmq_raft_store::{LogIndex, RecordLocation};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -130,20 +131,23 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     // that has disappeared would fill the disk.
     let abandoned_ms = now_ms.saturating_sub(REDELIVERY_WINDOW.as_millis() as u64);
     let pinned_since_ms = if before > expired { abandoned_ms.max(expired_ms) } else { expired_ms };
-    let trim = |before_log_index, stored_before_ms| wire::Trim {
-        before_log_index,
+    let trim = |before: LogIndex, stored_before_ms| wire::Trim {
+        before_log_index: before.get(),
         stored_before_ms,
         held_since_ms: pinned_since_ms,
     };
-    let (mut before_log_index, mut has_more) = (0, false);
-    if before > 0 {
-        has_more = relocate(node, 0..before, RELOCATE_ROUND_BYTES_MAX, true).await;
+    let (mut before_log_index, mut has_more) = (LogIndex(0), false);
+    if before > LogIndex(0) {
+        has_more = relocate(node, LogIndex(0)..before, RELOCATE_ROUND_BYTES_MAX, true).await;
         let in_use =
             node.spawn_blocking(move |node| oldest_in_use(node, before, pinned_since_ms)).await;
-        before_log_index = in_use.unwrap_or(0);
+        before_log_index = in_use.unwrap_or_default();
     }
     if before_log_index > node.state.read().trimmed_before {
-        tracing::info!(before_log_index, "retention is deleting old messages");
+        tracing::info!(
+            before_log_index = before_log_index.get(),
+            "retention is deleting old messages"
+        );
         trim_queues(node, before_log_index, pinned_since_ms).await;
         // Without a time limit, records about messages, such as their IDs, expire with the
         // messages.
@@ -164,7 +168,9 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
         // Use the round's start time. Under steady load, using the current time would never finish.
         let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
         let expired = expired == Some(true);
-        if !expired || node.proposer.propose(&Command::Trim(trim(0, expired_ms))).await.is_err() {
+        if !expired
+            || node.proposer.propose(&Command::Trim(trim(LogIndex(0), expired_ms))).await.is_err()
+        {
             break;
         }
     }
@@ -173,8 +179,8 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
 
 /// Trims the messages enqueued before `before_log_index`, a few queues at a time. This leaves
 /// little for [`trim_before`], which cannot split up a log entry that wrote to many queues.
-async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
-    let mut last = (0, 0, 0);
+async fn trim_queues(node: &Node, before_log_index: LogIndex, pinned_since_ms: u64) {
+    let mut last = Default::default();
     loop {
         let queues = next_queues(node, before_log_index, &mut last);
         if queues.is_empty() {
@@ -183,7 +189,7 @@ async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
         let candidates = state::trim_candidates(&node.state.read(), &queues);
         read_ahead(node, before_log_index, &candidates).await;
         let command = Command::TrimQueues(wire::TrimQueues {
-            before_log_index,
+            before_log_index: before_log_index.get(),
             held_since_ms: pinned_since_ms,
             queues,
         });
@@ -201,7 +207,11 @@ async fn trim_queues(node: &Node, before_log_index: u64, pinned_since_ms: u64) {
 
 /// Returns the next queues after `last` that have messages enqueued before log index `before`, and
 /// advances `last`. Returns as many as one command can trim, but at least one if any remain.
-fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire::QueueId> {
+fn next_queues(
+    node: &Node,
+    before: LogIndex,
+    last: &mut (LogIndex, TopicId, QueueId),
+) -> Vec<wire::QueueId> {
     let state = node.state.read();
     let (mut queues, mut changes) = (Vec::new(), 0);
     for (index, topic_id, queue_id) in state.queues_older_than(before, *last) {
@@ -210,14 +220,18 @@ fn next_queues(node: &Node, before: u64, last: &mut (u64, u32, u32)) -> Vec<wire
         if changes > CHANGES_MAX && !queues.is_empty() {
             break;
         }
-        queues.push(wire::QueueId { topic_id, queue_id });
+        queues.push(wire::QueueId { topic_id: topic_id.get(), queue_id: queue_id.get() });
         *last = (index, topic_id, queue_id);
     }
     queues
 }
 
 /// Trims all messages enqueued before `before_log_index`, in steps.
-async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> wire::Trim) {
+async fn trim_before(
+    node: &Node,
+    before_log_index: LogIndex,
+    trim: impl Fn(LogIndex) -> wire::Trim,
+) {
     loop {
         let step = next_cut(node, before_log_index);
         let candidates = state::trim_candidates_by_index(&node.state.read(), step);
@@ -242,7 +256,7 @@ async fn trim_before(node: &Node, before_log_index: u64, trim: impl Fn(u64) -> w
 }
 
 /// Prefetches the keys that a trim will read, so that a slow disk does not stall the applier.
-async fn read_ahead(node: &Node, before: u64, candidates: &[TrimCandidate]) {
+async fn read_ahead(node: &Node, before: LogIndex, candidates: &[TrimCandidate]) {
     let reads = candidates.chunks(PREFETCH_BATCH_SIZE).map(|batch| {
         let batch = batch.to_vec();
         node.raft.query_state(move |store| state::prefetch_candidates(store, before, &batch))
@@ -252,11 +266,12 @@ async fn read_ahead(node: &Node, before: u64, candidates: &[TrimCandidate]) {
 
 /// Returns how far one trim may advance towards `before`. Each trimmed queue adds to the time for
 /// which the applier is blocked.
-fn next_cut(node: &Node, before: u64) -> u64 {
+fn next_cut(node: &Node, before: LogIndex) -> LogIndex {
     let state = node.state.read();
     // Start where the last trim ended. A queue that still sorts before that point is empty: its
     // messages were removed individually, not by a trim.
-    let mut queues = state.queues_older_than(before, (state.trimmed_before, 0, 0));
+    let mut queues =
+        state.queues_older_than(before, (state.trimmed_before, TopicId(0), QueueId(0)));
     let mut budget = TrimBudget::default();
     let next = queues.find(|(_, topic_id, _)| !budget.charge(&state, *topic_id));
     let step = next.map_or(before, |(index, ..)| index);
@@ -270,20 +285,20 @@ fn has_expired_queues(node: &Node, time_ms: u64) -> bool {
     let store = node.raft.store();
     let expired = node.state.read().expired_queues(time_ms).collect::<Vec<_>>();
     let mut pin_hint = state::PinHint::default();
-    let is_expired = |ids: &(u32, u32)| {
+    let is_expired = |ids: &TopicQueue| {
         state::has_expired_messages(&node.state, store, *ids, time_ms, &mut pin_hint)
     };
     let expired = expired.into_iter().filter(is_expired);
     let mut budget = TrimBudget::default();
-    expired.take_while(|(topic_id, _)| budget.charge(&node.state.read(), *topic_id)).count() > 0
+    expired.take_while(|ids| budget.charge(&node.state.read(), ids.topic)).count() > 0
 }
 
 /// The log indexes before which entries may be deleted.
 struct Cutoffs {
     /// The cutoff by age alone.
-    by_age: u64,
+    by_age: LogIndex,
     /// The cutoff by age, size limit or low disk space, whichever is highest.
-    overall: u64,
+    overall: LogIndex,
 }
 
 /// The cached total size of pending delayed and half messages.
@@ -299,8 +314,7 @@ struct PendingBytes {
 impl PendingBytes {
     fn count(node: &Node) -> Self {
         let started = time::Instant::now();
-        let topic_ids =
-            BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.record.id)));
+        let topic_ids = BTreeSet::from_iter(node.state.filter_map_topics(|topic| Some(topic.id())));
         let (mut deleted_ids, mut deleted_bytes) = (BTreeSet::new(), 0);
         for (topic_id, topic) in &node.state.read().deleted_topics {
             deleted_ids.insert(*topic_id);
@@ -310,9 +324,9 @@ impl PendingBytes {
         let (next_due_ms, mut bytes) = (node.state.read().next_due_ms, 0);
         state::timers_from(node.raft.store(), next_due_ms, |_, timer, entry| {
             // Messages of compacted topics are counted separately.
-            if timer.newest.is_none() && topic_ids.contains(&timer.topic_id) {
+            if timer.newest.is_none() && topic_ids.contains(&timer.topic_id()) {
                 bytes += u64::from(entry.length);
-            } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id) {
+            } else if timer.newest.is_none() && deleted_ids.contains(&timer.topic_id()) {
                 deleted_bytes += u64::from(entry.length);
             }
             true
@@ -334,9 +348,9 @@ pub(super) struct Usage {
 
 impl Usage {
     /// Reads the manifest, starting at the segment that contains log index `index`.
-    pub(super) fn from_manifest(node: &Node, index: u64) -> Self {
+    pub(super) fn from_manifest(node: &Node, index: LogIndex) -> Self {
         let mut local = Vec::new();
-        node.raft.store().manifest().scan(index, |segment| {
+        node.raft.store().manifest().scan(index.get(), |segment| {
             local.extend(Some(segment).filter(|segment| segment.state() == manifest::State::Local));
             true
         });
@@ -365,10 +379,10 @@ fn compute_cutoffs(
     mut pending: PendingBytes,
 ) -> (Cutoffs, PendingBytes) {
     let (config, manifest) = (&node.config, node.raft.store().manifest());
-    let mut expired = 0;
+    let mut expired = LogIndex(0);
     manifest.scan(0, |segment| {
         let is_too_old = Some(segment.time_ms) <= expired_ms;
-        expired = if is_too_old { segment.next_index } else { expired };
+        expired = if is_too_old { LogIndex(segment.next_index) } else { expired };
         is_too_old || segment.state() == manifest::State::Expired
     });
     let mut cutoffs = Cutoffs { by_age: expired, overall: expired };
@@ -385,7 +399,7 @@ fn compute_cutoffs(
     let is_tiered = node.config.tier_to.is_some() || manifest.has_remote();
     let exceeds_size_limit =
         |total| !is_tiered && config.retention_bytes > 0 && total > config.retention_bytes;
-    let mut usage = Usage::from_manifest(node, node.raft.log().log_start_index());
+    let mut usage = Usage::from_manifest(node, node.raft.log_start_index());
     if usage.shortfall == 0 && !exceeds_size_limit(usage.total) {
         return (cutoffs, pending);
     }
@@ -394,19 +408,20 @@ fn compute_cutoffs(
     }
     let deleted_bytes = if usage.shortfall > 0 { 0 } else { pending.deleted_bytes };
     let relocatable_bytes = compacted_bytes(node) + pending.bytes + deleted_bytes;
-    let first_relocatable = first_timer_index(node.raft.store(), u64::MAX);
-    let consumed = if usage.shortfall > 0 { consumed_before(node) } else { 0 };
+    let first_relocatable = first_timer_index(node.raft.store(), LogIndex::MAX);
+    let consumed = if usage.shortfall > 0 { consumed_before(node) } else { LogIndex(0) };
     for segment in std::mem::take(&mut usage.local) {
-        let frees_space = usage.shortfall > 0 && segment.next_index <= consumed;
+        let next_index = LogIndex(segment.next_index);
+        let frees_space = usage.shortfall > 0 && next_index <= consumed;
         // Relocation frees almost nothing if the relocated records make up most of the log.
         let is_worth_it =
-            segment.next_index <= first_relocatable || usage.total / 4 * 3 >= relocatable_bytes;
-        if segment.next_index > expired
+            next_index <= first_relocatable || usage.total / 4 * 3 >= relocatable_bytes;
+        if next_index > expired
             && !(is_worth_it && (exceeds_size_limit(usage.total) || frees_space))
         {
             break;
         }
-        cutoffs.overall = segment.next_index.max(expired);
+        cutoffs.overall = next_index.max(expired);
         usage.remove(&segment);
     }
     (cutoffs, pending)
@@ -414,9 +429,9 @@ fn compute_cutoffs(
 
 /// Returns the first log index before `before` with a record that must be relocated before its
 /// segment is deleted, or `before` if there is none.
-fn first_timer_index(store: &StateStore, before: u64) -> u64 {
+fn first_timer_index(store: &StateStore, before: LogIndex) -> LogIndex {
     let mut first = before;
-    state::timers_in_log(store, 0..before, |timer| {
+    state::timers_in_log(store, LogIndex(0)..before, |timer| {
         let entry = state::timer(store, &timer).map(|(_, entry)| entry);
         first = first.min(entry.map_or(first, |entry| entry.log_index));
         entry.is_none()
@@ -435,10 +450,10 @@ fn compacted_bytes(node: &Node) -> u64 {
 }
 
 /// Returns the Unix time in milliseconds by which all segments before `log_index` were sealed.
-fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
+fn stored_by_ms(store: &StateStore, log_index: LogIndex) -> u64 {
     let mut time_ms = 0;
     store.manifest().scan(0, |segment| {
-        let is_before = segment.next_index <= log_index;
+        let is_before = segment.next_index <= log_index.get();
         time_ms = if is_before { segment.time_ms } else { time_ms };
         is_before
     });
@@ -447,9 +462,9 @@ fn stored_by_ms(store: &StateStore, log_index: u64) -> u64 {
 
 /// Returns the log index before which every message has been consumed by all consumer groups of its
 /// topic. Messages in lite topics, and in topics without a consumer group, count as unconsumed.
-fn consumed_before(node: &Node) -> u64 {
+fn consumed_before(node: &Node) -> LogIndex {
     // Read the applied index before the state, which may already include later messages.
-    let before = node.raft.applied().position.map_or(0, |applied| applied.index + 1);
+    let before = LogIndex(node.raft.applied().position.map_or(0, |applied| applied.index + 1));
     first_enqueued(node, before, |topic_id, queue_id| unconsumed_offsets(node, topic_id, queue_id))
 }
 
@@ -457,10 +472,10 @@ fn consumed_before(node: &Node) -> u64 {
 /// `find` selects an offset range for each topic ID and queue ID.
 fn first_enqueued(
     node: &Node,
-    mut before: u64,
-    find: impl Fn(u32, u32) -> Option<Range<u64>>,
-) -> u64 {
-    let (store, mut last) = (node.raft.store(), (0, 0, 0));
+    mut before: LogIndex,
+    find: impl Fn(TopicId, QueueId) -> Option<Range<QueueOffset>>,
+) -> LogIndex {
+    let (store, mut last) = (node.raft.store(), Default::default());
     loop {
         let queues = node
             .state
@@ -480,13 +495,18 @@ fn first_enqueued(
 
 /// Returns the offsets of a queue, starting at the first one that some consumer group has not
 /// consumed.
-fn unconsumed_offsets(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range<u64>> {
+fn unconsumed_offsets(
+    node: &Node,
+    topic_id: TopicId,
+    queue_id: QueueId,
+) -> Option<Range<QueueOffset>> {
     let state = node.state.read();
     let queue = state.topics.get(&topic_id)?.queue(queue_id)?;
     let groups = state.consumer_states.for_topic(topic_id).filter(|_| !state::is_lite(queue_id));
-    let consumed =
-        groups.map(|(_, consumer)| consumer.cursor(queue_id).map_or(0, QueueCursor::commit_offset));
-    let next = consumed.min().unwrap_or(0).max(queue.min);
+    let consumed = groups.map(|(_, consumer)| {
+        consumer.cursor(queue_id).map_or(QueueOffset(0), QueueCursor::commit_offset)
+    });
+    let next = consumed.min().unwrap_or_default().max(queue.min);
     (next < queue.max).then_some(next..queue.max)
 }
 
@@ -495,7 +515,7 @@ fn unconsumed_offsets(node: &Node, topic_id: u32, queue_id: u32) -> Option<Range
 /// `with_compacted` is set. Returns whether more records may remain.
 pub(super) async fn relocate(
     node: &Node,
-    mut entries: Range<u64>,
+    mut entries: Range<LogIndex>,
     bytes_max: u64,
     with_compacted: bool,
 ) -> bool {
@@ -516,7 +536,7 @@ pub(super) async fn relocate(
             let is_deleted = || {
                 let record = state::timer(node.raft.store(), &timer);
                 record.is_some_and(|(record, _)| {
-                    !node.state.read().topics.contains_key(&record.topic_id)
+                    !node.state.read().topics.contains_key(&record.topic_id())
                 })
             };
             // An unreadable record keeps its segment until it is repaired from another copy or an
@@ -543,7 +563,7 @@ pub(super) async fn relocate(
 /// relocate. Without `has_budget`, stops at the first record that would have to be copied.
 fn next_relocation_batch(
     node: &Node,
-    entries: Range<u64>,
+    entries: Range<LogIndex>,
     has_budget: bool,
     with_compacted: bool,
 ) -> Vec<(wire::Timer, RecordLocation)> {
@@ -558,14 +578,14 @@ fn next_relocation_batch(
         {
             let location = entry.record();
             bytes += location.length as usize;
-            timers.push((timer, record.topic_id, location));
+            timers.push((timer, record.topic_id(), location));
         }
         true
     });
     // When retention needs disk space, the records of deleted topics are dropped.
     let keeps_deleted = !with_compacted || node.disk_budget.shortfall_bytes() == 0;
     let state = node.state.read();
-    let skip_if_deleted = |(timer, topic_id, location): (wire::Timer, u32, RecordLocation)| {
+    let skip_if_deleted = |(timer, topic_id, location): (wire::Timer, TopicId, RecordLocation)| {
         // If the topic is gone, the applier removes the timer, so the record need not be copied.
         let topic = if keeps_deleted {
             state.topic_including_deleted(topic_id)
@@ -581,13 +601,13 @@ fn next_relocation_batch(
 
 /// Returns the first log index that must be retained, capped at `cutoff`. It protects timer
 /// records, and messages that were in flight at `since_ms` or later.
-fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
+fn oldest_in_use(node: &Node, cutoff: LogIndex, since_ms: u64) -> LogIndex {
     let cut = first_timer_index(node.raft.store(), cutoff);
     let cut = first_enqueued(node, cut, |topic_id, queue_id| {
         let offset = first_pinned(node, topic_id, queue_id, since_ms)?;
         Some(offset..offset + 1)
     });
-    let pinned_index = if cut < cutoff { cut as f64 } else { 0.0 };
+    let pinned_index = if cut < cutoff { cut.get() as f64 } else { 0.0 };
     metrics::gauge!("raftmq_retention_held_index", node.labels()).set(pinned_index);
     cut
 }
@@ -595,18 +615,23 @@ fn oldest_in_use(node: &Node, cutoff: u64, since_ms: u64) -> u64 {
 /// Returns the first offset in a queue that is pinned, meaning in flight at `since_ms` or later.
 /// Releases the state lock between steps; if an earlier message is delivered concurrently, the
 /// applier detects that and skips the trim.
-fn first_pinned(node: &Node, topic_id: u32, queue_id: u32, since_ms: u64) -> Option<u64> {
+fn first_pinned(
+    node: &Node,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    since_ms: u64,
+) -> Option<QueueOffset> {
     let groups = node.state.read().consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>();
     groups.into_iter().filter_map(|ids| first_pinned_by_group(node, ids, queue_id, since_ms)).min()
 }
 
 fn first_pinned_by_group(
     node: &Node,
-    ids: (u32, u32),
-    queue_id: u32,
+    ids: GroupTopic,
+    queue_id: QueueId,
     since_ms: u64,
-) -> Option<u64> {
-    let mut from = 0;
+) -> Option<QueueOffset> {
+    let mut from = QueueOffset(0);
     'steps: loop {
         let state = node.state.read();
         let cursor = state.consumer_states.get(&ids)?.cursor(queue_id)?;
@@ -615,7 +640,7 @@ fn first_pinned_by_group(
                 return Some(*offset);
             }
             if state.should_yield() {
-                from = offset + 1;
+                from = *offset + 1;
                 continue 'steps;
             }
         }
@@ -632,7 +657,7 @@ fn first_pinned_by_group(
 async fn expire_segments(node: &Node) {
     let find = |node: &Node| {
         let (store, manifest) = (node.raft.store(), node.raft.store().manifest());
-        let expire_before = node.state.read().first_needed_index(store);
+        let expire_before = node.state.read().first_needed_index(store).get();
         let oldest = manifest.find(0, |segment| segment.state() != manifest::State::Expired)?;
         (oldest.next_index <= expire_before).then_some(expire_before)
     };
@@ -648,6 +673,7 @@ mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture_with;
     use crate::tasks::redelivery::tests::deliver;
+    use raftmq_proto::ids::GroupId;
     use raftmq_state::command::{NewMessage, Send};
 
     #[tokio::test(flavor = "multi_thread")]
@@ -669,7 +695,7 @@ mod tests {
         let send = |number: u8| {
             let (message_id, record) = (vec![number].into(), vec![number; 50 << 10].into());
             let message = NewMessage { message_id, record, ..Default::default() };
-            Command::Send(Send { topic_id: 1, messages: vec![message] })
+            Command::Send(Send { topic_id: TopicId(1), messages: vec![message] })
         };
         let commands =
             [Command::CreateTopic(topic), group("g"), group("idle"), Command::Subscribe(idle)];
@@ -679,12 +705,13 @@ mod tests {
         deliver(&node, 0..4, "", now_ms() - 31_000).await;
         deliver(&node, 4..5, "", now_ms()).await;
         run_round(&node, &mut PendingBytes::default()).await;
-        let first = node.state.read().topics[&1].queues[0].min;
-        assert_eq!(first, 4, "a live consumer could still receive offset 4 again");
+        let first = node.state.read().topics[&TopicId(1)].queues[0].min;
+        assert_eq!(first, QueueOffset(4), "a live consumer could still receive offset 4 again");
         let term = node.leading_term().unwrap();
         for group_id in [1, 2] {
             let state = node.state.read();
-            let consumer_state = state.consumer_states.get(&(group_id, 1)).unwrap();
+            let consumer_state =
+                state.consumer_states.get(&GroupTopic::new(GroupId(group_id), TopicId(1))).unwrap();
             assert_eq!(
                 consumer_state.expired_count(term),
                 4,
@@ -706,7 +733,10 @@ mod tests {
         for number in 0_u32.. {
             let message_id = number.to_be_bytes().to_vec().into();
             let messages = vec![NewMessage { message_id, ..Default::default() }];
-            node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+            node.proposer
+                .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
+                .await
+                .unwrap();
             until_ms = until_ms.min(now_ms() + retention_ms + 10);
             if now_ms() > until_ms {
                 break;
@@ -726,17 +756,25 @@ mod tests {
         let (name, queue_count) = ("t".to_owned(), 120);
         let topic = wire::CreateTopic { name, queue_count, ..Default::default() };
         node.proposer.propose(&Command::CreateTopic(topic)).await.unwrap();
-        let message = |queue_id: u32| {
-            let message_id = queue_id.to_be_bytes().to_vec().into();
+        let message = |queue_id: QueueId| {
+            let message_id = queue_id.get().to_be_bytes().to_vec().into();
             NewMessage { queue_id, message_id, ..Default::default() }
         };
-        let send = Send { topic_id: 1, messages: (0..queue_count).map(message).collect() };
+        let send = Send {
+            topic_id: TopicId(1),
+            messages: (0..queue_count).map(QueueId).map(message).collect(),
+        };
         node.proposer.propose(&Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        trim_queues(&node, before + 1, 0).await;
+        trim_queues(&node, LogIndex(before + 1), 0).await;
         assert!(applied() - before >= 3);
-        assert!(node.state.read().topics[&1].queues.iter().all(|queue| queue.min == 1));
+        assert!(
+            node.state.read().topics[&TopicId(1)]
+                .queues
+                .iter()
+                .all(|queue| queue.min == QueueOffset(1))
+        );
         raft.shutdown().await;
     }
 }

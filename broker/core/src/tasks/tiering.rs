@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use raftmq_env::time::Instant;
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::manifest::{SegmentRecord, State};
 use tokio_util::sync::CancellationToken;
 
@@ -84,7 +85,7 @@ async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String
         if segment.state() == State::Local {
             retention::relocate(
                 node,
-                segment.first_index..segment.next_index,
+                LogIndex(segment.first_index)..LogIndex(segment.next_index),
                 segment.bytes / RELOCATE_DIVISOR,
                 false,
             )
@@ -127,7 +128,7 @@ fn due_segments(node: &Node, from: u64) -> (u64, Vec<SegmentRecord>) {
         due.extend(is_inherited.then_some(segment));
         true
     });
-    let (mut usage, now_ms) = (Usage::from_manifest(node, first), now_ms());
+    let (mut usage, now_ms) = (Usage::from_manifest(node, LogIndex(first)), now_ms());
     for segment in std::mem::take(&mut usage.local) {
         let is_old =
             Duration::from_millis(now_ms.saturating_sub(segment.time_ms)) >= config.tier_after;

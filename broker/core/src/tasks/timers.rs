@@ -108,6 +108,7 @@ fn handle_fired(node: &Node, fired: FiredTimers) {
 mod tests {
     use super::*;
     use crate::node::test_util::single_node_fixture;
+    use raftmq_proto::ids::{QueueOffset, TopicId};
     use raftmq_state::command::{NewMessage, Send, Visibility};
 
     #[test]
@@ -129,13 +130,13 @@ mod tests {
             let message_id = number.to_be_bytes().to_vec().into();
             NewMessage { message_id, visibility: release, ..Default::default() }
         };
-        let send = Send { topic_id: 1, messages: (0..600).map(message).collect() };
+        let send = Send { topic_id: TopicId(1), messages: (0..600).map(message).collect() };
         node.proposer.propose(&Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        let delivered = || node.state.read().topics[&1].queues[0].max;
+        let delivered = || node.state.read().topics[&TopicId(1)].queues[0].max;
         let all_delivered = async {
-            while delivered() < 600 {
+            while delivered() < QueueOffset(600) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };

@@ -4,6 +4,7 @@
 //! A broker group appears to the admin tools as several brokers, each with its own broker name and
 //! a share of every topic's queues.
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::RemotingQueue;
@@ -54,8 +55,9 @@ pub(crate) async fn query_messages(
         .messages;
     let found = found.iter().filter(|message| times.contains(&message.since_ms));
     // Skip messages that are not currently in a queue.
-    let mut positions: Vec<_> =
-        found.filter_map(|message| message.queue_id.zip(message.offset)).collect();
+    let mut positions: Vec<_> = found
+        .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
+        .collect();
     if is_id && positions.is_empty() && target.index == 0 {
         positions.extend(find_retry_or_dead_letter(&session.service.node, topic, &key).await);
     }
@@ -90,23 +92,27 @@ pub(crate) async fn query_messages(
 ///
 /// Clients identify these messages by the ID of the original message, but the index maps that ID
 /// only to the original.
-async fn find_retry_or_dead_letter(node: &Node, topic: &str, id: &str) -> Option<(u32, u64)> {
+async fn find_retry_or_dead_letter(
+    node: &Node,
+    topic: &str,
+    id: &str,
+) -> Option<(QueueId, QueueOffset)> {
     names::group_of_topic(topic)?;
     let (topic_id, queue) = {
         let state = node.state.read();
         let topic = state.topic(topic)?;
         // Retry and dead-letter topics have a single queue.
-        (topic.record.id, topic.queues.first().copied()?)
+        (topic.id(), topic.queues.first().copied()?)
     };
     let (begin, mut bytes) = (queue.max.saturating_sub(SCAN_MESSAGES_MAX).max(queue.min), 0);
-    for offset in (begin..queue.max).rev() {
-        let Some(entry) = node.index_entry(topic_id, 0, offset).await else { continue };
+    for offset in QueueOffset::range(begin..queue.max).rev() {
+        let Some(entry) = node.index_entry(topic_id, QueueId(0), offset).await else { continue };
         bytes += entry.length as usize;
         if bytes > SCAN_BYTES_MAX {
             break;
         }
         if node.read_one(&entry).await.is_ok_and(|message| message.message_id == id) {
-            return Some((0, offset));
+            return Some((QueueId(0), offset));
         }
     }
     None
@@ -114,16 +120,16 @@ async fn find_retry_or_dead_letter(node: &Node, topic: &str, id: &str) -> Option
 
 /// Finds a delayed message or half message that is not in a queue yet, and returns it with its
 /// topic ID. RocketMQ also finds these messages, in internal topics.
-async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(u32, QueuedMessage)> {
+async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(TopicId, QueuedMessage)> {
     /// An offset beyond every committed offset, so that the tools show the message as not yet
     /// consumed.
-    const OFFSET: u64 = i64::MAX as u64;
+    const OFFSET: QueueOffset = QueueOffset(i64::MAX as u64);
     let topic_id = node.topic_id(topic).ok()?;
     let id = id.as_bytes().to_vec();
     let read = move |node: &Node| {
         let (timer, entry) = key_index::pending_message(node.raft.store(), topic_id, &id)?;
         let message = node.read(&entry).ok()?;
-        Some((topic_id, QueuedMessage::new(message, timer.queue_id, OFFSET, &entry)))
+        Some((topic_id, QueuedMessage::new(message, timer.queue_id(), OFFSET, &entry)))
     };
     node.spawn_blocking(read).await?
 }
@@ -140,11 +146,8 @@ pub(crate) async fn earliest_store_time(
         let state = node.state.read();
         let topic =
             state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
-        let queue = topic.queues.get(queue_id as usize).copied();
-        (
-            topic.record.id,
-            queue.ok_or_else(|| bad_request(format!("topic {name} has no such queue")))?,
-        )
+        let queue = topic.queues.get(queue_id.index()).copied();
+        (topic.id(), queue.ok_or_else(|| bad_request(format!("topic {name} has no such queue")))?)
     };
     let stored_ms = if queue.min < queue.max {
         let entry = node.index_entry(topic_id, queue_id, queue.min).await;

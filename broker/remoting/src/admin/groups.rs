@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::reset_offset_request::To;
 use raftmq_proto::raftmq::start::Kind;
@@ -225,11 +226,11 @@ fn retry_policy(backoff: &wire::Backoff) -> Option<Value> {
 
 /// A consumer group's committed offset in one queue.
 struct QueueProgress {
-    topic_id: u32,
+    topic_id: TopicId,
     topic: String,
-    queue_id: u32,
+    queue_id: QueueId,
     queue: Queue,
-    offset: u64,
+    offset: QueueOffset,
 }
 
 /// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for one topic or for all its
@@ -300,7 +301,7 @@ pub(super) async fn all_progress(
                 continue;
             }
             total_lag +=
-                rows.iter().map(|row| row.queue.max.saturating_sub(row.offset)).sum::<u64>();
+                rows.iter().map(|row| row.queue.max.distance_from(row.offset)).sum::<u64>();
             all.push(format!(
                 "{{{}:[{}]}}",
                 json!(group),
@@ -330,13 +331,16 @@ fn queue_progress(
 ) -> Vec<QueueProgress> {
     let consumed = match topic_filter {
         "" => node.consumed_topics(group).unwrap_or_default(),
-        topic => node.group_id(group).ok().zip(node.topic_id(topic).ok()).into_iter().collect(),
+        topic => {
+            let ids = node.group_id(group).ok().zip(node.topic_id(topic).ok());
+            ids.map(|(group, topic)| GroupTopic { group, topic }).into_iter().collect()
+        }
     };
     node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.1));
+        let found = state.consumer_states.get(ids).zip(state.topics.get(&ids.topic));
         let Some((consumption, topic)) = found else { return Vec::new() };
-        let row = |(queue_id, queue): (u32, Queue)| QueueProgress {
-            topic_id: ids.1,
+        let row = |(queue_id, queue): (QueueId, Queue)| QueueProgress {
+            topic_id: ids.topic,
             topic: topic.record.name.clone(),
             queue_id,
             queue,
@@ -353,7 +357,7 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Remot
     let topics = node
         .state
         .flat_map_in_steps(&node.consumed_topics(request.field("group"))?, |state, ids| {
-            state.topics.get(&ids.1).map(|topic| topic.record.name.clone())
+            state.topics.get(&ids.topic).map(|topic| topic.record.name.clone())
         });
     Ok(json!({ "topicList": topics }).to_string())
 }
@@ -389,7 +393,7 @@ pub(super) async fn reset(
     let mut reset = wire::ResetOffsetRequest {
         group: request.field("group").to_owned(),
         topic: topic.clone(),
-        queue_id: queue_id.map(|queue| queue.queue_id()),
+        queue_id: queue_id.map(|queue| queue.queue_id().get()),
         to: Some(to),
         ..Default::default()
     };
@@ -414,7 +418,7 @@ pub(super) async fn reset(
     let queues =
         admin_service(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
     let mut offsets: Vec<_> =
-        queues.into_iter().map(|queue| (queue.queue_id, queue.to_offset)).collect();
+        queues.into_iter().map(|queue| (queue.queue_id(), queue.to_offset())).collect();
     offsets.retain(|(queue_id, _)| {
         RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
     });
@@ -422,7 +426,7 @@ pub(super) async fn reset(
 }
 
 /// Formats offsets by queue as a `ResetOffsetBody`, which both the tools and the clients read.
-fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
+fn offset_table(session: &Session, topic: &str, offsets: &[(QueueId, QueueOffset)]) -> String {
     let offsets = offsets
         .iter()
         .map(|(id, offset)| (message_queue_json(&session.service.node, topic, *id), json!(offset)));
@@ -431,7 +435,7 @@ fn offset_table(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> Strin
 
 /// Formats offsets as a `ResetOffsetBodyForC`. It uses a list, because C++ clients cannot parse
 /// objects as map keys.
-fn offset_list(session: &Session, topic: &str, offsets: &[(u32, u64)]) -> String {
+fn offset_list(session: &Session, topic: &str, offsets: &[(QueueId, QueueOffset)]) -> String {
     let offsets = offsets.iter().map(|(id, offset)| {
         let mut queue = message_queue_json(&session.service.node, topic, *id);
         queue["offset"] = json!(offset);
@@ -446,7 +450,7 @@ pub(crate) fn reset_notification(
     session: &Session,
     group: &str,
     topic: &str,
-    offsets: &[(u32, u64)],
+    offsets: &[(QueueId, QueueOffset)],
 ) -> Frame {
     let request = Frame::request(codes::RESET_CONSUMER_CLIENT_OFFSET)
         .with("topic", topic)

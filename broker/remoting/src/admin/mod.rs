@@ -16,6 +16,7 @@ mod users;
 
 use std::time::Duration;
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::remoting::route::broker_name;
 use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
@@ -131,8 +132,8 @@ impl TargetBroker {
     }
 
     /// Returns the topic's queues that belong to this broker name, with their topic-wide IDs.
-    fn queues(&self, topic: &Topic) -> impl Iterator<Item = (u32, Queue)> {
-        let owned = (0..)
+    fn queues(&self, topic: &Topic) -> impl Iterator<Item = (QueueId, Queue)> {
+        let owned = QueueId::all()
             .zip(&topic.queues)
             .filter(|(id, _)| RemotingQueue::from_queue_id(*id).broker_index == self.index);
         owned.map(|(id, queue)| (id, *queue))
@@ -140,7 +141,7 @@ impl TargetBroker {
 }
 
 /// Returns the JSON form of a queue (`MessageQueue` in RocketMQ).
-fn message_queue_json(node: &Node, topic: &str, queue_id: u32) -> Value {
+fn message_queue_json(node: &Node, topic: &str, queue_id: QueueId) -> Value {
     let queue = RemotingQueue::from_queue_id(queue_id);
     let name = broker_name(&node.config.broker_group, queue.broker_index);
     json!({ "brokerName": name, "queueId": queue.id, "topic": topic })
@@ -169,8 +170,13 @@ fn ignore_not_found<T>(outcome: Result<Response<T>, Status>) -> Result<String, R
 
 /// Returns the store time of the message before `offset` as Unix time in milliseconds, or 0 if
 /// there is no such message.
-fn store_time_before(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> u64 {
-    let last = offset.checked_sub(1);
+fn store_time_before(
+    node: &Node,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    offset: QueueOffset,
+) -> u64 {
+    let last = offset.get().checked_sub(1).map(QueueOffset);
     let entry =
         last.and_then(|last| state::index_entry(node.raft.store(), topic_id, queue_id, last));
     entry.map_or(0, |entry| entry.stored_ms)
@@ -179,10 +185,10 @@ fn store_time_before(node: &Node, topic_id: u32, queue_id: u32, offset: u64) -> 
 /// Counts the messages before offset `end` that were stored within the last `period`.
 fn count_recent(
     node: &Node,
-    topic_id: u32,
-    queue_id: u32,
+    topic_id: TopicId,
+    queue_id: QueueId,
     queue: Queue,
-    end: u64,
+    end: QueueOffset,
     period: Duration,
 ) -> u64 {
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
@@ -191,7 +197,7 @@ fn count_recent(
         return 0;
     }
     let begin = state::offset_at(node.raft.store(), topic_id, queue_id, queue, since_ms);
-    end.saturating_sub(begin)
+    end.distance_from(begin)
 }
 
 /// Runs the admin JSON body parsers on `body`, for `raftmq_broker::fuzzing::json_body`.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::names;
 use raftmq_proto::remoting::Frame;
@@ -213,7 +214,7 @@ pub(super) async fn rates(
 }
 
 /// A queue's ID, its offset range, and the offset up to which messages are counted.
-type QueueSpan = (u32, Queue, u64);
+type QueueSpan = (QueueId, Queue, QueueOffset);
 
 /// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
 /// `group`, or at the end of the queue if no group is given.
@@ -222,20 +223,20 @@ fn queue_spans(
     target: &TargetBroker,
     topic: &str,
     group: Option<&str>,
-) -> Result<(u32, Vec<QueueSpan>), RequestError> {
+) -> Result<(TopicId, Vec<QueueSpan>), RequestError> {
     let state = session.service.node.state.read();
     let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
     let group = group.map(|name| {
         let group = state.group(name);
-        group.map(|record| record.id).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
+        group.map(|record| record.id()).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
     });
     let group = group.transpose()?;
-    let topic_id = topic.record.id;
+    let topic_id = topic.id();
     let queues = target.queues(topic).map(|(queue_id, queue)| {
         let end = match group {
             None => queue.max,
             Some(group_id) => {
-                let consumption = state.consumer_states.get(&(group_id, topic_id));
+                let consumption = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
                 let progress =
                     consumption.and_then(|consumer_state| consumer_state.cursor(queue_id));
                 progress.map_or(queue.min, QueueCursor::commit_offset)
@@ -256,9 +257,15 @@ fn stats_data_json(sums: [f64; 3]) -> String {
 }
 
 /// Estimates the mean message size in bytes by sampling the `count` messages before offset `end`.
-fn mean_bytes(node: &Node, topic_id: u32, queue_id: u32, end: u64, count: u64) -> f64 {
+fn mean_bytes(
+    node: &Node,
+    topic_id: TopicId,
+    queue_id: QueueId,
+    end: QueueOffset,
+    count: u64,
+) -> f64 {
     let step = count.div_ceil(SIZE_SAMPLES_MAX).max(1) as usize;
-    let offsets = (end.saturating_sub(count)..end).step_by(step);
+    let offsets = (end.saturating_sub(count).get()..end.get()).step_by(step).map(QueueOffset);
     let sizes = offsets.filter_map(|offset| {
         state::index_entry(node.raft.store(), topic_id, queue_id, offset).map(|entry| entry.length)
     });
@@ -274,14 +281,14 @@ async fn count_send_backs(session: &Session, topic: &str, group: &str, period: D
         let state = node.state.read();
         state
             .topic(&names::retry_topic(group))
-            .map(|retry_topic| (retry_topic.record.id, retry_topic.queues[0]))
+            .map(|retry_topic| (retry_topic.record.id(), retry_topic.queues[0]))
     };
     let Some((topic_id, queue)) = retries else { return 0 };
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
     let read_entries = move |store: &StateStore| {
-        let begin = state::offset_at(store, topic_id, 0, queue, since_ms);
+        let begin = state::offset_at(store, topic_id, QueueId(0), queue, since_ms);
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        state::index_entries(store, topic_id, 0, begin, queue.max, |_, entry| {
+        state::index_entries(store, topic_id, QueueId(0), begin, queue.max, |_, entry| {
             bytes += entry.length as usize;
             entries.push(entry);
             entries.len() < RETRIES_MAX && bytes < RETRIES_BYTES_MAX

@@ -6,6 +6,7 @@
 //! By default, a topic created through the remoting protocol has the same number of queues under
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::MessageType;
@@ -174,8 +175,7 @@ pub(super) fn config(
     let mut config = topic_config_json(&topic.record, target.queues(topic).count());
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
     // name gets a different ID.
-    config["attributes"]["raftmq.id"] =
-        json!(format!("{broker_group_id:016x}.{}", topic.record.id));
+    config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id()));
     // `raftmq mirror` names its consumer group after the site. Unlike the broker group ID, the site
     // survives `cluster recover`. A broker group without name servers has no cluster ID.
     let node_config = &session.service.node.config;
@@ -244,18 +244,18 @@ pub(super) async fn stats(
         let state = node.state.read();
         let is_group = |group| state.group(group).is_some();
         match state.topic(&name) {
-            Some(topic) => (topic.record.id, target.queues(topic).collect::<Vec<_>>()),
+            Some(topic) => (topic.id(), target.queues(topic).collect::<Vec<_>>()),
             // Name servers list a retry topic for every group even before it exists, and the tools
             // query all listed topics.
             None if name.strip_prefix(names::RETRY_PREFIX).is_some_and(is_group) => {
-                let empty = (0, Queue::default());
-                (0, Vec::from_iter((target.index == 0).then_some(empty)))
+                let empty = (QueueId(0), Queue::default());
+                (TopicId(0), Vec::from_iter((target.index == 0).then_some(empty)))
             }
             None => return Err(RequestError::TopicNotFound(name.clone()).into()),
         }
     };
     let read = run_blocking(node, move |node| {
-        let queue_stats = |(queue_id, range): (u32, Queue)| {
+        let queue_stats = |(queue_id, range): (QueueId, Queue)| {
             let recent = count_recent(node, topic_id, queue_id, range, range.max, MINUTE);
             (queue_id, range, store_time_before(node, topic_id, queue_id, range.max), recent)
         };

@@ -10,6 +10,7 @@
 //!
 //! The send handler rejects messages without a key before they reach the state machine.
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, IndexEntry, State, keys, table};
@@ -21,11 +22,11 @@ impl ApplyContext<'_> {
     pub(super) fn store_compacted(
         &mut self,
         state: &mut State,
-        topic_id: u32,
-        queue_id: u32,
+        topic_id: TopicId,
+        queue_id: QueueId,
         entry: IndexEntry,
         (key_hash, is_tombstone): (u64, bool),
-    ) -> Option<(u32, u64)> {
+    ) -> Option<(QueueId, QueueOffset)> {
         let key = keys::compacted_key(topic_id, [entry.message_group_hash, key_hash]);
         if let Some(timer) = self.get(&key).map(|value| keys::timer_at(&value, 0))
             && let Some(older) = self.timer_record(&timer)
@@ -35,10 +36,10 @@ impl ApplyContext<'_> {
         }
         let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
         let record = wire::TimerRecord {
-            topic_id,
-            queue_id,
+            topic_id: topic_id.get(),
+            queue_id: queue_id.get(),
             entry: entry.encode().into(),
-            newest: Some(wire::CompactedKey { queue_offset: offset, key_hash }),
+            newest: Some(wire::CompactedKey { queue_offset: offset.get(), key_hash }),
             ..Default::default()
         };
         let due_ms = if is_tombstone { self.time_ms + TOMBSTONE_TTL_MS } else { u64::MAX };
@@ -55,15 +56,15 @@ impl ApplyContext<'_> {
     pub(super) fn remove_compacted_key(&mut self, state: &mut State, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
         let message_group_hash = IndexEntry::decode(&record.entry).message_group_hash;
-        self.unset(keys::compacted_key(record.topic_id, [message_group_hash, newest.key_hash]));
+        self.unset(keys::compacted_key(record.topic_id(), [message_group_hash, newest.key_hash]));
         self.remove_compacted_message(state, record);
     }
 
     /// Removes a compacted message from its queue.
     fn remove_compacted_message(&mut self, state: &mut State, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
-        let ids = [record.topic_id, record.queue_id];
-        self.unset(keys::offset_key(table::INDEX, &ids, newest.queue_offset));
+        let ids = (record.topic_id(), record.queue_id());
+        self.unset(keys::offset_key(table::INDEX, ids, newest.queue_offset()));
         self.update_compacted_stats(state, record, false);
     }
 
@@ -74,8 +75,10 @@ impl ApplyContext<'_> {
         record: &wire::TimerRecord,
         is_added: bool,
     ) {
-        let topic = state.topic_including_deleted_mut(record.topic_id);
-        let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id)) else { return };
+        let topic = state.topic_including_deleted_mut(record.topic_id());
+        let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id())) else {
+            return;
+        };
         let Some(stats) = &mut queue.compacted else { return };
         let bytes = u64::from(IndexEntry::decode(&record.entry).length);
         if is_added {
@@ -87,7 +90,7 @@ impl ApplyContext<'_> {
             queue.has_holes = true;
         }
         let queue = *queue;
-        self.put_queue(record.topic_id, record.queue_id, queue);
+        self.put_queue(record.topic_id(), record.queue_id(), queue);
     }
 
     /// Drops the deferred (skipped for now, to be delivered later) message of a message group
@@ -96,11 +99,11 @@ impl ApplyContext<'_> {
     pub(super) fn drop_replaced_deferred(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        queue_id: u32,
+        ids: GroupTopic,
+        queue_id: QueueId,
         message_group_hash: u64,
     ) {
-        let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
+        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id));
         if queue.is_none_or(|queue| queue.compacted.is_none()) {
             return;
         }
@@ -111,8 +114,8 @@ impl ApplyContext<'_> {
         let cursor = cursor.filter(|cursor| cursor.has_deferred(message_group_hash));
         let deferred = cursor
             .and_then(|cursor| cursor.message_groups.get(&message_group_hash)?.last().copied());
-        let is_replaced = |offset: &u64| {
-            self.get(&keys::offset_key(table::INDEX, &[ids.1, queue_id], *offset)).is_none()
+        let is_replaced = |offset: &QueueOffset| {
+            self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), *offset)).is_none()
         };
         if let Some(offset) = deferred.filter(is_replaced) {
             self.remove_delivery(state, ids, queue_id, offset);

@@ -1,6 +1,7 @@
 //! Commands that move a message to the dead-letter topic, redrive it to its original topic, or
 //! discard it.
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, State, keys, table};
@@ -13,8 +14,8 @@ impl ApplyContext<'_> {
         command: &wire::DeadLetter,
     ) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
-        let ids = (receipt.group_id, receipt.topic_id);
-        let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?.clone();
+        let ids = receipt.ids();
+        let group = state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
             state
@@ -26,9 +27,13 @@ impl ApplyContext<'_> {
         if !should_dead_letter {
             return Ok(CommandReply::Done);
         }
-        let entry =
-            crate::index_entry(self.store, receipt.topic_id, receipt.queue_id, receipt.offset);
-        self.remove_delivery(state, ids, receipt.queue_id, receipt.offset);
+        let entry = crate::index_entry(
+            self.store,
+            receipt.topic_id(),
+            receipt.queue_id(),
+            receipt.offset(),
+        );
+        self.remove_delivery(state, ids, receipt.queue_id(), receipt.offset());
         let Some(entry) = entry else { return Ok(CommandReply::Done) };
         let name = names::dead_letter_topic(&group.name);
         let topic_id = match state.topic_ids.get(&name) {
@@ -41,33 +46,41 @@ impl ApplyContext<'_> {
                     dead_letters_of: group.name,
                     ..Default::default()
                 };
-                self.add_topic(state, record).id
+                self.add_topic(state, record).id()
             }
         };
         let entry = IndexEntry { dead_letter: true, ..self.requeued(entry) };
-        self.append_index_entry(state, topic_id, 0, entry);
+        self.append_index_entry(state, topic_id, QueueId(0), entry);
         Ok(CommandReply::Done)
     }
 
     pub(super) fn redrive(&mut self, state: &mut State, command: &wire::Redrive) -> ApplyResult {
         let mut count = 0;
         for redriven in &command.messages {
-            let target = state.topics.get(&redriven.to_topic_id);
-            let is_lite = crate::is_lite(redriven.to_queue_id);
+            let target = state.topics.get(&redriven.to_topic_id());
+            let is_lite = crate::is_lite(redriven.to_queue_id());
             let is_unavailable = |target: &Topic| {
                 // If the topic moved to another broker group after the leader checked it, no
                 // consumer would read the message here.
-                target.moved_to != 0 || is_lite && target.queue(redriven.to_queue_id).is_none()
+                target.moved_to != 0 || is_lite && target.queue(redriven.to_queue_id()).is_none()
             };
             if target.is_none_or(is_unavailable) {
                 continue;
             }
-            state.topics.get(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
-            if let Some(entry) =
-                self.remove_message(state, command.topic_id, redriven.queue_id, redriven.offset)
-            {
+            state.topics.get(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
+            if let Some(entry) = self.remove_message(
+                state,
+                command.topic_id(),
+                redriven.queue_id(),
+                redriven.offset(),
+            ) {
                 let entry = IndexEntry { dead_letter: false, ..self.requeued(entry) };
-                self.append_index_entry(state, redriven.to_topic_id, redriven.to_queue_id, entry);
+                self.append_index_entry(
+                    state,
+                    redriven.to_topic_id(),
+                    redriven.to_queue_id(),
+                    entry,
+                );
                 count += 1;
             }
         }
@@ -77,9 +90,13 @@ impl ApplyContext<'_> {
     pub(super) fn discard(&mut self, state: &mut State, command: &wire::Discard) -> ApplyResult {
         let mut count = 0;
         for position in &command.messages {
-            state.topics.get(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
-            let removed =
-                self.remove_message(state, command.topic_id, position.queue_id, position.offset);
+            state.topics.get(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
+            let removed = self.remove_message(
+                state,
+                command.topic_id(),
+                position.queue_id(),
+                position.offset(),
+            );
             count += u64::from(removed.is_some());
         }
         Ok(CommandReply::Processed { count })
@@ -90,16 +107,16 @@ impl ApplyContext<'_> {
     pub(super) fn remove_message(
         &mut self,
         state: &mut State,
-        topic_id: u32,
-        queue_id: u32,
-        offset: u64,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        offset: QueueOffset,
     ) -> Option<IndexEntry> {
         let queue = state.topic_including_deleted_mut(topic_id)?.queue_mut(queue_id)?;
         if offset < queue.min {
             // The message was trimmed, possibly by this same entry.
             return None;
         }
-        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
         let entry = IndexEntry::decode(&self.get(&key)?);
         self.unset(key);
         if entry.requeued_index.is_some() {

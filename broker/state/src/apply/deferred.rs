@@ -8,6 +8,7 @@
 //!
 //! Lite topics defer few messages and track all of them as deliveries.
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, IndexEntry, State, keys, table};
@@ -18,8 +19,8 @@ impl ApplyContext<'_> {
     pub(super) fn defer(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        (queue_id, offset): (u32, u64),
+        ids: GroupTopic,
+        (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) {
         self.drop_replaced_deferred(state, ids, queue_id, message_group_hash);
@@ -43,19 +44,19 @@ impl ApplyContext<'_> {
     pub(super) fn promote_blocked(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        (queue_id, offset): (u32, u64),
+        ids: GroupTopic,
+        (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) -> bool {
-        let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id));
-        let min = queue.map_or(0, |queue| queue.min);
+        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id));
+        let min = queue.map_or(QueueOffset(0), |queue| queue.min);
         let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
         if message_group_hash == 0 || cursor.blocked_count == 0 {
             return false;
         }
         let key = |offset| keys::blocked_key(ids, queue_id, message_group_hash, offset);
         let (mut trimmed, mut next) = (Vec::new(), None);
-        self.scan(&key(offset + 1), &key(u64::MAX), |key| {
+        self.scan(&key(offset + 1), &key(QueueOffset::MAX), |key| {
             match keys::blocked_key_offset(key) {
                 blocked if blocked < min => trimmed.push(blocked),
                 blocked => next = Some(blocked),
@@ -81,8 +82,7 @@ impl ApplyContext<'_> {
     /// Returns whether the message of a receipt is blocked. This happens when an offset reset has
     /// revoked its delivery.
     pub(super) fn is_blocked(&self, state: &State, receipt: &wire::Receipt) -> bool {
-        let wire::Receipt { group_id, topic_id, queue_id, offset, .. } = *receipt;
-        let ids = (group_id, topic_id);
+        let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
         let cursor = state
             .consumer_states
             .get(&ids)
@@ -90,7 +90,7 @@ impl ApplyContext<'_> {
         if cursor.is_none_or(|cursor| cursor.blocked_count == 0) {
             return false;
         }
-        let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
+        let entry = self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), offset));
         let message_group_hash = entry.map(|entry| IndexEntry::decode(&entry).message_group_hash);
         let key = |message_group_hash| keys::blocked_key(ids, queue_id, message_group_hash, offset);
         message_group_hash
@@ -101,8 +101,8 @@ impl ApplyContext<'_> {
     pub(super) fn remove_blocked(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        (queue_id, offset): (u32, u64),
+        ids: GroupTopic,
+        (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) {
         let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { return };

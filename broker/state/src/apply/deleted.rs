@@ -6,6 +6,8 @@
 //! Invariant: no command can observe the garbage, so neither replies nor the state hash depend on
 //! when it is removed.
 
+use raftmq_proto::ids::{GroupTopic, QueueId};
+
 use super::{ApplyContext, State, keys, table};
 use crate::ConsumerState;
 
@@ -42,16 +44,15 @@ impl ApplyContext<'_> {
     /// of keys that it enumerated.
     fn delete_consumer_state_keys(
         &mut self,
-        ids: (u32, u32),
+        ids: GroupTopic,
         consumer_state: &ConsumerState,
     ) -> usize {
-        let prefix = |table| keys::key(table, &[ids.0, ids.1]);
-        let queue_key = |table, queue_id| keys::key(table, &[ids.0, ids.1, queue_id]);
-        let queues = || consumer_state.cursors_from(0);
+        let prefix = |table| keys::key(table, ids);
+        let queue_key = |table, queue_id| keys::key(table, (ids, queue_id));
+        let queues = || consumer_state.cursors_from(QueueId(0));
         let cursors = queues().map(|(queue_id, _)| queue_key(table::CURSOR, queue_id));
         let inflight = queues().flat_map(|(queue_id, cursor)| {
-            let key =
-                move |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
+            let key = move |offset| keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
             cursor.inflight.keys().copied().map(key)
         });
         let lite = consumer_state.lite.members().flat_map(|(client_id, queue_ids)| {
@@ -93,7 +94,7 @@ impl State {
         let Some((topic, from)) = self.purged_lite_parents.pop() else { return };
         let mut rest = topic.lite.iter_from(from);
         for (queue_id, lite) in rest.by_ref().take(count) {
-            self.queues_by_age.remove(&(lite.queue.head.enqueued_index, topic.record.id, queue_id));
+            self.queues_by_age.remove(&(lite.queue.head.enqueued_index, topic.id(), queue_id));
         }
         let next = rest.map(|(queue_id, _)| queue_id).next();
         match next {
@@ -105,7 +106,7 @@ impl State {
     /// Marks the consumer states of deleted topics and groups as garbage after loading, because the
     /// store may still contain them.
     pub(crate) fn mark_orphaned_states(&mut self) {
-        for (group_id, topic_id) in
+        for GroupTopic { group: group_id, topic: topic_id } in
             self.consumer_states.iter().map(|(ids, _)| ids).collect::<Vec<_>>()
         {
             if !self.topics.contains_key(&topic_id) {

@@ -1,5 +1,6 @@
 //! Commands for in-flight messages: acknowledge, change the invisible time, renew and release.
 
+use raftmq_proto::ids::TopicQueue;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State};
@@ -26,8 +27,8 @@ impl ApplyContext<'_> {
 
     pub(super) fn ack(&mut self, state: &mut State, receipt: &wire::Receipt) -> ApplyResult {
         if self.check_receipt(state, receipt)? {
-            let ids = (receipt.group_id, receipt.topic_id);
-            self.remove_delivery(state, ids, receipt.queue_id, receipt.offset);
+            let ids = receipt.ids();
+            self.remove_delivery(state, ids, receipt.queue_id(), receipt.offset());
         }
         Ok(CommandReply::Done)
     }
@@ -44,8 +45,8 @@ impl ApplyContext<'_> {
             delivery.and_then(|delivery| delivery.change_invisible(command, nonce, time_ms));
         let record = record.ok_or(ApplyError::ReceiptExpired)?;
         let nonce = record.nonce;
-        let ids = (receipt.group_id, receipt.topic_id);
-        self.put_delivery(state, ids, receipt.queue_id, receipt.offset, record.into());
+        let ids = receipt.ids();
+        self.put_delivery(state, ids, receipt.queue_id(), receipt.offset(), record.into());
         Ok(CommandReply::InvisibleTimeChanged { nonce })
     }
 
@@ -56,11 +57,12 @@ impl ApplyContext<'_> {
             let delivery = state.delivery(receipt);
             let record = delivery.and_then(|delivery| delivery.renew(receipt.nonce, visible_at_ms));
             let Some(record) = record else { continue };
-            let ids = (receipt.group_id, receipt.topic_id);
-            self.put_delivery(state, ids, receipt.queue_id, receipt.offset, record.into());
-            if visible_at_ms.is_none() && crate::is_lite(receipt.queue_id) {
+            let ids = receipt.ids();
+            self.put_delivery(state, ids, receipt.queue_id(), receipt.offset(), record.into());
+            if visible_at_ms.is_none() && crate::is_lite(receipt.queue_id()) {
                 // Another subscriber can now receive the message.
-                self.lite_topics_to_wake.push((receipt.topic_id, receipt.queue_id));
+                self.lite_topics_to_wake
+                    .push(TopicQueue::new(receipt.topic_id(), receipt.queue_id()));
             }
         }
         state.messages_out.current += command.messages_out;

@@ -1,6 +1,7 @@
 //! Commands that create, update and delete consumer groups and their subscriptions.
 
 use prost::Message;
+use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::{names, raftmq as wire};
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
@@ -19,7 +20,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::Exists(format!("consumer group {}", command.name)));
         }
         let record = wire::GroupRecord {
-            id: state.next_group_id,
+            id: state.next_group_id.get(),
             name: command.name,
             max_attempts: command.max_attempts.max(1),
             created_ms: self.time_ms,
@@ -30,10 +31,10 @@ impl ApplyContext<'_> {
             lite_subscriptions_max: command.lite_subscriptions_max,
             lite_exclusive: command.lite_exclusive,
         };
-        state.next_group_id += 1;
-        self.batch.put(&keys::key(table::GROUP, &[record.id]), &record.encode_to_vec());
-        state.group_ids.insert(record.name.clone(), record.id);
-        state.groups.insert(record.id, record.clone());
+        state.next_group_id = GroupId(record.id + 1);
+        self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
+        state.group_ids.insert(record.name.clone(), record.id());
+        state.groups.insert(record.id(), record.clone());
         self.bump_revision(state);
         Ok(CommandReply::Group(record))
     }
@@ -54,7 +55,7 @@ impl ApplyContext<'_> {
         group.lite_subscriptions_max =
             command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
         let record = group.clone();
-        self.batch.put(&keys::key(table::GROUP, &[record.id]), &record.encode_to_vec());
+        self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
         self.bump_revision(state);
         Ok(CommandReply::Group(record))
     }
@@ -66,7 +67,7 @@ impl ApplyContext<'_> {
     ) -> ApplyResult {
         let id = state.group_ids.remove(&command.name).ok_or(ApplyError::GroupNotFound)?;
         state.groups.remove(&id);
-        self.batch.delete(&keys::key(table::GROUP, &[id]));
+        self.batch.delete(&keys::key(table::GROUP, id));
         state.consumer_states.delete_group(id);
         // Also delete the retry topic of the group's remoting clients, which no other group reads.
         let name = names::retry_topic(&command.name);
@@ -78,11 +79,11 @@ impl ApplyContext<'_> {
     }
 
     pub(super) fn subscribe(&mut self, state: &mut State, command: wire::Subscribe) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
-        if !state.topics.contains_key(&ids.1) {
+        let ids = command.ids();
+        if !state.topics.contains_key(&ids.topic) {
             return Err(ApplyError::TopicNotFound);
         }
-        if !state.groups.contains_key(&ids.0) {
+        if !state.groups.contains_key(&ids.group) {
             return Err(ApplyError::GroupNotFound);
         }
         self.init_cursors(state, ids, command.from_first);
@@ -103,7 +104,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: wire::Unsubscribe,
     ) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
+        let ids = command.ids();
         let removed = command.subscription.unwrap_or_default();
         if let Some(consumer_state) = state.consumer_states.get_mut(&ids) {
             consumer_state.subscriptions.retain(|subscription| *subscription != removed);
@@ -112,12 +113,12 @@ impl ApplyContext<'_> {
         Ok(CommandReply::Done)
     }
 
-    fn put_subscriptions(&mut self, state: &mut State, ids: (u32, u32)) {
+    fn put_subscriptions(&mut self, state: &mut State, ids: GroupTopic) {
         let consumer_state = state.consumer_state(ids);
-        consumer_state.subscriptions_revision = self.position.index;
+        consumer_state.subscriptions_revision = self.index.get();
         let subscriptions = consumer_state.subscriptions.clone();
         let record = wire::SubscriptionRecord { subscriptions };
-        let key = keys::key(table::SUBSCRIPTIONS, &[ids.0, ids.1]);
+        let key = keys::key(table::SUBSCRIPTIONS, ids);
         self.batch.put(&key, &record.encode_to_vec());
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::From;
 
@@ -15,10 +16,10 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::CreateLiteTopics,
     ) -> ApplyResult {
-        let topic = lite_parent(state, command.topic_id)?;
+        let topic = lite_parent(state, command.topic_id())?;
         let new = new_names(topic, &command.names);
         topic.check_lite_quota(new.len())?;
-        self.add_lite(state, command.topic_id, &new);
+        self.add_lite(state, command.topic_id(), &new);
         Ok(CommandReply::Done)
     }
 
@@ -29,9 +30,9 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::SubscribeLite,
     ) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
-        let group = state.groups.get(&ids.0).ok_or(ApplyError::GroupNotFound)?;
-        let topic = lite_parent(state, ids.1)?;
+        let ids = command.ids();
+        let group = state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        let topic = lite_parent(state, ids.topic)?;
         let exclusive = group.lite_exclusive;
         let quota = crate::lite_subscriptions_max(group);
         let subscribed = state
@@ -42,28 +43,29 @@ impl ApplyContext<'_> {
         let current = subscribed.unwrap_or(&empty);
         let added: BTreeSet<&String> = command.added.iter().collect();
         let new = new_names(topic, &command.added);
-        let existing: BTreeSet<u32> = added.iter().filter_map(|name| topic.lite.id(name)).collect();
+        let existing: BTreeSet<QueueId> =
+            added.iter().filter_map(|name| topic.lite.id(name)).collect();
         let removed = command.removed.iter().filter_map(|name| topic.lite.id(name));
-        let mut removed: BTreeSet<u32> = if command.complete {
+        let mut removed: BTreeSet<QueueId> = if command.complete {
             current.iter().copied().collect()
         } else {
             removed.filter(|id| current.contains(id)).collect()
         };
         removed.retain(|id| !existing.contains(id));
-        let unchanged: BTreeSet<u32> =
+        let unchanged: BTreeSet<QueueId> =
             existing.iter().copied().filter(|id| current.contains(id)).collect();
         let count = current.len() + existing.len() - unchanged.len() - removed.len() + new.len();
         if count > quota as usize && count > current.len() {
             return Err(ApplyError::TooManyLiteSubscriptions { count, quota });
         }
         topic.check_lite_quota(new.len())?;
-        self.add_lite(state, ids.1, &new);
+        self.add_lite(state, ids.topic, &new);
         for queue_id in removed {
             self.unsubscribe_lite(state, ids, &command.client_id, queue_id);
         }
         let mut displaced = Vec::new();
         for name in added {
-            let id = state.topics.get(&ids.1).and_then(|topic| topic.lite.id(name));
+            let id = state.topics.get(&ids.topic).and_then(|topic| topic.lite.id(name));
             let Some(queue_id) = id.filter(|id| !unchanged.contains(id)) else { continue };
             if exclusive {
                 let others = state.consumer_state(ids).lite.subscribers(queue_id).cloned();
@@ -82,7 +84,7 @@ impl ApplyContext<'_> {
             state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
             let key = keys::lite_subscription_key(ids, queue_id, &command.client_id);
             self.batch.put(&key, &[]);
-            self.lite_topics_to_wake.push((ids.1, queue_id));
+            self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         }
         Ok(CommandReply::SubscribedLite { displaced })
     }
@@ -90,14 +92,14 @@ impl ApplyContext<'_> {
     fn unsubscribe_lite(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
+        ids: GroupTopic,
         client_id: &str,
-        queue_id: u32,
+        queue_id: QueueId,
     ) {
         state.consumer_states.unsubscribe_lite(ids, client_id, queue_id);
         self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
         // Another subscriber may now be able to consume the lite topic.
-        self.lite_topics_to_wake.push((ids.1, queue_id));
+        self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
     }
 
     /// Removes up to `count` subscriptions of a disconnected client and returns how many it
@@ -129,34 +131,34 @@ impl ApplyContext<'_> {
         command: &wire::ExpireLiteTopics,
     ) -> ApplyResult {
         let mut count = 0;
-        for queue_id in &command.queue_ids {
-            let Some(topic) = state.topics.get(&command.topic_id) else { break };
-            if !state.is_idle_lite(topic, *queue_id, self.time_ms) {
+        for queue_id in command.queue_ids.iter().copied().map(QueueId) {
+            let Some(topic) = state.topics.get(&command.topic_id()) else { break };
+            if !state.is_idle_lite(topic, queue_id, self.time_ms) {
                 continue;
             }
             count += 1;
-            self.remove_lite(state, command.topic_id, *queue_id);
+            self.remove_lite(state, command.topic_id(), queue_id);
         }
         Ok(CommandReply::Processed { count })
     }
 
-    fn remove_lite(&mut self, state: &mut State, topic_id: u32, queue_id: u32) {
+    fn remove_lite(&mut self, state: &mut State, topic_id: TopicId, queue_id: QueueId) {
         state.set_queue_head(topic_id, queue_id, None);
         let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
-        let offsets = queue.map_or(0..0, |queue| queue.min..queue.max);
+        let offsets = queue.map_or_else(Default::default, |queue| queue.min..queue.max);
         if let Some(topic) = state.topics.get_mut(&topic_id) {
             topic.lite.remove(queue_id);
         }
         for table in [table::LITE, table::QUEUE] {
-            self.batch.delete(&keys::key(table, &[topic_id, queue_id]));
+            self.batch.delete(&keys::key(table, (topic_id, queue_id)));
         }
-        let prefix = keys::key(table::INDEX, &[topic_id, queue_id]);
-        let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-        self.delete_prefix(&prefix, offsets.map(key));
+        let prefix = keys::key(table::INDEX, (topic_id, queue_id));
+        let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
+        self.delete_prefix(&prefix, QueueOffset::range(offsets).map(key));
         for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let consumer_state = state.consumer_state(ids);
             let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };
-            let delivery_offsets: Vec<u64> = cursor.inflight.keys().copied().collect();
+            let delivery_offsets: Vec<_> = cursor.inflight.keys().copied().collect();
             for offset in delivery_offsets {
                 self.remove_delivery(state, ids, queue_id, offset);
             }
@@ -166,11 +168,11 @@ impl ApplyContext<'_> {
             if consumer_state.is_empty() {
                 state.consumer_states.remove(ids);
             }
-            self.batch.delete(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]));
+            self.batch.delete(&keys::key(table::CURSOR, (ids, queue_id)));
         }
     }
 
-    fn add_lite(&mut self, state: &mut State, topic_id: u32, names: &BTreeSet<&String>) {
+    fn add_lite(&mut self, state: &mut State, topic_id: TopicId, names: &BTreeSet<&String>) {
         for name in names {
             let Some(topic) = state.topics.get_mut(&topic_id) else { return };
             let queue_id = topic.lite.next_id(state.last_lite_id);
@@ -179,19 +181,19 @@ impl ApplyContext<'_> {
             self.put_lite(state, topic_id, queue_id);
         }
         if !names.is_empty() {
-            self.batch.put(&[table::COUNTERS, 2], &state.last_lite_id.to_be_bytes());
+            self.batch.put(&[table::COUNTERS, 2], &state.last_lite_id.get().to_be_bytes());
         }
     }
 
     /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
     /// messages.
-    pub(super) fn put_lite(&mut self, state: &State, topic_id: u32, queue_id: u32) {
+    pub(super) fn put_lite(&mut self, state: &State, topic_id: TopicId, queue_id: QueueId) {
         let lite =
             state.topic_including_deleted(topic_id).and_then(|topic| topic.lite.get(queue_id));
         let Some(lite) = lite else { return };
         let record =
             wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };
-        let key = keys::key(table::LITE, &[topic_id, queue_id]);
+        let key = keys::key(table::LITE, (topic_id, queue_id));
         self.batch.put(&key, &record.encode_to_vec());
     }
 
@@ -200,11 +202,12 @@ impl ApplyContext<'_> {
     fn init_lite_cursor(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        queue_id: u32,
+        ids: GroupTopic,
+        queue_id: QueueId,
         start: Option<&wire::LiteStart>,
     ) {
-        let Some(queue) = state.topics.get(&ids.1).and_then(|topic| topic.queue(queue_id)).copied()
+        let Some(queue) =
+            state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id)).copied()
         else {
             return;
         };
@@ -212,16 +215,16 @@ impl ApplyContext<'_> {
         let offset = match start.and_then(|start| start.from) {
             None if has_cursor => return,
             None => {
-                let start = state.groups.get(&ids.0).and_then(|group| group.start);
-                self.start_offset(ids.1, queue_id, queue, &start.unwrap_or_default())
+                let start = state.groups.get(&ids.group).and_then(|group| group.start);
+                self.start_offset(ids.topic, queue_id, queue, &start.unwrap_or_default())
             }
             Some(From::First(_)) => queue.min,
             Some(From::End(_)) => queue.max,
-            Some(From::Offset(offset)) => offset.clamp(queue.min, queue.max),
+            Some(From::Offset(offset)) => QueueOffset(offset).clamp(queue.min, queue.max),
             Some(From::LastCount(count)) => queue.max.saturating_sub(count).max(queue.min),
             Some(From::TimestampMs(timestamp_ms)) => {
                 let kind = wire::start::Kind::Timestamp.into();
-                self.start_offset(ids.1, queue_id, queue, &wire::Start { kind, timestamp_ms })
+                self.start_offset(ids.topic, queue_id, queue, &wire::Start { kind, timestamp_ms })
             }
         };
         self.move_cursor(state, ids, queue_id, offset);
@@ -231,20 +234,20 @@ impl ApplyContext<'_> {
 impl State {
     /// Returns whether a lite topic can expire. It must have no subscribers, and either be empty
     /// and unused for an hour or have received no message within the parent's expiration time.
-    pub fn is_idle_lite(&self, topic: &Topic, queue_id: u32, time_ms: u64) -> bool {
+    pub fn is_idle_lite(&self, topic: &Topic, queue_id: QueueId, time_ms: u64) -> bool {
         let Some(lite) = topic.lite.get(queue_id) else { return false };
         let Queue { min, max, .. } = lite.queue;
         let idle_ms = time_ms.saturating_sub(lite.touched_ms);
         let expiration_ms = topic.record.lite_expiration_ms;
         let idle = (min == max && idle_ms >= EMPTY_LITE_TOPIC_TTL_MS)
             || (expiration_ms > 0 && idle_ms >= expiration_ms);
-        let mut groups = self.consumer_states.for_topic(topic.record.id);
+        let mut groups = self.consumer_states.for_topic(topic.id());
         idle && !groups
             .any(|(_, consumer_state)| consumer_state.lite.subscribers(queue_id).next().is_some())
     }
 }
 
-fn lite_parent(state: &State, topic_id: u32) -> Result<&Topic, ApplyError> {
+fn lite_parent(state: &State, topic_id: TopicId) -> Result<&Topic, ApplyError> {
     let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
     if topic.is_lite() { Ok(topic) } else { Err(ApplyError::NotLite(topic.record.name.clone())) }
 }

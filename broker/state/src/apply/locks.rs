@@ -1,6 +1,7 @@
 //! Exclusive queue locks, which let one member of a consumer group consume a queue in order.
 
 use prost::Message;
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
@@ -14,7 +15,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::LockQueues,
     ) -> ApplyResult {
-        if !state.groups.contains_key(&command.group_id) {
+        if !state.groups.contains_key(&command.group_id()) {
             return Err(ApplyError::GroupNotFound);
         }
         let locked = command.queues.iter().map(|queue| self.lock_queue(state, command, *queue));
@@ -25,12 +26,13 @@ impl ApplyContext<'_> {
         &mut self,
         state: &mut State,
         command: &wire::LockQueues,
-        wire::QueueId { topic_id, queue_id }: wire::QueueId,
+        queue: wire::QueueId,
     ) -> bool {
+        let (topic_id, queue_id) = (queue.topic_id(), queue.queue_id());
         if !state.has_queue(topic_id, queue_id) {
             return false;
         }
-        let ids = (command.group_id, topic_id);
+        let ids = GroupTopic::new(command.group_id(), topic_id);
         let existing = state
             .consumer_states
             .get(&ids)
@@ -54,7 +56,7 @@ impl ApplyContext<'_> {
                 duration_ms => self.time_ms + duration_ms,
             },
         };
-        let key = keys::key(table::LOCK, &[ids.0, ids.1, queue_id]);
+        let key = keys::key(table::LOCK, (ids, queue_id));
         self.batch.put(&key, &lock.encode_to_vec());
         state.consumer_state(ids).locks.insert(queue_id, lock);
         true

@@ -8,7 +8,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::StateStore;
 
@@ -19,15 +21,16 @@ use crate::command::{Command, Visibility};
 /// The messages that one command has removed.
 #[derive(Default)]
 struct LostMessages {
-    /// For each (topic ID, queue ID), the removed offsets and the number of removed messages that
-    /// were not enqueued yet.
-    queues: BTreeMap<(u32, u32), (BTreeSet<u64>, u64)>,
+    /// For each queue, the removed offsets and the number of removed messages that were not
+    /// enqueued yet.
+    queues: BTreeMap<TopicQueue, (BTreeSet<QueueOffset>, u64)>,
     count: usize,
 }
 
 impl LostMessages {
-    fn add(&mut self, topic_id: u32, queue_id: u32, offset: Option<u64>) {
-        let (offsets, pending) = self.queues.entry((topic_id, queue_id)).or_default();
+    fn add(&mut self, topic_id: TopicId, queue_id: QueueId, offset: Option<QueueOffset>) {
+        let (offsets, pending) =
+            self.queues.entry(TopicQueue::new(topic_id, queue_id)).or_default();
         offsets.extend(offset);
         *pending += u64::from(offset.is_none());
         self.count += 1;
@@ -37,7 +40,7 @@ impl LostMessages {
     /// do not count as lost.
     fn records(&self, state: &State, accepted_ms: u64) -> Vec<wire::LossRecord> {
         let mut records = Vec::new();
-        for (&(topic_id, queue_id), (offsets, pending)) in &self.queues {
+        for (&TopicQueue { topic: topic_id, queue: queue_id }, (offsets, pending)) in &self.queues {
             let Some(topic) = state.topic_including_deleted(topic_id) else { continue };
             let record = |first_offset, count| wire::LossRecord {
                 topic: topic.record.name.clone(),
@@ -46,12 +49,12 @@ impl LostMessages {
                     .get(queue_id)
                     .map(|lite| lite.name.to_string())
                     .unwrap_or_default(),
-                queue_id,
+                queue_id: queue_id.get(),
                 first_offset,
                 count,
                 accepted_ms,
             };
-            let offsets: Vec<_> = offsets.iter().copied().collect();
+            let offsets: Vec<_> = offsets.iter().map(|offset| offset.get()).collect();
             let runs = offsets.chunk_by(|offset, next| offset + 1 == *next);
             records.extend(runs.map(|run| record(Some(run[0]), run.len() as u64)));
             records.extend((*pending > 0).then(|| record(None, *pending)));
@@ -76,7 +79,7 @@ impl ApplyContext<'_> {
         let ranges = command
             .ranges
             .iter()
-            .map(|range| range.first_index..range.next_index.min(self.position.index));
+            .map(|range| LogIndex(range.first_index)..LogIndex(range.next_index).min(self.index));
         let (ranges, mut removed) =
             (ranges.filter(|range| !range.is_empty()).collect::<Vec<_>>(), LostMessages::default());
         for entries in &ranges {
@@ -89,7 +92,7 @@ impl ApplyContext<'_> {
                 }
             }
         }
-        let prefix = keys::log_index_key(table::LOSS, self.position.index);
+        let prefix = keys::log_index_key(table::LOSS, self.index);
         for (number, record) in (0_u32..).zip(removed.records(state, self.time_ms)) {
             state.lost_messages += record.count;
             self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
@@ -98,7 +101,9 @@ impl ApplyContext<'_> {
         if removed.count == limit {
             return CommandReply::Processed { count: limit as u64 };
         }
-        ranges.into_iter().for_each(|entries| self.batch.mark_entries_lost(entries));
+        for entries in ranges {
+            self.batch.mark_entries_lost(entries.start.get()..entries.end.get());
+        }
         CommandReply::Done
     }
 
@@ -107,7 +112,7 @@ impl ApplyContext<'_> {
     fn remove_lost_timers(
         &mut self,
         state: &mut State,
-        entries: &Range<u64>,
+        entries: &Range<LogIndex>,
         limit: usize,
         removed: &mut LostMessages,
     ) {
@@ -122,9 +127,9 @@ impl ApplyContext<'_> {
         for (timer, record) in timers {
             self.remove_timer_and_message(state, &timer, &record);
             removed.add(
-                record.topic_id,
-                record.queue_id,
-                record.newest.map(|compacted| compacted.queue_offset),
+                record.topic_id(),
+                record.queue_id(),
+                record.newest.map(|compacted| compacted.queue_offset()),
             );
         }
     }
@@ -134,17 +139,17 @@ impl ApplyContext<'_> {
     fn find_lost_messages(
         &self,
         state: &State,
-        entries: &Range<u64>,
+        entries: &Range<LogIndex>,
         limit: usize,
-    ) -> Vec<(u32, u32, u64)> {
+    ) -> Vec<(TopicId, QueueId, QueueOffset)> {
         let mut found = Vec::new();
         // First find the requeued messages, which were enqueued after their record was written.
         let requeued_key = |index| keys::log_index_key(table::REQUEUED, index);
         self.scan(&requeued_key(entries.start), &requeued_key(entries.end), |key| {
             let (topic_id, queue_id, offset) =
-                (keys::u32_at(key, 9), keys::u32_at(key, 13), keys::u64_at(key, 17));
+                (keys::topic_id_at(key, 9), keys::queue_id_at(key, 13), keys::offset_at(key, 17));
             // The row outlives its message until the next trim, so check the index entry.
-            let entry = self.get(&keys::offset_key(table::INDEX, &[topic_id, queue_id], offset));
+            let entry = self.get(&keys::offset_key(table::INDEX, (topic_id, queue_id), offset));
             let is_lost =
                 entry.is_some_and(|value| entries.contains(&IndexEntry::decode(&value).log_index));
             found.extend(is_lost.then_some((topic_id, queue_id, offset)));
@@ -157,7 +162,7 @@ impl ApplyContext<'_> {
                 queue.min < queue.max && queue.head.enqueued_index < entries.end
             };
             for (queue_id, queue) in topic
-                .queues_from(0)
+                .queues_from(QueueId(0))
                 .filter(|(_, queue)| queue.compacted.is_none() && may_be_affected(queue))
             {
                 if found.len() >= limit {
@@ -167,7 +172,7 @@ impl ApplyContext<'_> {
                 let from = crate::search_queue(*queue, first, |entry| {
                     entry.enqueued_index() >= entries.start
                 });
-                self.index_entries((topic_id, queue_id), from, queue.max, |offset, entry| {
+                self.index_entries(topic_id, queue_id, from, queue.max, |offset, entry| {
                     let is_within = entry.enqueued_index() < entries.end;
                     found.extend(
                         (is_within && entry.requeued_index.is_none())
@@ -245,12 +250,12 @@ impl ApplyContext<'_> {
                     "recreating a topic that a missing log entry had created"
                 );
             }
-            send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.record.id);
+            send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.id());
         }
         for message in send.messages.iter_mut().filter(|message| crate::is_lite(message.queue_id)) {
             let Some(name) = record(message).lite_topic else { continue };
             let create =
-                wire::CreateLiteTopics { topic_id: send.topic_id, names: vec![name.clone()] };
+                wire::CreateLiteTopics { topic_id: send.topic_id.get(), names: vec![name.clone()] };
             let topic = self
                 .create_lite(state, &create)
                 .ok()
@@ -283,6 +288,6 @@ impl Recover for Applier {
     }
 
     fn losses(&self, store: &StateStore, index: u64) -> Vec<wire::LossRecord> {
-        crate::losses(store, index, usize::MAX)
+        crate::losses(store, LogIndex(index), usize::MAX)
     }
 }

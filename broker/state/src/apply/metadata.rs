@@ -125,7 +125,7 @@ impl ApplyContext<'_> {
         let Some(id) = state.topic_ids.get(name).copied() else { return };
         if let Some(topic) = state.topics.get_mut(&id).filter(|topic| topic.record.uid != uid) {
             Arc::make_mut(&mut topic.record).uid = uid;
-            self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
+            self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
     }
 
@@ -142,13 +142,14 @@ impl ApplyContext<'_> {
     /// group stores new messages of a topic. A topic does not move while it has unconsumed messages
     /// in this group.
     pub(super) fn drain(&mut self, state: &mut State, command: &wire::Drain) -> CommandReply {
-        let wire::Drain { draining, topic_id, to_broker_group_id } = *command;
+        let wire::Drain { draining, to_broker_group_id, .. } = *command;
+        let topic_id = command.topic_id();
         let mut is_changed = std::mem::replace(&mut state.is_draining, draining) != draining;
         self.batch.put(&[table::COUNTERS, 4], &[u8::from(draining)]);
         let may_move = to_broker_group_id == 0 || state.unconsumed_count(topic_id) == 0;
         if let Some(topic) = state.topics.get_mut(&topic_id).filter(|_| may_move) {
             topic.moved_to = to_broker_group_id;
-            let key = keys::key(table::MOVED_TOPIC, &[topic_id]);
+            let key = keys::key(table::MOVED_TOPIC, topic_id);
             match to_broker_group_id {
                 0 => self.batch.delete(&key),
                 _ => self.batch.put(&key, &to_broker_group_id.to_be_bytes()),
@@ -194,7 +195,7 @@ fn is_shared(state: &State, (kind, name): &MetadataKey, command: &Command) -> bo
     let is_ordered = match command {
         Command::CreateTopic(topic) => route::is_ordered(&topic.message_types, topic.compacted),
         Command::UndeleteTopic(undelete) => {
-            state.topic_including_deleted(undelete.topic_id).is_some_and(Topic::is_ordered)
+            state.topic_including_deleted(undelete.topic_id()).is_some_and(Topic::is_ordered)
         }
         _ => false,
     };

@@ -37,11 +37,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 use raftmq_env::task;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
-use raftmq_raft_store::Reply;
 use raftmq_raft_store::commit_log::LogPosition;
 use raftmq_raft_store::state::{Batch, StateStore};
 use raftmq_raft_store::state_machine::Apply;
+use raftmq_raft_store::{LogIndex, Reply};
 use tokio::sync::watch;
 
 pub use self::deliveries::RELEASE_BATCH_MAX;
@@ -59,10 +60,9 @@ use crate::{
 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///
-/// Both arguments are sorted lists of (topic ID, queue ID). The first lists regular queues that
-/// have deliverable messages. The second lists lite topics in which a change may unblock a
-/// consumer.
-pub type WakeFn = Box<dyn Fn(&[(u32, u32)], &[(u32, u32)]) + Send + Sync>;
+/// Both arguments are sorted. The first lists regular queues that have deliverable messages. The
+/// second lists lite topics in which a change may unblock a consumer.
+pub type WakeFn = Box<dyn Fn(&[TopicQueue], &[TopicQueue]) + Send + Sync>;
 
 /// The broker's implementation of [`Apply`]. It updates the shared state and notifies waiters.
 pub struct Applier {
@@ -72,8 +72,8 @@ pub struct Applier {
     next_due: watch::Sender<u64>,
     acl: watch::Sender<Arc<AccessControl>>,
     /// The regular queues and lite topics to pass to the next [`WakeFn`] call.
-    queues_to_wake: Vec<(u32, u32)>,
-    lite_topics_to_wake: Vec<(u32, u32)>,
+    queues_to_wake: Vec<TopicQueue>,
+    lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
     /// Whether offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
     /// has skipped entries that were missing from all sources. Never set on a running node.
@@ -132,7 +132,7 @@ impl Apply for Applier {
                 retention::prefetch_trim(&self.state, store, command, time_ms);
             } else if let Command::TrimQueues(command) = command {
                 let candidates = trim_candidates(&self.state.read(), &command.queues);
-                prefetch_candidates(store, command.before_log_index, &candidates);
+                prefetch_candidates(store, LogIndex(command.before_log_index), &candidates);
             }
         }
         let mut state = self.state.write();
@@ -140,7 +140,8 @@ impl Apply for Applier {
         state.time_ms = state.time_ms.max(time_ms);
         let revision = state.revision;
         let mut context = ApplyContext {
-            position,
+            term: position.term,
+            index: LogIndex(position.index),
             time_ms: state.time_ms,
             ordinal: 0,
             store,
@@ -222,7 +223,10 @@ type ApplyResult = Result<CommandReply, ApplyError>;
 
 /// The context in which the commands of one log entry are applied.
 struct ApplyContext<'a> {
-    position: LogPosition,
+    /// The term of the log entry being applied.
+    term: u64,
+    /// The index of the log entry being applied.
+    index: LogIndex,
     time_ms: u64,
     ordinal: u64,
     store: &'a StateStore,
@@ -233,8 +237,8 @@ struct ApplyContext<'a> {
     /// The key prefixes under which this entry has deleted all keys.
     cleared_prefixes: Vec<Vec<u8>>,
     /// The regular queues and lite topics to pass to [`WakeFn`].
-    queues_to_wake: &'a mut Vec<(u32, u32)>,
-    lite_topics_to_wake: &'a mut Vec<(u32, u32)>,
+    queues_to_wake: &'a mut Vec<TopicQueue>,
+    lite_topics_to_wake: &'a mut Vec<TopicQueue>,
 }
 
 impl ApplyContext<'_> {
@@ -278,7 +282,7 @@ impl ApplyContext<'_> {
             Command::SplitQueues(command) => self.split_queues(state, command),
             Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
             Command::UndeleteTopic(command) => self.undelete_topic(state, command),
-            Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id)),
+            Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id())),
             Command::Versioned(..) => panic!("versioned commands must not be nested"),
         }
     }
@@ -308,11 +312,11 @@ impl ApplyContext<'_> {
     fn store_message(
         &mut self,
         state: &mut State,
-        topic_id: u32,
+        topic_id: TopicId,
         message: NewMessage,
     ) -> Result<Sent, ApplyError> {
         let entry = IndexEntry {
-            log_index: self.position.index,
+            log_index: self.index,
             offset: message.record_offset,
             length: message.record.len() as u32,
             tag_hash: message.tag_hash,
@@ -359,7 +363,7 @@ impl ApplyContext<'_> {
 
     /// Returns the result of the original send if the message ID is within the deduplication
     /// window.
-    fn find_duplicate(&self, topic_id: u32, message_id: &Bytes) -> Option<Sent> {
+    fn find_duplicate(&self, topic_id: TopicId, message_id: &Bytes) -> Option<Sent> {
         let window_start = self.time_ms.saturating_sub(DEDUP_WINDOW_MS);
         let get = |key: &[u8]| self.get(key);
         let original =
@@ -373,10 +377,10 @@ impl ApplyContext<'_> {
         })
     }
 
-    fn record_message_id(&mut self, topic_id: u32, message_id: &[u8], sent: &Sent) {
+    fn record_message_id(&mut self, topic_id: TopicId, message_id: &[u8], sent: &Sent) {
         let mut value = Vec::with_capacity(20 + keys::TIMER_BYTES);
-        value.extend_from_slice(&sent.queue_id.to_be_bytes());
-        value.extend_from_slice(&sent.offset.to_be_bytes());
+        value.extend_from_slice(&sent.queue_id.get().to_be_bytes());
+        value.extend_from_slice(&sent.offset.get().to_be_bytes());
         value.extend_from_slice(&self.time_ms.to_be_bytes());
         if let Some(timer) = &sent.timer {
             keys::put_timer(&mut value, timer);
@@ -439,13 +443,14 @@ impl ApplyContext<'_> {
     /// entries that this log entry has added or removed.
     fn index_entries(
         &self,
-        (topic_id, queue_id): (u32, u32),
-        from: u64,
-        to: u64,
-        mut visit: impl FnMut(u64, IndexEntry) -> bool,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        from: QueueOffset,
+        to: QueueOffset,
+        mut visit: impl FnMut(QueueOffset, IndexEntry) -> bool,
     ) {
         crate::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
-            let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+            let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
             self.overlay.contains_key(&key) || visit(offset, entry)
         });
     }
@@ -454,18 +459,18 @@ impl ApplyContext<'_> {
     /// removed.
     fn first_index_entry(
         &self,
-        topic_id: u32,
-        queue_id: u32,
-        from: u64,
-        to: u64,
-    ) -> Option<(u64, IndexEntry)> {
+        topic_id: TopicId,
+        queue_id: QueueId,
+        from: QueueOffset,
+        to: QueueOffset,
+    ) -> Option<(QueueOffset, IndexEntry)> {
         let (offset, entry) = crate::first_index_entry(self.store, topic_id, queue_id, from, to)?;
-        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
         if !self.overlay.contains_key(&key) {
             return Some((offset, entry));
         }
         let mut first = None;
-        self.index_entries((topic_id, queue_id), offset, to, |offset, entry| {
+        self.index_entries(topic_id, queue_id, offset, to, |offset, entry| {
             first = Some((offset, entry));
             false
         });
@@ -477,34 +482,35 @@ impl ApplyContext<'_> {
     fn append_index_entry(
         &mut self,
         state: &mut State,
-        topic_id: u32,
-        queue_id: u32,
+        topic_id: TopicId,
+        queue_id: QueueId,
         entry: IndexEntry,
-    ) -> Option<(u32, u64)> {
+    ) -> Option<(QueueId, QueueOffset)> {
         // Retention and searches by time require each queue to be in log order.
         assert_eq!(
             entry.enqueued_index(),
-            self.position.index,
+            self.index,
             "index entries must be enqueued in log order"
         );
         // A deleted topic still receives delayed messages, because it may be restored.
         let topic = state.topic_including_deleted_mut(topic_id)?;
         let is_lite = crate::is_lite(queue_id);
-        let queue_id = if is_lite { queue_id } else { queue_id % topic.queues.len() as u32 };
+        let queue_id =
+            if is_lite { queue_id } else { QueueId(queue_id.get() % topic.queues.len() as u32) };
         let queue = topic.queue_mut(queue_id)?;
         let (offset, was_empty) = (queue.max, queue.min == queue.max);
         queue.max += 1;
-        let key = keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
+        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
         self.batch.put(&key, &entry.encode());
         if let Some(enqueued_index) = entry.requeued_index {
             let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
-            self.set(key, enqueued_index.to_be_bytes().to_vec());
+            self.set(key, enqueued_index.get().to_be_bytes().to_vec());
         }
         if is_lite {
             topic.lite.touch(queue_id, self.time_ms);
-            self.lite_topics_to_wake.push((topic_id, queue_id));
+            self.lite_topics_to_wake.push(TopicQueue::new(topic_id, queue_id));
         } else {
-            self.queues_to_wake.push((topic_id, queue_id));
+            self.queues_to_wake.push(TopicQueue::new(topic_id, queue_id));
         }
         state.index_cache.add((topic_id, queue_id, offset), entry);
         if was_empty {
@@ -517,8 +523,8 @@ impl ApplyContext<'_> {
     fn enqueue(
         &mut self,
         state: &mut State,
-        topic_id: u32,
-        queue_id: u32,
+        topic_id: TopicId,
+        queue_id: QueueId,
         entry: IndexEntry,
         key_hashes: &[u64],
     ) -> Option<Sent> {
@@ -533,11 +539,11 @@ impl ApplyContext<'_> {
     /// Returns `entry` updated for being enqueued by the current log entry. The record stays where
     /// it was written.
     fn requeued(&self, entry: IndexEntry) -> IndexEntry {
-        IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.position.index), ..entry }
+        IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.index), ..entry }
     }
 
     fn bump_revision(&mut self, state: &mut State) {
-        state.revision = self.position.index;
+        state.revision = self.index.get();
         self.batch.put(&[table::COUNTERS], &state.encode_counters());
     }
 
@@ -549,13 +555,13 @@ impl ApplyContext<'_> {
 
     fn update_manifest(&mut self, state: &State, update: wire::UpdateManifest) -> CommandReply {
         // A segment must not expire while queues still reference its messages.
-        let expire_before = update.expire_before.min(state.trimmed_before);
+        let expire_before = update.expire_before.min(state.trimmed_before.get());
         self.batch.update_manifest(wire::UpdateManifest { expire_before, ..update });
         CommandReply::Done
     }
 
     /// Returns a value that is unique to the current command, for identifying its deliveries.
     fn nonce(&self) -> u64 {
-        self.position.index * command::COMMANDS_MAX as u64 + self.ordinal
+        self.index.get() * command::COMMANDS_MAX as u64 + self.ordinal
     }
 }

@@ -1,5 +1,6 @@
 //! Commands that move cursors: offset resets by an admin and offset commits by consumers.
 
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
@@ -14,7 +15,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::SetOffsets,
     ) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
+        let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
             self.move_cursor(state, ids, queue_id, offset);
         }
@@ -28,7 +29,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::CommitOffsets,
     ) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
+        let ids = command.ids();
         for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
             let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
             if offset < cursor.next_offset {
@@ -48,41 +49,41 @@ impl ApplyContext<'_> {
     pub(super) fn move_cursor(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
     ) {
         let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
         let (previous_offset, had_in_flight) = (cursor.next_offset, !cursor.inflight.is_empty());
-        let key = |offset| keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
-        self.delete_offsets(cursor.inflight.keys().copied(), 0..u64::MAX, key);
+        let key = |offset| keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
+        self.delete_offsets(cursor.inflight.keys().copied(), QueueOffset(0)..QueueOffset::MAX, key);
         if cursor.blocked_count > 0 {
-            self.unset_prefix(keys::key(table::BLOCKED, &[ids.0, ids.1, queue_id]));
+            self.unset_prefix(keys::key(table::BLOCKED, (ids, queue_id)));
         }
         state.consumer_states.reset(ids, queue_id, offset);
         self.put_cursor(state, ids, queue_id);
         // A plain offset commit does not count as a reset, so that it does not block other
         // consumers.
         if offset < previous_offset || had_in_flight {
-            state.consumer_state(ids).last_reset_index = self.position.index;
-            self.queues_to_wake.push((ids.1, queue_id));
+            state.consumer_state(ids).last_reset_index = self.index;
+            self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         }
         if crate::is_lite(queue_id) {
-            self.lite_topics_to_wake.push((ids.1, queue_id));
+            self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else {
-            self.wake_after_split(state, ids.1, (queue_id, previous_offset));
+            self.wake_after_split(state, ids.topic, (queue_id, previous_offset));
         }
     }
 
     /// Persists a group's cursor in a queue, together with its number of blocked messages, which
     /// wait behind a deferred message of their message group.
-    pub(super) fn put_cursor(&mut self, state: &mut State, ids: (u32, u32), queue_id: u32) {
+    pub(super) fn put_cursor(&mut self, state: &mut State, ids: GroupTopic, queue_id: QueueId) {
         let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
-        let mut value = cursor.next_offset.to_be_bytes().to_vec();
+        let mut value = cursor.next_offset.get().to_be_bytes().to_vec();
         if cursor.blocked_count > 0 {
             value.extend_from_slice(&cursor.blocked_count.to_be_bytes());
         }
-        self.batch.put(&keys::key(table::CURSOR, &[ids.0, ids.1, queue_id]), &value);
+        self.batch.put(&keys::key(table::CURSOR, (ids, queue_id)), &value);
     }
 }
 
@@ -90,14 +91,14 @@ impl ApplyContext<'_> {
 /// queues that do not exist.
 fn clamp_offsets(
     state: &State,
-    (group_id, topic_id): (u32, u32),
+    ids: GroupTopic,
     offsets: &[wire::QueueOffset],
-) -> Result<Vec<(u32, u64)>, ApplyError> {
-    state.groups.get(&group_id).ok_or(ApplyError::GroupNotFound)?;
-    let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+) -> Result<Vec<(QueueId, QueueOffset)>, ApplyError> {
+    state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+    let topic = state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
     let clamped = offsets.iter().filter_map(|requested| {
-        let queue = topic.queue(requested.queue_id)?;
-        Some((requested.queue_id, requested.offset.clamp(queue.min, queue.max)))
+        let queue = topic.queue(requested.queue_id())?;
+        Some((requested.queue_id(), requested.offset().clamp(queue.min, queue.max)))
     });
     Ok(clamped.collect())
 }

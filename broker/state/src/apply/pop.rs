@@ -4,6 +4,7 @@
 use std::iter;
 
 use prost::Message;
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Popped, State, keys, table};
@@ -11,11 +12,11 @@ use crate::{Delivery, Inflight, PopContext, Queue};
 
 impl ApplyContext<'_> {
     pub(super) fn pop(&mut self, state: &mut State, command: &wire::Pop) -> ApplyResult {
-        let ids = (command.group_id, command.topic_id);
-        if !state.topics.contains_key(&ids.1) {
+        let ids = command.ids();
+        if !state.topics.contains_key(&ids.topic) {
             return Err(ApplyError::TopicNotFound);
         }
-        if !state.groups.contains_key(&ids.0) {
+        if !state.groups.contains_key(&ids.group) {
             return Err(ApplyError::GroupNotFound);
         }
         self.init_cursors(state, ids, false);
@@ -25,14 +26,14 @@ impl ApplyContext<'_> {
             let cursor = state
                 .consumer_states
                 .get(&ids)
-                .and_then(|consumer_state| consumer_state.cursor(part.queue_id));
+                .and_then(|consumer_state| consumer_state.cursor(part.queue_id()));
             if cursor.is_none() {
                 continue;
             }
-            for offset in &part.dropped {
-                let delivery = state.consumer_state(ids).delivery(part.queue_id, *offset);
+            for offset in part.dropped.iter().copied().map(QueueOffset) {
+                let delivery = state.consumer_state(ids).delivery(part.queue_id(), offset);
                 if delivery.is_some_and(|delivery| delivery.is_visible(self.time_ms)) {
-                    self.remove_delivery(state, ids, part.queue_id, *offset);
+                    self.remove_delivery(state, ids, part.queue_id(), offset);
                 }
             }
             self.pop_existing(state, context, part, &mut popped);
@@ -44,22 +45,22 @@ impl ApplyContext<'_> {
     /// Creates a group's missing cursors in a topic, at the group's configured start position or,
     /// with `from_first`, at the first message. The cursors are persisted immediately, so that
     /// later retention cannot change the start position.
-    pub(super) fn init_cursors(&mut self, state: &mut State, ids: (u32, u32), from_first: bool) {
+    pub(super) fn init_cursors(&mut self, state: &mut State, ids: GroupTopic, from_first: bool) {
         // A lite topic's cursor is created when a client subscribes to it.
-        let topic = state.topics.get(&ids.1).filter(|topic| !topic.is_lite());
+        let topic = state.topics.get(&ids.topic).filter(|topic| !topic.is_lite());
         let queues = topic.map_or(&[][..], |topic| &topic.queues);
         let cursor_count =
             state.consumer_states.get(&ids).map_or(0, |consumer_state| consumer_state.queues.len());
         if cursor_count == queues.len() {
             return;
         }
-        let start = state.groups.get(&ids.0).and_then(|group| group.start);
+        let start = state.groups.get(&ids.group).and_then(|group| group.start);
         let start = start.filter(|_| !from_first).unwrap_or_default();
-        for (queue_id, queue) in (0..).zip(queues.to_vec()) {
+        for (queue_id, queue) in QueueId::all().zip(queues.to_vec()) {
             if state.consumer_state(ids).cursor(queue_id).is_some() {
                 continue;
             }
-            let offset = self.start_offset(ids.1, queue_id, queue, &start);
+            let offset = self.start_offset(ids.topic, queue_id, queue, &start);
             state.consumer_state(ids).cursor_or_insert(queue_id).next_offset = offset;
             self.put_cursor(state, ids, queue_id);
         }
@@ -68,11 +69,11 @@ impl ApplyContext<'_> {
     /// Resolves a start position to an offset in a queue.
     pub(super) fn start_offset(
         &self,
-        topic_id: u32,
-        queue_id: u32,
+        topic_id: TopicId,
+        queue_id: QueueId,
         queue: Queue,
         start: &wire::Start,
-    ) -> u64 {
+    ) -> QueueOffset {
         match start.kind() {
             wire::start::Kind::First => queue.min,
             wire::start::Kind::Last => queue.max,
@@ -97,12 +98,12 @@ impl ApplyContext<'_> {
         popped: &mut Vec<Popped>,
     ) {
         let ids = context.ids();
-        let reread = part.reread.iter().map(|offset| (*offset, true));
-        let again = part.again.iter().map(|offset| (*offset, false));
+        let reread = part.reread.iter().map(|offset| (QueueOffset(*offset), true));
+        let again = part.again.iter().map(|offset| (QueueOffset(*offset), false));
         for (offset, is_reread) in reread.chain(again) {
             let consumer_state = state.consumer_states.get(&ids);
             let delivery = consumer_state
-                .and_then(|consumer_state| consumer_state.delivery(part.queue_id, offset));
+                .and_then(|consumer_state| consumer_state.delivery(part.queue_id(), offset));
             let record = delivery.and_then(|delivery| {
                 if is_reread {
                     context.retried_delivery(delivery)
@@ -113,8 +114,9 @@ impl ApplyContext<'_> {
             let Some(record) = record else { continue };
             // Its predecessor in the message group may have been delivered to another consumer
             // since.
-            if self.is_next_in_order(state, ids, part.queue_id, offset, record.message_group_hash) {
-                self.record_popped(state, ids, (part.queue_id, offset), record, popped);
+            if self.is_next_in_order(state, ids, part.queue_id(), offset, record.message_group_hash)
+            {
+                self.record_popped(state, ids, (part.queue_id(), offset), record, popped);
             }
         }
     }
@@ -129,37 +131,38 @@ impl ApplyContext<'_> {
         popped: &mut Vec<Popped>,
     ) {
         let ids = context.ids();
-        if part.next_offset == part.from_offset {
+        if part.next_offset() == part.from_offset() {
             return;
         }
-        let cursor = state.consumer_state(ids).cursor_or_insert(part.queue_id);
-        if cursor.next_offset != part.from_offset {
+        let cursor = state.consumer_state(ids).cursor_or_insert(part.queue_id());
+        if cursor.next_offset != part.from_offset() {
             return;
         }
         assert!(
-            part.next_offset > part.from_offset,
+            part.next_offset() > part.from_offset(),
             "a pop must not move the cursor back: {part:?}"
         );
-        cursor.next_offset = part.next_offset;
-        self.wake_after_split(state, ids.1, (part.queue_id, part.from_offset));
+        cursor.next_offset = part.next_offset();
+        self.wake_after_split(state, ids.topic, (part.queue_id(), part.from_offset()));
         // Skip messages that were removed after the leader selected them.
-        let queue = state.topics.get(&ids.1).and_then(|topic| topic.queue(part.queue_id));
+        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(part.queue_id()));
         let has_holes = queue.is_some_and(|queue| queue.has_holes);
-        let index_key = |offset| keys::offset_key(table::INDEX, &[ids.1, part.queue_id], offset);
+        let index_key =
+            |offset| keys::offset_key(table::INDEX, (ids.topic, part.queue_id()), offset);
         for (offset, message_group_hash, is_taken) in new_messages(part) {
             if has_holes && self.get(&index_key(offset)).is_none() {
                 continue;
             }
             if is_taken
-                && self.is_next_in_order(state, ids, part.queue_id, offset, message_group_hash)
+                && self.is_next_in_order(state, ids, part.queue_id(), offset, message_group_hash)
             {
                 let record = context.first_delivery(message_group_hash);
-                self.record_popped(state, ids, (part.queue_id, offset), record, popped);
+                self.record_popped(state, ids, (part.queue_id(), offset), record, popped);
             } else {
-                self.defer(state, ids, (part.queue_id, offset), message_group_hash);
+                self.defer(state, ids, (part.queue_id(), offset), message_group_hash);
             }
         }
-        self.put_cursor(state, ids, part.queue_id);
+        self.put_cursor(state, ids, part.queue_id());
     }
 
     /// Returns whether all earlier messages of the message group are consumed or delivered by this
@@ -168,9 +171,9 @@ impl ApplyContext<'_> {
     fn is_next_in_order(
         &self,
         state: &State,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
         message_group_hash: u64,
     ) -> bool {
         let Some(consumer_state) = state.consumer_states.get(&ids) else { return true };
@@ -184,8 +187,8 @@ impl ApplyContext<'_> {
     fn record_popped(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        (queue_id, offset): (u32, u64),
+        ids: GroupTopic,
+        (queue_id, offset): (QueueId, QueueOffset),
         record: Inflight,
         popped: &mut Vec<Popped>,
     ) {
@@ -203,12 +206,12 @@ impl ApplyContext<'_> {
     pub(super) fn put_delivery(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
         delivery: Delivery,
     ) {
-        let key = keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset);
+        let key = keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
         self.batch.put(&key, &delivery.to_record().encode_to_vec());
         state.put_delivery(ids, queue_id, offset, delivery);
     }
@@ -216,32 +219,32 @@ impl ApplyContext<'_> {
     pub(super) fn remove_delivery(
         &mut self,
         state: &mut State,
-        ids: (u32, u32),
-        queue_id: u32,
-        offset: u64,
+        ids: GroupTopic,
+        queue_id: QueueId,
+        offset: QueueOffset,
     ) {
         let removed = state.consumer_states.remove_delivery(ids, queue_id, offset);
         let Some((delivery, next)) = removed else { return };
-        self.batch.delete(&keys::offset_key(table::INFLIGHT, &[ids.0, ids.1, queue_id], offset));
+        self.batch.delete(&keys::offset_key(table::INFLIGHT, (ids, queue_id), offset));
         let (was_deferred, message_group_hash) =
             (delivery.is_deferred(), delivery.message_group_hash());
         let has_next = next.is_some()
             || (was_deferred
                 && self.promote_blocked(state, ids, (queue_id, offset), message_group_hash));
         if crate::is_lite(queue_id) {
-            self.lite_topics_to_wake.push((ids.1, queue_id));
+            self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else if has_next {
             // A consumer may be waiting for the next message of the message group.
-            self.queues_to_wake.push((ids.1, queue_id));
+            self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else {
-            self.wake_after_split(state, ids.1, (queue_id, offset));
+            self.wake_after_split(state, ids.topic, (queue_id, offset));
         }
     }
 }
 
 /// Returns the new messages that a pop delivers or defers, in queue order, as (offset, message
 /// group hash, whether to deliver).
-fn new_messages(part: &wire::QueuePop) -> Vec<(u64, u64, bool)> {
+fn new_messages(part: &wire::QueuePop) -> Vec<(QueueOffset, u64, bool)> {
     let deferred = (&part.held, &part.held_message_groups, false);
     let taken = (&part.taken, &part.taken_message_groups, true);
     let mut messages = Vec::with_capacity(part.held.len() + part.taken.len());
@@ -249,8 +252,12 @@ fn new_messages(part: &wire::QueuePop) -> Vec<(u64, u64, bool)> {
         // The list of hashes may be shorter than the list of offsets if there are no message
         // groups.
         let groups = groups.iter().copied().chain(iter::repeat(0));
-        messages
-            .extend(offsets.iter().zip(groups).map(|(offset, group)| (*offset, group, is_taken)));
+        messages.extend(
+            offsets
+                .iter()
+                .zip(groups)
+                .map(|(offset, group)| (QueueOffset(*offset), group, is_taken)),
+        );
     }
     messages.sort_unstable();
     messages

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use serde::{Deserialize, Serialize};
@@ -59,10 +60,10 @@ pub enum CommandReply {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sent {
     /// The ID of the message's queue.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset in the queue, or [`NO_OFFSET`](crate::NO_OFFSET) if the message is not enqueued
     /// yet.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// Whether an earlier send with the same message ID had already stored the message.
     pub is_duplicate: bool,
     /// The timer of a delayed message that is not enqueued yet.
@@ -78,14 +79,14 @@ pub struct FiredTimers {
     /// The transaction checks that the leader must send to producers.
     pub checks: Vec<TransactionCheck>,
     /// The topic ID of each half message that was rolled back because it reached the check limit.
-    pub rolled_back: Vec<u32>,
+    pub rolled_back: Vec<TopicId>,
 }
 
 /// A half message whose transaction status the leader must request from a producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransactionCheck {
     /// The ID of the message's topic.
-    pub topic_id: u32,
+    pub topic_id: TopicId,
     /// The ID of the transaction.
     pub transaction_id: Bytes,
     /// The location of the half message in the log.
@@ -96,9 +97,9 @@ pub struct TransactionCheck {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Popped {
     /// The ID of the message's queue.
-    pub queue_id: u32,
+    pub queue_id: QueueId,
     /// The offset of the message in its queue.
-    pub offset: u64,
+    pub offset: QueueOffset,
     /// The delivery attempt, starting at 1.
     pub attempt: u32,
     /// The value that identifies this delivery in its receipt.

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::state::StateStore;
 
 use super::{ApplyContext, ApplyResult, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
@@ -31,7 +33,7 @@ pub struct TrimBudget(usize);
 impl TrimBudget {
     /// Charges for one queue of this topic and returns whether it fits in the budget. The first
     /// queue always fits.
-    pub fn charge(&mut self, state: &State, topic_id: u32) -> bool {
+    pub fn charge(&mut self, state: &State, topic_id: TopicId) -> bool {
         let groups = state.consumer_states.for_topic(topic_id).take(TRIM_BUDGET).count();
         self.0 += groups.max(QUEUE_COST_MIN);
         self.0 <= TRIM_BUDGET
@@ -41,15 +43,15 @@ impl TrimBudget {
 impl ApplyContext<'_> {
     pub(super) fn trim(&mut self, state: &mut State, command: &wire::Trim) -> ApplyResult {
         self.trim_expired(state);
-        let before = command.before_log_index;
+        let before = LogIndex(command.before_log_index);
         let mut cuts = self.plan_cuts(state, before);
         let partial = limit_cuts(state, &mut cuts);
         if is_any_pinned(state, &cuts, command.held_since_ms) {
             // A consumer now holds an affected message. The leader will reevaluate the trim.
             return Ok(CommandReply::Done);
         }
-        for ((topic_id, queue_id), min) in cuts {
-            self.trim_queue(state, topic_id, queue_id, min);
+        for (ids, min) in cuts {
+            self.trim_queue(state, ids.topic, ids.queue, min);
         }
         if let Some(count) = partial.or_else(|| self.prune_requeued(state, before)) {
             // The next trim continues the work.
@@ -74,19 +76,23 @@ impl ApplyContext<'_> {
         for TrimCandidate { topic_id, queue_id, queue, .. } in
             trim_candidates(state, &command.queues)
         {
-            let min = first_retained_offset(queue, command.before_log_index, |from, to, visit| {
-                self.index_entries((topic_id, queue_id), from, to, visit);
-            });
+            let min = first_retained_offset(
+                queue,
+                LogIndex(command.before_log_index),
+                |from, to, visit| {
+                    self.index_entries(topic_id, queue_id, from, to, visit);
+                },
+            );
             if min != queue.min {
-                cuts.insert((topic_id, queue_id), min);
+                cuts.insert(TopicQueue::new(topic_id, queue_id), min);
             }
         }
         let partial = limit_cuts_to(state, &mut cuts, CHANGES_MAX);
         if is_any_pinned(state, &cuts, command.held_since_ms) {
             return CommandReply::Done;
         }
-        for ((topic_id, queue_id), min) in cuts {
-            self.trim_queue(state, topic_id, queue_id, min);
+        for (ids, min) in cuts {
+            self.trim_queue(state, ids.topic, ids.queue, min);
         }
         partial.map_or(CommandReply::Done, |count| CommandReply::Processed { count })
     }
@@ -103,23 +109,26 @@ impl ApplyContext<'_> {
             let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
             let first_unexpired =
                 crate::search_queue(queue, first, |entry| entry.stored_ms >= stored_before_ms);
-            Some(((topic_id, queue_id), candidate.new_min_offset(view, first_unexpired)?))
+            Some((
+                TopicQueue::new(topic_id, queue_id),
+                candidate.new_min_offset(view, first_unexpired)?,
+            ))
         });
         let mut budget = TrimBudget::default();
-        let cuts = cuts.take_while(|((topic_id, _), _)| budget.charge(view, *topic_id));
-        let mut cuts: BTreeMap<(u32, u32), u64> = cuts.collect();
+        let cuts = cuts.take_while(|(ids, _)| budget.charge(view, ids.topic));
+        let mut cuts: BTreeMap<TopicQueue, QueueOffset> = cuts.collect();
         limit_cuts(state, &mut cuts);
-        for ((topic_id, queue_id), min) in cuts {
-            self.trim_queue(state, topic_id, queue_id, min);
+        for (ids, min) in cuts {
+            self.trim_queue(state, ids.topic, ids.queue, min);
         }
     }
 
-    /// Returns the new minimum offset of each queue, by (topic ID, queue ID), that changes when all
-    /// messages enqueued before log index `before` are trimmed.
-    fn plan_cuts(&self, state: &mut State, before: u64) -> BTreeMap<(u32, u32), u64> {
+    /// Returns the new minimum offset of each queue that changes when all messages enqueued before
+    /// log index `before` are trimmed.
+    fn plan_cuts(&self, state: &mut State, before: LogIndex) -> BTreeMap<TopicQueue, QueueOffset> {
         let mut cuts = BTreeMap::new();
         for (index, topic_id, queue_id) in
-            state.queues_older_than(before, (0, 0, 0)).collect::<Vec<_>>()
+            state.queues_older_than(before, Default::default()).collect::<Vec<_>>()
         {
             let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
             let Some(queue) = queue.copied() else {
@@ -129,10 +138,10 @@ impl ApplyContext<'_> {
                 continue;
             };
             let min = first_retained_offset(queue, before, |from, to, visit| {
-                self.index_entries((topic_id, queue_id), from, to, visit);
+                self.index_entries(topic_id, queue_id, from, to, visit);
             });
             if min != queue.min {
-                cuts.insert((topic_id, queue_id), min);
+                cuts.insert(TopicQueue::new(topic_id, queue_id), min);
             } else {
                 // The oldest messages were removed individually. Update the head so that the next
                 // trim skips this queue.
@@ -145,10 +154,10 @@ impl ApplyContext<'_> {
 
     /// Catches a restored topic up on the trims that it missed while deleted, and adds its queues
     /// back to the retention indexes.
-    pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: u32) {
+    pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: TopicId) {
         let Some(topic) = state.topics.get(&topic_id) else { return };
         let queues = topic
-            .queues_from(0)
+            .queues_from(QueueId(0))
             .filter(|(_, queue)| queue.min < queue.max && queue.compacted.is_none());
         for (queue_id, queue) in
             queues.map(|(queue_id, queue)| (queue_id, *queue)).collect::<Vec<_>>()
@@ -161,7 +170,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             let min = first_retained_offset(queue, before, |from, to, visit| {
-                self.index_entries((topic_id, queue_id), from, to, visit);
+                self.index_entries(topic_id, queue_id, from, to, visit);
             });
             if min == queue.min {
                 state.set_queue_head(topic_id, queue_id, self.read_head(topic_id, queue_id, queue));
@@ -172,14 +181,12 @@ impl ApplyContext<'_> {
     }
 
     /// Reads the head of a queue from the store. Returns `None` if the queue is empty.
-    fn read_head(&self, topic_id: u32, queue_id: u32, queue: Queue) -> Option<QueueHead> {
+    fn read_head(&self, topic_id: TopicId, queue_id: QueueId, queue: Queue) -> Option<QueueHead> {
         match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
             Some((_, entry)) => Some(QueueHead::from_entry(&entry)),
             // Messages appended by this entry are not in the store yet.
-            None => (queue.min < queue.max).then_some(QueueHead {
-                enqueued_index: self.position.index,
-                stored_ms: self.time_ms,
-            }),
+            None => (queue.min < queue.max)
+                .then_some(QueueHead { enqueued_index: self.index, stored_ms: self.time_ms }),
         }
     }
 
@@ -187,7 +194,7 @@ impl ApplyContext<'_> {
     /// `window_ms`.
     fn delete_old_buckets(&mut self, table: u8, before_ms: u64, window_ms: u64) {
         let bucket = before_ms.min(self.time_ms.saturating_sub(window_ms)) / keys::BUCKET_MS;
-        let (from, to) = ([table], keys::key(table, &[bucket as u32]));
+        let (from, to) = ([table], keys::key(table, bucket as u32));
         let mut is_empty = true;
         self.scan(&from, &to, |_| {
             is_empty = false;
@@ -204,9 +211,9 @@ impl ApplyContext<'_> {
     /// Deletes the keys of `offsets`, which must be the only keys in `range`.
     pub(super) fn delete_offsets(
         &mut self,
-        offsets: impl Iterator<Item = u64>,
-        range: Range<u64>,
-        key: impl Fn(u64) -> Vec<u8>,
+        offsets: impl Iterator<Item = QueueOffset>,
+        range: Range<QueueOffset>,
+        key: impl Fn(QueueOffset) -> Vec<u8>,
     ) {
         self.delete_keys(offsets.map(&key), key(range.start)..key(range.end));
     }
@@ -243,15 +250,21 @@ impl ApplyContext<'_> {
         self.delete_prefix(prefix, found.into_iter());
     }
 
-    fn trim_queue(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
+    fn trim_queue(
+        &mut self,
+        state: &mut State,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        min: QueueOffset,
+    ) {
         let Some(topic) = state.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         assert!(
             (queue.min..=queue.max).contains(&min),
             "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
         );
-        let key = |offset| keys::offset_key(table::INDEX, &[topic_id, queue_id], offset);
-        self.delete_offsets(queue.min..min, queue.min..min, key);
+        let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
+        self.delete_offsets(QueueOffset::range(queue.min..min), queue.min..min, key);
         queue.min = min;
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);
@@ -268,7 +281,7 @@ impl ApplyContext<'_> {
     ///
     /// The scan stops at the first live row. The log is retained from that row's record onward (see
     /// [`State::first_needed_index`]), and later rows are retained equally long.
-    fn prune_requeued(&mut self, state: &State, before: u64) -> Option<u64> {
+    fn prune_requeued(&mut self, state: &State, before: LogIndex) -> Option<u64> {
         // Also stop at the first row that this entry wrote. It is not in the store yet, and a range
         // deletion would remove it.
         let first_new_row =
@@ -287,26 +300,31 @@ impl ApplyContext<'_> {
         (count == REQUEUED_SCAN_MAX).then_some(count as u64)
     }
 
-    pub(super) fn put_queue(&mut self, topic_id: u32, queue_id: u32, queue: Queue) {
-        let mut value = queue.min.to_be_bytes().to_vec();
-        value.extend_from_slice(&queue.max.to_be_bytes());
+    pub(super) fn put_queue(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
+        let mut value = queue.min.get().to_be_bytes().to_vec();
+        value.extend_from_slice(&queue.max.get().to_be_bytes());
         value.push(queue.has_holes.into());
         if let Some(newest) = queue.compacted {
             value.extend_from_slice(&newest.count.to_be_bytes());
             value.extend_from_slice(&newest.bytes.to_be_bytes());
         }
-        self.batch.put(&keys::key(table::QUEUE, &[topic_id, queue_id]), &value);
+        self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
     }
 
     /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
     /// deliveries.
-    fn skip_trimmed(&mut self, state: &mut State, topic_id: u32, queue_id: u32, min: u64) {
+    fn skip_trimmed(
+        &mut self,
+        state: &mut State,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        min: QueueOffset,
+    ) {
         for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
             let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { continue };
-            let trimmed: Vec<u64> =
-                cursor.inflight.range(..min).map(|(offset, _)| *offset).collect();
+            let trimmed: Vec<_> = cursor.inflight.range(..min).map(|(offset, _)| *offset).collect();
             let advances = cursor.next_offset < min;
-            let unconsumed = cursor.unconsumed_count() + min.saturating_sub(cursor.next_offset);
+            let unconsumed = cursor.unconsumed_count() + min.distance_from(cursor.next_offset);
             cursor.next_offset = cursor.next_offset.max(min);
             for offset in trimmed {
                 self.remove_delivery(state, ids, queue_id, offset);
@@ -318,7 +336,7 @@ impl ApplyContext<'_> {
             let left =
                 consumer_state.cursor(queue_id).map_or(0, crate::QueueCursor::unconsumed_count);
             let count = unconsumed.saturating_sub(left);
-            consumer_state.add_expired(self.position.term, count, self.time_ms);
+            consumer_state.add_expired(self.term, count, self.time_ms);
         }
     }
 }
@@ -327,9 +345,9 @@ impl ApplyContext<'_> {
 /// trimmed. `read` visits the index entries in an offset range until its callback returns `false`.
 fn first_retained_offset(
     queue: Queue,
-    before: u64,
-    read: impl Fn(u64, u64, &mut dyn FnMut(u64, IndexEntry) -> bool),
-) -> u64 {
+    before: LogIndex,
+    read: impl Fn(QueueOffset, QueueOffset, &mut dyn FnMut(QueueOffset, IndexEntry) -> bool),
+) -> QueueOffset {
     let is_retained = |entry: &IndexEntry| entry.enqueued_index() >= before;
     // Scan a few entries before resorting to binary search: when many queues are trimmed, each
     // loses only a few messages.
@@ -358,8 +376,8 @@ fn first_retained_offset(
 /// A queue that a trim searches for the first message to retain.
 #[derive(Clone, Copy)]
 pub struct TrimCandidate {
-    topic_id: u32,
-    queue_id: u32,
+    topic_id: TopicId,
+    queue_id: QueueId,
     queue: Queue,
     /// The age cutoff: messages stored before this time are trimmed. If 0, the trim's log index is
     /// the cutoff instead.
@@ -368,7 +386,8 @@ pub struct TrimCandidate {
 
 /// Returns a trim candidate for each listed queue that exists and is not compacted.
 pub fn trim_candidates(state: &State, queues: &[wire::QueueId]) -> Vec<TrimCandidate> {
-    let candidates = queues.iter().filter_map(|&wire::QueueId { topic_id, queue_id }| {
+    let candidates = queues.iter().filter_map(|queue| {
+        let (topic_id, queue_id) = (queue.topic_id(), queue.queue_id());
         let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
         queue.compacted.is_none().then_some(TrimCandidate {
             topic_id,
@@ -381,12 +400,13 @@ pub fn trim_candidates(state: &State, queues: &[wire::QueueId]) -> Vec<TrimCandi
 }
 
 /// Returns the queues that may contain messages enqueued before log index `before`.
-pub fn trim_candidates_by_index(state: &State, before: u64) -> Vec<TrimCandidate> {
-    let candidates =
-        state.queues_older_than(before, (0, 0, 0)).filter_map(|(_, topic_id, queue_id)| {
+pub fn trim_candidates_by_index(state: &State, before: LogIndex) -> Vec<TrimCandidate> {
+    let candidates = state.queues_older_than(before, Default::default()).filter_map(
+        |(_, topic_id, queue_id)| {
             let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
             Some(TrimCandidate { topic_id, queue_id, queue, stored_before_ms: 0 })
-        });
+        },
+    );
     candidates.collect()
 }
 
@@ -403,17 +423,15 @@ fn trim_candidates_by_age(state: &State, time_ms: u64) -> impl Iterator<Item = T
 /// to keep it from being trimmed. A slow group pins many queues, so checking it first avoids
 /// checking the topic's other groups. The hint never affects results.
 #[derive(Default)]
-pub struct PinHint(u32);
+pub struct PinHint(GroupId);
 
 impl PinHint {
     /// Returns whether any group holds the first message of the queue or has held it since
     /// `stored_before_ms`, and remembers that group.
     fn is_head_pinned(&mut self, state: &State, candidate: &TrimCandidate) -> bool {
         let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = *candidate;
-        let last = state
-            .consumer_states
-            .get(&(self.0, topic_id))
-            .map(|consumer_state| ((self.0, topic_id), consumer_state));
+        let ids = GroupTopic::new(self.0, topic_id);
+        let last = state.consumer_states.get(&ids).map(|consumer_state| (ids, consumer_state));
         let all = std::iter::once_with(|| state.consumer_states.for_topic(topic_id)).flatten();
         let found = last.into_iter().chain(all).find(|(_, consumer_state)| {
             let cursor = consumer_state.cursor(queue_id);
@@ -421,7 +439,7 @@ impl PinHint {
                 cursor.first_pinned(queue.min + 1, stored_before_ms).is_some()
             })
         });
-        found.inspect(|((group_id, _), _)| self.0 = *group_id).is_some()
+        found.inspect(|(ids, _)| self.0 = ids.group).is_some()
     }
 }
 
@@ -430,7 +448,7 @@ impl TrimCandidate {
     /// queue has no expired message or a group pins its first message.
     fn by_age(
         state: &State,
-        (topic_id, queue_id): (u32, u32),
+        TopicQueue { topic: topic_id, queue: queue_id }: TopicQueue,
         time_ms: u64,
         hint: &mut PinHint,
     ) -> Option<Self> {
@@ -448,7 +466,7 @@ impl TrimCandidate {
     /// Returns the new minimum offset, given that the messages before offset `expired_end` have
     /// expired, or `None` if nothing can be trimmed. Messages that a group holds, or has held since
     /// `stored_before_ms`, are retained.
-    fn new_min_offset(&self, state: &State, expired_end: u64) -> Option<u64> {
+    fn new_min_offset(&self, state: &State, expired_end: QueueOffset) -> Option<QueueOffset> {
         let Self { topic_id, queue_id, queue, stored_before_ms } = *self;
         // One trim cannot remove more deliveries than this, so the rest need not be checked.
         let (expired_end, _) =
@@ -457,16 +475,16 @@ impl TrimCandidate {
         let pinned = groups.filter_map(|(_, consumer_state)| {
             consumer_state.cursor(queue_id)?.first_pinned(expired_end, stored_before_ms)
         });
-        Some(pinned.fold(expired_end, u64::min)).filter(|min| *min > queue.min)
+        Some(pinned.fold(expired_end, QueueOffset::min)).filter(|min| *min > queue.min)
     }
 }
 
-/// Returns whether a trim at `time_ms` would remove expired messages from the queue `ids`, given as
-/// (topic ID, queue ID). This also warms the store's cache for that trim.
+/// Returns whether a trim at `time_ms` would remove expired messages from the queue `ids`. This
+/// also warms the store's cache for that trim.
 pub fn has_expired_messages(
     state: &SharedState,
     store: &StateStore,
-    ids: (u32, u32),
+    ids: TopicQueue,
     time_ms: u64,
     hint: &mut PinHint,
 ) -> bool {
@@ -480,7 +498,7 @@ pub fn has_expired_messages(
 
 /// Warms the store's cache with the index entries that a trim up to log index `before` will read in
 /// these queues.
-pub fn prefetch_candidates(store: &StateStore, before: u64, candidates: &[TrimCandidate]) {
+pub fn prefetch_candidates(store: &StateStore, before: LogIndex, candidates: &[TrimCandidate]) {
     for &TrimCandidate { topic_id, queue_id, queue, stored_before_ms } in candidates {
         let min = match stored_before_ms {
             0 => first_retained_offset(queue, before, |from, to, visit| {
@@ -500,7 +518,7 @@ pub(super) fn prefetch_trim(
     command: &wire::Trim,
     time_ms: u64,
 ) {
-    let before = command.before_log_index;
+    let before = LogIndex(command.before_log_index);
     let candidates = {
         let state = state.read();
         let mut candidates = trim_candidates_by_index(&state, before);
@@ -520,18 +538,22 @@ pub(super) fn prefetch_trim(
 /// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries, the
 /// per-group records of unacknowledged messages. Returns the number of deliveries to remove if any
 /// cut was shortened.
-fn limit_cuts(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>) -> Option<u64> {
+fn limit_cuts(state: &State, cuts: &mut BTreeMap<TopicQueue, QueueOffset>) -> Option<u64> {
     limit_cuts_to(state, cuts, RELEASE_BATCH_MAX)
 }
 
 /// Shortens the cuts so that they remove at most about `max` deliveries; see
 /// `ConsumerStates::limit_trim`. Returns the number of deliveries to remove if any cut was
 /// shortened.
-fn limit_cuts_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize) -> Option<u64> {
+fn limit_cuts_to(
+    state: &State,
+    cuts: &mut BTreeMap<TopicQueue, QueueOffset>,
+    max: usize,
+) -> Option<u64> {
     let (mut count, mut is_complete) = (0, true);
-    for ((topic_id, queue_id), min) in cuts {
+    for (ids, min) in cuts {
         let budget = max.saturating_sub(count);
-        let (limit, removed) = state.consumer_states.limit_trim(*topic_id, *queue_id, *min, budget);
+        let (limit, removed) = state.consumer_states.limit_trim(ids.topic, ids.queue, *min, budget);
         is_complete &= limit == *min;
         *min = limit;
         count += removed;
@@ -541,11 +563,11 @@ fn limit_cuts_to(state: &State, cuts: &mut BTreeMap<(u32, u32), u64>, max: usize
 
 /// Returns whether a consumer group holds a message that the cuts would remove. The group may have
 /// received it after the leader proposed the trim.
-fn is_any_pinned(state: &State, cuts: &BTreeMap<(u32, u32), u64>, since_ms: u64) -> bool {
-    cuts.iter().any(|((topic_id, queue_id), min)| {
-        let mut groups = state.consumer_states.for_topic(*topic_id);
+fn is_any_pinned(state: &State, cuts: &BTreeMap<TopicQueue, QueueOffset>, since_ms: u64) -> bool {
+    cuts.iter().any(|(ids, min)| {
+        let mut groups = state.consumer_states.for_topic(ids.topic);
         groups.any(|(_, consumer_state)| {
-            let cursor = consumer_state.cursor(*queue_id);
+            let cursor = consumer_state.cursor(ids.queue);
             cursor.is_some_and(|cursor| cursor.first_pinned(*min, since_ms).is_some())
         })
     })
@@ -560,39 +582,69 @@ mod tests {
     #[test]
     fn queue_with_a_pinned_first_message_is_not_a_trim_candidate() {
         let mut state = State::default();
-        let (id, queue_count, retention_ms) = (1, 2, 10);
-        let record = wire::TopicRecord { id, queue_count, retention_ms, ..Default::default() };
+        let (id, queue_count, retention_ms) = (TopicId(1), 2, 10);
+        let record =
+            wire::TopicRecord { id: id.get(), queue_count, retention_ms, ..Default::default() };
         state.insert_topic(record);
-        for queue_id in [0, 1] {
-            state.topics.get_mut(&id).unwrap().queue_mut(queue_id).unwrap().max = 5;
-            state.set_queue_head(id, queue_id, Some(QueueHead { enqueued_index: 1, stored_ms: 1 }));
+        for queue_id in [0, 1].map(QueueId) {
+            state.topics.get_mut(&id).unwrap().queue_mut(queue_id).unwrap().max = QueueOffset(5);
+            state.set_queue_head(
+                id,
+                queue_id,
+                Some(QueueHead { enqueued_index: LogIndex(1), stored_ms: 1 }),
+            );
         }
         let inflight =
             wire::InflightRecord { attempt: 1, visible_at_ms: 100, ..Default::default() };
-        state.put_delivery((1, id), 0, 0, inflight.into());
+        state.put_delivery(
+            GroupTopic::new(GroupId(1), id),
+            QueueId(0),
+            QueueOffset(0),
+            inflight.into(),
+        );
         let candidates = trim_candidates_by_age(&state, 100);
-        assert_eq!(candidates.map(|candidate| candidate.queue_id).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            candidates.map(|candidate| candidate.queue_id).collect::<Vec<_>>(),
+            [QueueId(1)]
+        );
         let mut hint = PinHint::default();
-        assert!(TrimCandidate::by_age(&state, (id, 0), 100, &mut hint).is_none());
-        assert_eq!(hint.0, 1, "the pinning group must be checked first for the next queue");
-        assert!(TrimCandidate::by_age(&state, (id, 1), 100, &mut hint).is_some());
+        assert!(
+            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(0)), 100, &mut hint)
+                .is_none()
+        );
+        assert_eq!(
+            hint.0,
+            GroupId(1),
+            "the pinning group must be checked first for the next queue"
+        );
+        assert!(
+            TrimCandidate::by_age(&state, TopicQueue::new(id, QueueId(1)), 100, &mut hint)
+                .is_some()
+        );
     }
 
     #[test]
     fn only_queues_with_expired_messages_are_listed() {
         let mut state = State::default();
-        for id in 1..=100 {
-            let record =
-                wire::TopicRecord { id, queue_count: 1, retention_ms: 10, ..Default::default() };
+        for id in (1..=100).map(TopicId) {
+            let record = wire::TopicRecord {
+                id: id.get(),
+                queue_count: 1,
+                retention_ms: 10,
+                ..Default::default()
+            };
             state.insert_topic(record);
-            state.topics.get_mut(&id).unwrap().queue_mut(0).unwrap().max = 5;
-            let head = QueueHead { enqueued_index: 1, stored_ms: u64::from(id) };
-            state.set_queue_head(id, 0, Some(head));
+            state.topics.get_mut(&id).unwrap().queue_mut(QueueId(0)).unwrap().max = QueueOffset(5);
+            let head = QueueHead { enqueued_index: LogIndex(1), stored_ms: u64::from(id.get()) };
+            state.set_queue_head(id, QueueId(0), Some(head));
         }
-        assert_eq!(state.expired_queues(13).collect::<Vec<_>>(), [(1, 0), (2, 0)]);
-        state.set_retention(1, 0);
-        state.set_retention(2, 50);
-        state.set_retention(100, 1);
+        assert_eq!(
+            state.expired_queues(13).collect::<Vec<_>>(),
+            [1, 2].map(|id| TopicQueue::new(TopicId(id), QueueId(0)))
+        );
+        state.set_retention(TopicId(1), 0);
+        state.set_retention(TopicId(2), 50);
+        state.set_retention(TopicId(100), 1);
         assert_eq!(state.expired_queues(13).next(), None);
         let expired = state.expired_queues(102).collect::<BTreeSet<_>>();
         assert_eq!(expired.len(), 91);
@@ -601,7 +653,7 @@ mod tests {
             state.expired_queues(102).eq(expired),
             "all replicas must see the queues in ID order"
         );
-        state.set_queue_head(100, 0, None);
-        assert!(state.expired_queues(102).all(|ids| ids != (100, 0)));
+        state.set_queue_head(TopicId(100), QueueId(0), None);
+        assert!(state.expired_queues(102).all(|ids| ids.topic != TopicId(100)));
     }
 }

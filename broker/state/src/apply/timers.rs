@@ -5,6 +5,7 @@
 //! the tail of the log.
 
 use prost::Message;
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 
 use super::{
@@ -19,14 +20,14 @@ impl ApplyContext<'_> {
     pub(super) fn delay(
         &mut self,
         state: &mut State,
-        topic_id: u32,
+        topic_id: TopicId,
         due_ms: u64,
         entry: IndexEntry,
         message: &NewMessage,
     ) -> wire::Timer {
         let record = wire::TimerRecord {
-            topic_id,
-            queue_id: message.queue_id,
+            topic_id: topic_id.get(),
+            queue_id: message.queue_id.get(),
             entry: entry.encode().into(),
             // Copy the ID, because a slice would keep the whole log entry in memory.
             message_id: message.message_id.to_vec().into(),
@@ -44,7 +45,7 @@ impl ApplyContext<'_> {
         entry: &IndexEntry,
         record: &wire::TimerRecord,
     ) -> wire::Timer {
-        let timer = wire::Timer { due_ms, log_index: entry.log_index, offset: entry.offset };
+        let timer = wire::Timer { due_ms, log_index: entry.log_index.get(), offset: entry.offset };
         self.set(keys::timer_key(&timer), record.encode_to_vec());
         self.batch.put(&keys::timer_by_log_key(entry, &timer), &[]);
         state.next_due_ms = state.next_due_ms.min(due_ms);
@@ -77,7 +78,7 @@ impl ApplyContext<'_> {
         self.remove_timer(timer, &IndexEntry::decode(&record.entry));
         self.remove_compacted_key(state, record);
         if record.check {
-            self.unset(keys::half_message_key(record.topic_id, &record.message_id));
+            self.unset(keys::half_message_key(record.topic_id(), &record.message_id));
         }
     }
 
@@ -139,10 +140,10 @@ impl ApplyContext<'_> {
         entry: IndexEntry,
     ) -> bool {
         let entry = self.requeued(entry);
-        let wire::TimerRecord { topic_id, queue_id, key_hashes, message_id, .. } = record;
-        let sent = self.enqueue(state, *topic_id, *queue_id, entry, key_hashes);
+        let wire::TimerRecord { key_hashes, message_id, .. } = record;
+        let sent = self.enqueue(state, record.topic_id(), record.queue_id(), entry, key_hashes);
         let Some(sent) = sent else { return false };
-        self.record_message_id(*topic_id, message_id, &sent);
+        self.record_message_id(record.topic_id(), message_id, &sent);
         true
     }
 
@@ -151,7 +152,7 @@ impl ApplyContext<'_> {
         let recalled = keys::recalled_key(&timer);
         let record = self
             .pending_message_timer(&timer)
-            .filter(|record| !record.check && record.topic_id == command.topic_id);
+            .filter(|record| !record.check && record.topic_id() == command.topic_id());
         if let Some(record) = record {
             self.remove_timer(&timer, &IndexEntry::decode(&record.entry));
             self.set(recalled, record.message_id.to_vec());
@@ -180,12 +181,12 @@ impl ApplyContext<'_> {
             let previous = IndexEntry::decode(&record.entry);
             // The leader omits the records of deleted topics, which must not delay retention.
             let is_omitted = relocated.record.is_empty() && previous.length > 0;
-            if is_omitted && state.topics.contains_key(&record.topic_id) {
+            if is_omitted && state.topics.contains_key(&record.topic_id()) {
                 // The topic has since been restored. The leader relocates the record in its next
                 // round.
                 continue;
             }
-            if state.topic_including_deleted(record.topic_id).is_none() {
+            if state.topic_including_deleted(record.topic_id()).is_none() {
                 self.remove_timer(&relocated.timer, &previous);
                 continue;
             }
@@ -194,7 +195,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             let entry = IndexEntry {
-                log_index: self.position.index,
+                log_index: self.index,
                 offset: relocated.record_offset,
                 length: relocated.record.len() as u32,
                 ..previous
@@ -206,8 +207,8 @@ impl ApplyContext<'_> {
                 self.relocate_half_message(&record, &encoded);
             }
             if let Some(newest) = record.newest {
-                let ids = [record.topic_id, record.queue_id];
-                let key = keys::offset_key(table::INDEX, &ids, newest.queue_offset);
+                let ids = (record.topic_id(), record.queue_id());
+                let key = keys::offset_key(table::INDEX, ids, newest.queue_offset());
                 self.batch.put(&key, &encoded);
             }
             let record = wire::TimerRecord { entry: encoded.into(), ..record };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prost::Message;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX};
 use raftmq_proto::raftmq as wire;
 
@@ -20,7 +21,7 @@ const DELETED_TOPICS_MAX: usize = 1000;
 
 /// Returns the queue for a message. The leader may have chosen its queue before a split (a move of
 /// message groups to new queues) that precedes the send in the log.
-pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> u32 {
+pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage) -> QueueId {
     if topic.split_offsets.is_empty() || message.message_group_hash == 0 {
         return message.queue_id;
     }
@@ -79,7 +80,7 @@ impl ApplyContext<'_> {
         record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
         record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
         let record = record.clone();
-        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         self.bump_revision(state);
         Ok(CommandReply::Topic(record))
     }
@@ -90,15 +91,16 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: wire::SplitQueues,
     ) -> ApplyResult {
-        self.add_queues(state, command.topic_id, command.queue_count);
-        let topic = state.topics.get_mut(&command.topic_id).ok_or(ApplyError::TopicNotFound)?;
+        self.add_queues(state, command.topic_id(), command.queue_count);
+        let topic = state.topics.get_mut(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
         let splits = Splits::new(&topic.record);
         let added = splits.queue_count()..topic.record.queue_count;
-        let parents = added.filter_map(|queue_id| splits.parent(queue_id));
-        let offsets: Vec<_> = parents.map(|parent| topic.queues[parent as usize].max).collect();
+        let parents = added.filter_map(|queue_id| splits.parent(QueueId(queue_id)));
+        let offsets: Vec<_> =
+            parents.map(|parent| topic.queues[parent.index()].max.get()).collect();
         Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
         let record = wire::TopicRecord::clone(&topic.record);
-        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+        self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         self.bump_revision(state);
         Ok(CommandReply::Topic(record))
     }
@@ -108,18 +110,18 @@ impl ApplyContext<'_> {
     pub(super) fn wake_after_split(
         &mut self,
         state: &State,
-        topic_id: u32,
-        (queue_id, offset): (u32, u64),
+        topic_id: TopicId,
+        (queue_id, offset): (QueueId, QueueOffset),
     ) {
         let topic = state.topics.get(&topic_id);
         if topic.is_some_and(|topic| Splits::new(&topic.record).blocks_child(queue_id, offset)) {
-            self.queues_to_wake.push((topic_id, queue_id));
+            self.queues_to_wake.push(TopicQueue::new(topic_id, queue_id));
         }
     }
 
     /// Grows a topic to `count` queues, or to fewer if that would create too many cursors. Message
     /// groups stay in the existing queues.
-    fn add_queues(&mut self, state: &mut State, topic_id: u32, count: u32) {
+    fn add_queues(&mut self, state: &mut State, topic_id: TopicId, count: u32) {
         // Groups that already consume the topic read new queues from the first message, regardless
         // of their start position.
         let active_groups = state
@@ -141,7 +143,9 @@ impl ApplyContext<'_> {
             record.message_group_queue_count = previous_count;
         }
         for ids in active_groups {
-            (previous_count..count).for_each(|queue_id| self.put_cursor(state, ids, queue_id));
+            (previous_count..count)
+                .map(QueueId)
+                .for_each(|queue_id| self.put_cursor(state, ids, queue_id));
         }
     }
 
@@ -151,9 +155,9 @@ impl ApplyContext<'_> {
         record: wire::TopicRecord,
     ) -> wire::TopicRecord {
         let record =
-            wire::TopicRecord { id: state.next_topic_id, created_ms: self.time_ms, ..record };
-        state.next_topic_id += 1;
-        self.batch.put(&keys::key(table::TOPIC, &[record.id]), &record.encode_to_vec());
+            wire::TopicRecord { id: state.next_topic_id.get(), created_ms: self.time_ms, ..record };
+        state.next_topic_id = TopicId(record.id + 1);
+        self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
         state.insert_topic(record.clone());
         self.bump_revision(state);
         record
@@ -169,22 +173,22 @@ impl ApplyContext<'_> {
         let is_restorable = topic.record.uid != 0 && topic.is_local();
         if is_restorable {
             Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
-            self.batch.put(&keys::key(table::TOPIC, &[id]), &topic.record.encode_to_vec());
+            self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
         state.hide_topic(id);
         if !is_restorable {
             self.purge_topic(state, id);
         } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
             let retention_priority = |topic: &&Topic| {
-                let was_used =
-                    !topic.lite.is_empty() || topic.queues.iter().any(|queue| queue.max > 0);
+                let was_used = !topic.lite.is_empty()
+                    || topic.queues.iter().any(|queue| queue.max > QueueOffset(0));
                 (was_used, topic.record.deleted_ms)
             };
             let victim = state
                 .deleted_topics
                 .values()
                 .min_by_key(retention_priority)
-                .map(|topic| topic.record.id);
+                .map(|topic| topic.id());
             self.purge_topic(state, victim.unwrap_or(id));
         }
         self.bump_revision(state);
@@ -197,7 +201,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: wire::UndeleteTopic,
     ) -> ApplyResult {
-        let wire::UndeleteTopic { topic_id: id, name } = command;
+        let (id, name) = (command.topic_id(), command.name);
         if state.topic_ids.contains_key(&name) {
             return Err(ApplyError::Exists(format!("topic {name}")));
         }
@@ -207,7 +211,7 @@ impl ApplyContext<'_> {
         record.name = name;
         record.deleted_ms = 0;
         let record = record.clone();
-        self.batch.put(&keys::key(table::TOPIC, &[id]), &record.encode_to_vec());
+        self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
         state.topic_ids.insert(record.name.clone(), id);
         if record.compacted {
             state.compacted.insert(id);
@@ -221,13 +225,13 @@ impl ApplyContext<'_> {
 
     /// Permanently removes a deleted topic. Does nothing if the topic was already restored or
     /// purged.
-    pub(super) fn purge_topic(&mut self, state: &mut State, id: u32) -> CommandReply {
+    pub(super) fn purge_topic(&mut self, state: &mut State, id: TopicId) -> CommandReply {
         let Some(topic) = state.deleted_topics.remove(&id) else { return CommandReply::Done };
-        let queues = || topic.queues_from(0);
-        self.batch.delete(&keys::key(table::TOPIC, &[id]));
+        let queues = || topic.queues_from(QueueId(0));
+        self.batch.delete(&keys::key(table::TOPIC, id));
         // Timers are not deleted here. When they fire, they find that the topic no longer exists.
-        let prefix = |table| keys::key(table, &[id]);
-        let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, &[id, queue_id]));
+        let prefix = |table| keys::key(table, id);
+        let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, (id, queue_id)));
         self.delete_prefix(&prefix(table::QUEUE), queue_keys);
         let index = prefix(table::INDEX);
         if topic.lite.len() > POINT_DELETES_MAX {
@@ -235,21 +239,21 @@ impl ApplyContext<'_> {
             self.batch.delete_range(&index, &keys::prefix_end(&index));
         } else {
             let messages = queues().flat_map(|(queue_id, queue)| {
-                let key = move |offset| keys::offset_key(table::INDEX, &[id, queue_id], offset);
-                (queue.min..queue.max).map(key)
+                let key = move |offset| keys::offset_key(table::INDEX, (id, queue_id), offset);
+                QueueOffset::range(queue.min..queue.max).map(key)
             });
             self.delete_prefix(&index, messages);
         }
         self.scan_and_delete_prefix(&prefix(table::HALF_MESSAGE));
-        let lite = topic.lite.iter_from(0);
-        let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, &[id, queue_id]));
+        let lite = topic.lite.iter_from(QueueId(0));
+        let lite = lite.map(|(queue_id, _)| keys::key(table::LITE, (id, queue_id)));
         self.delete_prefix(&prefix(table::LITE), lite);
         if topic.record.compacted {
             self.scan_and_delete_prefix(&prefix(table::COMPACTED_KEY));
         }
         match topic.lite.len() {
             0 => state.pending_drops.push(Box::new(topic)),
-            _ => state.purged_lite_parents.push((topic, 0)),
+            _ => state.purged_lite_parents.push((topic, QueueId(0))),
         }
         state.consumer_states.delete_topic(id);
         CommandReply::Done

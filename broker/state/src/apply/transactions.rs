@@ -5,6 +5,7 @@
 //! request receives the actual outcome.
 
 use prost::Message;
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
@@ -20,7 +21,7 @@ impl ApplyContext<'_> {
     pub(super) fn begin_transaction(
         &mut self,
         state: &mut State,
-        topic_id: u32,
+        topic_id: TopicId,
         check_ms: u64,
         entry: IndexEntry,
         message: &NewMessage,
@@ -28,7 +29,7 @@ impl ApplyContext<'_> {
         let transaction_id = &message.message_id;
         let timer = self.schedule_check(state, topic_id, check_ms, &entry, transaction_id);
         let half = wire::HalfMessageRecord {
-            queue_id: message.queue_id,
+            queue_id: message.queue_id.get(),
             entry: entry.encode().into(),
             stored_ms: self.time_ms,
             checks: 0,
@@ -41,13 +42,13 @@ impl ApplyContext<'_> {
     fn schedule_check(
         &mut self,
         state: &mut State,
-        topic_id: u32,
+        topic_id: TopicId,
         check_ms: u64,
         entry: &IndexEntry,
         transaction_id: &[u8],
     ) -> wire::Timer {
         let record = wire::TimerRecord {
-            topic_id,
+            topic_id: topic_id.get(),
             queue_id: 0,
             entry: entry.encode().into(),
             message_id: transaction_id.to_vec().into(),
@@ -59,13 +60,13 @@ impl ApplyContext<'_> {
     }
 
     /// Returns whether a transaction with this ID awaits a commit or rollback.
-    pub(super) fn is_transaction_pending(&self, topic_id: u32, transaction_id: &[u8]) -> bool {
+    pub(super) fn is_transaction_pending(&self, topic_id: TopicId, transaction_id: &[u8]) -> bool {
         self.half_message(topic_id, transaction_id).is_some()
     }
 
     fn half_message(
         &self,
-        topic_id: u32,
+        topic_id: TopicId,
         transaction_id: &[u8],
     ) -> Option<wire::HalfMessageRecord> {
         self.get(&keys::half_message_key(topic_id, transaction_id))
@@ -77,7 +78,7 @@ impl ApplyContext<'_> {
         state: &mut State,
         command: &wire::EndTransaction,
     ) -> ApplyResult {
-        let (topic_id, transaction_id) = (command.topic_id, &command.transaction_id);
+        let (topic_id, transaction_id) = (command.topic_id(), &command.transaction_id);
         if !state.topics.contains_key(&topic_id) {
             return Err(ApplyError::TopicNotFound);
         }
@@ -98,11 +99,11 @@ impl ApplyContext<'_> {
             wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
         if command.resolution == i32::from(TransactionResolution::Commit) {
             let entry = self.requeued(entry);
-            let sent = self.enqueue(state, topic_id, half.queue_id, entry, &half.key_hashes);
+            let sent = self.enqueue(state, topic_id, half.queue_id(), entry, &half.key_hashes);
             let sent = sent.ok_or(ApplyError::TopicNotFound)?;
             self.record_message_id(topic_id, transaction_id, &sent);
             ended.set_how(Outcome::Committed);
-            (ended.queue_id, ended.offset) = (sent.queue_id, sent.offset);
+            (ended.queue_id, ended.offset) = (sent.queue_id.get(), sent.offset.get());
         } else {
             ended.set_how(Outcome::RolledBack);
         }
@@ -112,7 +113,7 @@ impl ApplyContext<'_> {
 
     fn record_outcome(
         &mut self,
-        topic_id: u32,
+        topic_id: TopicId,
         transaction_id: &[u8],
         ended: &wire::TransactionOutcomeRecord,
     ) {
@@ -125,7 +126,7 @@ impl ApplyContext<'_> {
 
     fn find_outcome(
         &self,
-        topic_id: u32,
+        topic_id: TopicId,
         transaction_id: &[u8],
     ) -> Option<wire::TransactionOutcomeRecord> {
         let window_start = self.time_ms.saturating_sub(TRANSACTION_OUTCOME_TTL_MS);
@@ -147,7 +148,7 @@ impl ApplyContext<'_> {
         entry: IndexEntry,
         fired: &mut FiredTimers,
     ) {
-        let (topic_id, transaction_id) = (record.topic_id, &record.message_id);
+        let (topic_id, transaction_id) = (record.topic_id(), &record.message_id);
         if state.topic_including_deleted(topic_id).is_none() {
             // The half message was purged with its topic. If this entry purged it, the store does
             // not reflect that yet.
@@ -185,9 +186,9 @@ impl ApplyContext<'_> {
     /// Updates the index entry of a half message whose record was relocated (copied to the tail of
     /// the log).
     pub(super) fn relocate_half_message(&mut self, record: &wire::TimerRecord, entry: &[u8]) {
-        if let Some(half) = self.half_message(record.topic_id, &record.message_id) {
+        if let Some(half) = self.half_message(record.topic_id(), &record.message_id) {
             let half = wire::HalfMessageRecord { entry: entry.to_vec().into(), ..half };
-            let key = keys::half_message_key(record.topic_id, &record.message_id);
+            let key = keys::half_message_key(record.topic_id(), &record.message_id);
             self.set(key, half.encode_to_vec());
         }
     }

@@ -20,7 +20,7 @@ impl ApplyContext<'_> {
         if revision == 0 {
             user.created_ms = self.time_ms;
         }
-        user.revision = self.position.index;
+        user.revision = self.index.get();
         let record = user.encode_to_vec();
         let key = keys::user_key(&user.name);
         if !Arc::make_mut(&mut state.acl).put(user) {

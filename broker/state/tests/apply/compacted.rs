@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
 use raftmq_state::{ApplyError, CommandReply, FiredTimers, TOMBSTONE_TTL_MS};
@@ -107,7 +108,7 @@ fn fifo_group_defers_at_most_one_message_per_key() {
         };
         assert!(setup::pop(&mut replica, 5, deferred).is_empty());
         let inflight = setup::cursor(&replica).inflight;
-        assert_eq!(inflight.iter().map(|entry| entry.0).collect::<Vec<_>>(), [0, offset]);
+        assert_eq!(inflight.iter().map(|entry| entry.0.get()).collect::<Vec<_>>(), [0, offset]);
     }
     assert!(setup::ready_offsets(&replica).is_empty());
     setup::apply_one(&mut replica, 6, commands::ack(&first[0]));
@@ -182,7 +183,7 @@ proptest! {
             let state = replica.state.read();
             let view = state.view(&replica.store);
             assert_eq!(view.timers().len(), retained.len());
-            let entries = &view.queues(1)[0].messages;
+            let entries = &view.queues(TopicId(1))[0].messages;
             assert!(entries.iter().all(|(_, entry)| entry.log_index >= view.first_needed_index()));
         }
     }

@@ -1,6 +1,7 @@
 //! Dead letters, redrive and discard. Redriving or discarding a message leaves a gap in its queue,
 //! and the offset is never reused.
 
+use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
@@ -41,8 +42,10 @@ fn dead_letter_keeps_its_record_and_is_flagged() {
     let state = replica.state.read();
     let view = state.view(&replica.store);
     assert_eq!(view.topics()[1].dead_letters_of, "g");
-    assert!(view.queues(DLQ_TOPIC_ID)[0].messages.iter().all(|(_, entry)| entry.dead_letter));
-    assert!(view.queues(1)[0].messages.iter().all(|(_, entry)| !entry.dead_letter));
+    assert!(
+        view.queues(TopicId(DLQ_TOPIC_ID))[0].messages.iter().all(|(_, entry)| entry.dead_letter)
+    );
+    assert!(view.queues(TopicId(1))[0].messages.iter().all(|(_, entry)| !entry.dead_letter));
 }
 
 #[test]
@@ -87,7 +90,7 @@ fn redrive_moves_each_message_once() {
     assert!(records(&replica, DLQ_TOPIC_ID).is_empty());
     assert_eq!(setup::readable(&replica, 1)[2..], [(2, "a".to_owned()), (3, "b".to_owned())]);
     let state = replica.state.read();
-    let queue = state.view(&replica.store).queues(1).remove(0);
+    let queue = state.view(&replica.store).queues(TopicId(1)).remove(0);
     assert!(queue.messages.iter().all(|(_, entry)| !entry.dead_letter));
 }
 
@@ -114,7 +117,7 @@ fn offset_is_not_reused_after_last_message_is_removed() {
             replica.reload();
         }
         assert_eq!(setup::bounds(&replica, DLQ_TOPIC_ID), (0, 2));
-        assert_eq!(setup::send(&mut replica, 12, &["c"])[0].offset, 3);
+        assert_eq!(setup::send(&mut replica, 12, &["c"])[0].offset, QueueOffset(3));
         let popped = setup::pop(&mut replica, 13, commands::new_messages(2, 4, &[3]));
         setup::apply_one(&mut replica, 14, commands::dead_letter(&popped[0], true));
         assert_eq!(
@@ -138,7 +141,7 @@ fn offset_gaps_survive_trim_and_restart() {
     replica.reload();
     assert_eq!(setup::bounds(&replica, 1), (1, 3));
     assert_eq!(setup::bounds(&replica, DLQ_TOPIC_ID), (0, 3));
-    assert_eq!(setup::send(&mut replica, 12, &["d"])[0].offset, 3);
+    assert_eq!(setup::send(&mut replica, 12, &["d"])[0].offset, QueueOffset(3));
 }
 
 /// The later trim must also work on a replica that restarted while the queue was empty.
@@ -174,7 +177,7 @@ fn message_discarded_after_selection_is_not_delivered() {
         let reply = replica.apply(4, &entry).remove(1);
         assert_eq!(setup::offsets(&setup::expect_popped(reply)), [0]);
         let cursor = setup::cursor(&replica);
-        assert_eq!((cursor.inflight.len(), cursor.next_offset), (1, 3));
+        assert_eq!((cursor.inflight.len(), cursor.next_offset), (1, QueueOffset(3)));
     }
 }
 
@@ -184,7 +187,7 @@ fn discarded_inflight_message_is_not_redelivered() {
     setup::send(&mut replica, 2, &["a"]);
     let popped = setup::pop(&mut replica, 3, commands::new_messages(0, 1, &[0]));
     setup::apply_one(&mut replica, 4, commands::discard(1, &[0]));
-    assert_eq!(setup::cursor(&replica).commit_offset, 1);
+    assert_eq!(setup::cursor(&replica).commit_offset, QueueOffset(1));
     assert_eq!(setup::apply_one(&mut replica, 5, commands::ack(&popped[0])), CommandReply::Done);
     assert!(setup::pop(&mut replica, 5_000, commands::redeliveries(&[0])).is_empty());
 }

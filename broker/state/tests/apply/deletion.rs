@@ -1,6 +1,7 @@
 //! Deleting a topic or consumer group takes effect immediately. Its keys are removed from the state
 //! store incrementally.
 
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
@@ -45,7 +46,10 @@ fn deletion_is_immediate_and_key_cleanup_resumes_after_restart() {
                 replica.reload();
             }
             let remaining = replica.state.read().view(&replica.store).consumer_states();
-            assert_eq!(remaining.iter().map(|(ids, _)| *ids).collect::<Vec<_>>(), [(2, 2)]);
+            assert_eq!(
+                remaining.iter().map(|(ids, _)| *ids).collect::<Vec<_>>(),
+                [GroupTopic::new(GroupId(2), TopicId(2))]
+            );
             let replies = replica.apply(1, &[subscribe(GROUPS, 1)]);
             assert_eq!(replies, [CommandReply::Rejected(ApplyError::TopicNotFound)]);
         }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Send, Visibility};
@@ -37,7 +38,7 @@ fn receipt() -> impl Strategy<Value = wire::Receipt> {
 
 /// Generates the ID of an ordinary queue or of a lite topic.
 fn queue_id() -> impl Strategy<Value = u32> {
-    prop_oneof![3 => 0..2u32, 2 => FIRST_LITE_QUEUE_ID..FIRST_LITE_QUEUE_ID + 3]
+    prop_oneof![3 => 0..2u32, 2 => FIRST_LITE_QUEUE_ID.get()..FIRST_LITE_QUEUE_ID.get() + 3]
 }
 
 fn names() -> impl Strategy<Value = Vec<String>> {
@@ -50,7 +51,7 @@ fn name() -> impl Strategy<Value = String> {
 
 pub fn commands() -> impl Strategy<Value = Command> {
     let message = (queue_id(), 0..30u32).prop_map(|(queue_id, id)| NewMessage {
-        queue_id,
+        queue_id: QueueId(queue_id),
         tag_hash: u64::from(id % 3),
         message_group_hash: u64::from(id % 5),
         key_hashes: (0..u64::from(id % 3)).collect(),
@@ -63,8 +64,9 @@ pub fn commands() -> impl Strategy<Value = Command> {
         record: format!("record {id}").into(),
         record_offset: 0,
     });
-    let send = (1..4u32, prop::collection::vec(message, 1..4))
-        .prop_map(|(topic_id, messages)| Command::Send(Send { topic_id, messages }));
+    let send = (1..4u32, prop::collection::vec(message, 1..4)).prop_map(|(topic_id, messages)| {
+        Command::Send(Send { topic_id: TopicId(topic_id), messages })
+    });
     let pop = (1..3u32, 1..4u32, queue_id(), 0..8u64, 0..6u64, 0..50u64).prop_map(
         |(group_id, topic_id, queue_id, from, count, time)| {
             Command::Pop(wire::Pop {
@@ -180,8 +182,8 @@ pub fn commands() -> impl Strategy<Value = Command> {
 fn observe(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let state = replica.state.read();
     let view = state.view(&replica.store);
-    let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id)).collect();
-    let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id)).collect();
+    let queues: Vec<_> = view.topics().iter().map(|topic| view.queues(topic.id())).collect();
+    let lite: Vec<_> = view.topics().iter().map(|topic| view.lite_topics(topic.id())).collect();
     let totals = state.totals(view.time_ms());
     let metadata = (view.topics(), view.groups(), view.users());
     (view.time_ms(), totals, metadata, view.consumer_states(), queues, lite)
@@ -195,8 +197,8 @@ fn replica_after_reset() -> Replica {
         let id = format!("old-{queue_id}-{number}");
         NewMessage { queue_id, ..simple::message(&id) }
     };
-    let messages = (0..MANY).map(|number| message(0, number));
-    let messages = messages.chain((0..12).map(|number| message(1, number)));
+    let messages = (0..MANY).map(|number| message(QueueId(0), number));
+    let messages = messages.chain((0..12).map(|number| message(QueueId(1), number)));
     let part = |queue_id, count| {
         let part = simple::new_messages(0, count, &(0..count).collect::<Vec<_>>());
         wire::QueuePop { queue_id, ..part }
@@ -264,8 +266,8 @@ proptest! {
             for (id, sent) in chunk.iter().zip(sent) {
                 let existing = offsets.get(id).copied();
                 prop_assert_eq!(sent.is_duplicate, existing.is_some());
-                prop_assert_eq!(sent.offset, existing.unwrap_or(offsets.len() as u64));
-                offsets.insert(*id, sent.offset);
+                prop_assert_eq!(sent.offset.get(), existing.unwrap_or(offsets.len() as u64));
+                offsets.insert(*id, sent.offset.get());
             }
         }
         let distinct: BTreeSet<_> = offsets.values().collect();
@@ -280,7 +282,7 @@ fn deduplication_expires_after_window() {
     let mut send = |time_ms: u64| match &replica
         .apply(time_ms, &[simple::send(vec![simple::message("same")])])[0]
     {
-        CommandReply::Sent(sent) => sent[0].offset,
+        CommandReply::Sent(sent) => sent[0].offset.get(),
         other => panic!("{other:?}"),
     };
     let window = raftmq_state::DEDUP_WINDOW_MS;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_raft_store::RaftHandle;
@@ -91,7 +92,8 @@ impl Writer {
 
     async fn write_deliveries(&mut self, group_id: u32, topic_id: u32) {
         let messages = ["a", "b", "c", "d", "e"].map(simple::message).to_vec();
-        self.write_one(Command::Send(command::Send { topic_id, messages })).await;
+        self.write_one(Command::Send(command::Send { topic_id: TopicId(topic_id), messages }))
+            .await;
         let renew_client_id = "member".to_owned();
         let pop = simple::pop(FAR_FUTURE_MS, vec![simple::new_messages(0, 5, &[0, 1, 2, 3, 4])]);
         let pop = wire::Pop { group_id, topic_id, renew_client_id, ..pop };
@@ -125,7 +127,7 @@ impl Writer {
 
     /// Writes the subscription commands, and the lock, offset and trim commands for queue 1.
     async fn write_queue_commands(&mut self, group_id: u32, topic_id: u32) {
-        let message = |id: &str| NewMessage { queue_id: 1, ..simple::message(id) };
+        let message = |id: &str| NewMessage { queue_id: QueueId(1), ..simple::message(id) };
         let messages = ["f", "g", "h"].map(message).to_vec();
         let filter = |tag: &str| wire::Subscription {
             filter_type: wire::FilterType::Tag.into(),
@@ -142,7 +144,7 @@ impl Writer {
         let lock =
             wire::LockQueues { group_id, client_id, queues: queues.clone(), duration_ms: 60_000 };
         for command in [
-            Command::Send(command::Send { topic_id, messages }),
+            Command::Send(command::Send { topic_id: TopicId(topic_id), messages }),
             subscribe("kept"),
             subscribe("gone"),
             Command::Unsubscribe(wire::Unsubscribe { group_id, topic_id, subscription }),
@@ -172,7 +174,10 @@ impl Writer {
         ];
         let messages =
             messages.map(|(id, release)| NewMessage { visibility: release, ..simple::message(id) });
-        let send = Command::Send(command::Send { topic_id, messages: messages.to_vec() });
+        let send = Command::Send(command::Send {
+            topic_id: TopicId(topic_id),
+            messages: messages.to_vec(),
+        });
         let timer = setup::expect_sent(self.write_one(send).await)[0].timer;
         let end = |id: &str, resolution: TransactionResolution| {
             Command::EndTransaction(wire::EndTransaction {
@@ -208,7 +213,8 @@ impl Writer {
         };
         for ids in [["a1", "b1"], ["a2", "b-"]] {
             let messages = ids.map(message).to_vec();
-            self.write_one(Command::Send(command::Send { topic_id, messages })).await;
+            self.write_one(Command::Send(command::Send { topic_id: TopicId(topic_id), messages }))
+                .await;
         }
     }
 
@@ -222,8 +228,8 @@ impl Writer {
             wire::SubscribeLite { group_id, topic_id, client_id, added, ..Default::default() };
         self.write_one(Command::SubscribeLite(subscribe)).await;
         self.time_ms += 1_000;
-        let lite = state.read().view(self.node.store()).lite_topics(topic_id);
-        let queue_ids = lite.iter().map(|lite_topic| lite_topic.queue_id).collect();
+        let lite = state.read().view(self.node.store()).lite_topics(TopicId(topic_id));
+        let queue_ids = lite.iter().map(|lite_topic| lite_topic.queue_id.get()).collect();
         self.write_one(Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id, queue_ids }))
             .await;
     }

@@ -4,6 +4,7 @@
 //! A message that the cursor has passed without delivering it is *deferred*. A deferred message is
 //! *blocked* if its message group has an earlier deferred message.
 
+use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply, Popped};
@@ -65,12 +66,12 @@ fn poison_message_blocks_only_its_message_group() {
             redelivered.iter().filter(|message| message.nonce != redelivered[0].nonce).count(),
             0
         );
-        for popped in redelivered.iter().filter(|message| message.offset != 0) {
+        for popped in redelivered.iter().filter(|message| message.offset != QueueOffset(0)) {
             setup::apply_one(&mut replica, time_ms + 1, commands::ack(popped));
         }
     }
     let remaining: Vec<u64> =
-        setup::cursor(&replica).inflight.iter().map(|entry| entry.0).collect();
+        setup::cursor(&replica).inflight.iter().map(|entry| entry.0.get()).collect();
     assert_eq!(remaining, [0], "all messages delivered together with a1 are consumed");
 }
 
@@ -95,7 +96,7 @@ fn message_waits_until_predecessor_is_acked() {
     setup::apply_one(&mut replica, 5_003, commands::ack(&redelivered[0]));
     assert_eq!(setup::ready_offsets(&replica), [1]);
     let next = setup::pop(&mut replica, 5_004, commands::redeliveries(&[1]));
-    assert_eq!((next[0].offset, next[0].attempt), (1, 1));
+    assert_eq!((next[0].offset, next[0].attempt), (QueueOffset(1), 1));
 }
 
 #[test]
@@ -313,7 +314,7 @@ fn reset_clears_blocked_messages_within_one_entry() {
     let pop = Command::Pop(commands::pop(2_000, vec![part]));
     replica.apply(11, &[commands::reset_offset(0), pop, commands::discard(1, &[1])]);
     let remaining: Vec<u64> =
-        setup::cursor(&replica).inflight.iter().map(|entry| entry.0).collect();
+        setup::cursor(&replica).inflight.iter().map(|entry| entry.0.get()).collect();
     assert_eq!(remaining, [0, 3]);
     assert!(replica.keys(BLOCKED_TABLE).is_empty());
 }

@@ -1,6 +1,7 @@
 //! Subscription filters that differ between the members of a consumer group, and the start position
 //! of a new group.
 
+use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
@@ -41,10 +42,18 @@ fn message_matching_another_members_filter_is_deferred() {
     setup::apply_one(&mut replica, 4, commands::ack(&popped[0]));
     replica.reload();
     let cursor = setup::cursor(&replica);
-    assert_eq!((cursor.commit_offset, cursor.next_offset), (1, 2), "offset 1 is unconsumed");
+    assert_eq!(
+        (cursor.commit_offset, cursor.next_offset),
+        (QueueOffset(1), QueueOffset(2)),
+        "offset 1 is unconsumed"
+    );
     assert_eq!(setup::ready_offsets(&replica), [1]);
     let popped = setup::pop(&mut replica, 5, commands::redeliveries(&[1]));
-    assert_eq!((popped[0].offset, popped[0].attempt), (1, 1), "this is the first delivery");
+    assert_eq!(
+        (popped[0].offset, popped[0].attempt),
+        (QueueOffset(1), 1),
+        "this is the first delivery"
+    );
     assert!(setup::ready_offsets(&replica).is_empty());
 }
 
@@ -58,7 +67,7 @@ fn unmatched_deferred_message_is_dropped_unless_in_flight() {
     let dropped = wire::QueuePop { dropped: vec![0, 1], ..Default::default() };
     setup::pop(&mut replica, 5, dropped);
     let remaining: Vec<u64> =
-        setup::cursor(&replica).inflight.iter().map(|entry| entry.0).collect();
+        setup::cursor(&replica).inflight.iter().map(|entry| entry.0.get()).collect();
     assert_eq!(remaining, [1, 2]);
 }
 
@@ -110,7 +119,7 @@ fn first_subscription_applies_configured_start_position() {
         setup::apply_one(&mut replica, 40, subscribe("*"));
         setup::send(&mut replica, 50, &["d"]);
         replica.reload();
-        assert_eq!(setup::cursor(&replica).next_offset, first, "{kind:?} {timestamp_ms}");
+        assert_eq!(setup::cursor(&replica).next_offset.get(), first, "{kind:?} {timestamp_ms}");
     }
 }
 

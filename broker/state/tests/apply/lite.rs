@@ -5,6 +5,7 @@ use std::sync::mpsc;
 
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start::{Empty, From};
 use raftmq_raft_store::commit_log::LogPosition;
@@ -66,10 +67,10 @@ fn subscribe_all(client_id: &str, names: &[&str]) -> Command {
 }
 
 fn lite_topics(replica: &Replica) -> Vec<LiteView> {
-    replica.state.read().view(&replica.store).lite_topics(1)
+    replica.state.read().view(&replica.store).lite_topics(TopicId(1))
 }
 
-fn queue_id(replica: &Replica, name: &str) -> u32 {
+fn queue_id(replica: &Replica, name: &str) -> QueueId {
     lite_topics(replica).into_iter().find(|lite| lite.name == name).unwrap().queue_id
 }
 
@@ -88,12 +89,12 @@ fn cursor(replica: &Replica, name: &str) -> u64 {
     let queue_id = queue_id(replica, name);
     let (_, progress) =
         consumer_state(replica).lite.into_iter().find(|entry| entry.0 == queue_id).unwrap();
-    progress.next_offset
+    progress.next_offset.get()
 }
 
 fn members(replica: &Replica) -> Vec<(String, Vec<String>)> {
     let lite = lite_topics(replica);
-    let name = |id: u32| lite.iter().find(|lite| lite.queue_id == id).unwrap().name.clone();
+    let name = |id: QueueId| lite.iter().find(|lite| lite.queue_id == id).unwrap().name.clone();
     let members = consumer_state(replica).lite_members.into_iter();
     members
         .map(|(client_id, queue_ids)| (client_id, queue_ids.into_iter().map(name).collect()))
@@ -103,11 +104,15 @@ fn members(replica: &Replica) -> Vec<(String, Vec<String>)> {
 fn pop(replica: &mut Replica, time_ms: u64, name: &str, part: wire::QueuePop) -> Vec<Popped> {
     let queue_id = queue_id(replica, name);
     let taken_message_groups = vec![7; part.taken.len()];
-    setup::pop(replica, time_ms, wire::QueuePop { queue_id, taken_message_groups, ..part })
+    setup::pop(
+        replica,
+        time_ms,
+        wire::QueuePop { queue_id: queue_id.get(), taken_message_groups, ..part },
+    )
 }
 
 fn expire(replica: &mut Replica, time_ms: u64, name: &str) -> u64 {
-    let queue_ids = vec![queue_id(replica, name)];
+    let queue_ids = vec![queue_id(replica, name).get()];
     let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics { topic_id: 1, queue_ids });
     match setup::apply_one(replica, time_ms, command) {
         CommandReply::Processed { count } => count,
@@ -230,7 +235,7 @@ fn idle_lite_topic_expires_with_its_messages_and_cursors() {
     assert_eq!(cursor(&replica, "a"), 0);
     let lite = lite_topics(&replica);
     assert_eq!(lite.iter().map(|view| &*view.name).collect::<Vec<_>>(), ["b", "a"]);
-    assert_eq!(lite[1].queue.max, 0, "the recreated lite topic must be empty");
+    assert_eq!(lite[1].queue.max, QueueOffset(0), "the recreated lite topic must be empty");
     assert!(consumer_state(&replica).due.is_empty());
 }
 
@@ -275,7 +280,7 @@ fn trim_removes_only_old_messages_from_lite_topics() {
     replica.apply(6, &[commands::send(vec![fresh]), commands::trim(last)]);
     let bounds = |replica: &Replica| {
         let lite = lite_topics(replica).into_iter();
-        lite.map(|view| (view.queue.min, view.queue.max, view.queue.messages.len()))
+        lite.map(|view| (view.queue.min.get(), view.queue.max.get(), view.queue.messages.len()))
             .collect::<Vec<_>>()
     };
     assert_eq!(bounds(&replica), [(1, 2, 1), (1, 2, 1)]);
@@ -310,7 +315,7 @@ fn abandoned_message_wakes_subscribers() {
     send(&mut replica, 3, "a", &["1"]);
     let queue_id = queue_id(&replica, "a");
     let part = wire::QueuePop {
-        queue_id,
+        queue_id: queue_id.get(),
         taken_message_groups: vec![7],
         ..commands::new_messages(0, 1, &[0])
     };
@@ -319,7 +324,7 @@ fn abandoned_message_wakes_subscribers() {
     let popped = setup::expect_popped(setup::apply_one(&mut replica, 4, Command::Pop(pop_command)));
 
     let (wake, woken) = mpsc::channel();
-    let wake = move |_: &[(u32, u32)], lite: &[(u32, u32)]| wake.send(lite.to_vec()).unwrap();
+    let wake = move |_: &[TopicQueue], lite: &[TopicQueue]| wake.send(lite.to_vec()).unwrap();
     let mut applier = Applier::new(replica.state.clone(), Box::new(wake));
     let abandoned = vec![commands::receipt(&popped[0])];
     let renew = Command::Renew(wire::Renew { abandoned, ..Default::default() });
@@ -331,7 +336,7 @@ fn abandoned_message_wakes_subscribers() {
     };
     applier.apply(position, &body, &replica.store, batch, &mut write);
     applier.on_batch_applied();
-    assert_eq!(woken.recv().unwrap(), [(1, queue_id)]);
+    assert_eq!(woken.recv().unwrap(), [TopicQueue::new(TopicId(1), queue_id)]);
 }
 
 #[test]
@@ -516,13 +521,13 @@ proptest! {
 };
                         let queue_id = queue_id(&replica, name);
                         let taken_message_groups = vec![7; part.taken.len()];
-                        let part = wire::QueuePop { queue_id, taken_message_groups, ..part };
+                        let part = wire::QueuePop { queue_id: queue_id.get(), taken_message_groups, ..part };
                         let pop_command = Command::Pop(commands::pop(now + 50, vec![part]));
                         let popped = setup::expect_popped(setup::apply_one(&mut replica, now, pop_command));
                         let expected: Vec<(u64, u32)> = if lite.inflight.is_empty() {lite.messages.range(next..).map(|entry| (*entry.0, 1)).collect()
 } else {expired.iter().map(|offset| (*offset, lite.inflight[offset].1 + 1)).collect()
 };
-                        let actual: Vec<_> = popped.iter().map(|message| (message.offset, message.attempt)).collect();
+                        let actual: Vec<_> = popped.iter().map(|message| (message.offset.get(), message.attempt)).collect();
                         prop_assert_eq!(&actual, &expected);
                         lite.next_offset = Some(if lite.inflight.is_empty() { lite.end } else { next });
                         lite.inflight.extend(expected.iter().map(|(offset, attempt)| (*offset, (now + 50, *attempt))));
@@ -533,10 +538,10 @@ proptest! {
                     let (name, popped) = unacked.swap_remove(index % unacked.len());
                     let reply = setup::apply_one(&mut replica, now, commands::ack(&popped));
                     let lite = model.lite.get_mut(name);
-                    let inflight = lite.as_ref().and_then(|lite_topic| lite_topic.inflight.get(&popped.offset)).copied();
+                    let inflight = lite.as_ref().and_then(|lite_topic| lite_topic.inflight.get(&popped.offset.get())).copied();
                     let is_current = matches!(inflight, Some((visible_at_ms, attempt)) if visible_at_ms > now && attempt == popped.attempt);
                     if let (true, Some(lite)) = (is_current, lite) {
-                        lite.inflight.remove(&popped.offset);
+                        lite.inflight.remove(&popped.offset.get());
                     }
                     // The ack also succeeds if the message is already consumed or its lite topic no
                     // longer exists.
@@ -569,9 +574,9 @@ proptest! {
             prop_assert_eq!(views.len(), model.lite.len());
             for view in views {
                 let lite = &model.lite[&*view.name];
-                let messages: Vec<_> = view.queue.messages.iter().map(|(offset, entry)| (*offset, replica.read(entry))).collect();
+                let messages: Vec<_> = view.queue.messages.iter().map(|(offset, entry)| (offset.get(), replica.read(entry))).collect();
                 prop_assert_eq!(messages, Vec::from_iter(lite.messages.clone()));
-                prop_assert_eq!((view.queue.max, view.touched_ms), (lite.end, lite.last_active_ms));
+                prop_assert_eq!((view.queue.max.get(), view.touched_ms), (lite.end, lite.last_active_ms));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Queue locks, which give one member of a consumer group exclusive use of a queue for ordered
 //! consumption.
 
+use raftmq_proto::ids::QueueId;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::CommandReply;
 use raftmq_state::command::{Command, NewMessage};
@@ -59,7 +60,7 @@ fn split_queue_is_lockable_only_after_earlier_messages_are_consumed() {
         |id| commands::send(vec![NewMessage { message_group_hash: 3, ..commands::message(id) }]);
     let split = Command::SplitQueues(wire::SplitQueues { topic_id: 1, queue_count: 4 });
     let mut replies = replica.apply(10, &[send("first"), split, send("second")]);
-    assert_eq!(setup::expect_sent(replies.remove(2))[0].queue_id, 3);
+    assert_eq!(setup::expect_sent(replies.remove(2))[0].queue_id, QueueId(3));
     replica.reload();
     assert!(!lock_queue(&mut replica, 11, 3, "a", 50), "the first message is still in queue 0");
     setup::apply_one(&mut replica, 12, commands::commit_offset(1));

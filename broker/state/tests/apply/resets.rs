@@ -1,6 +1,7 @@
 //! Offset resets. A reset is the only command that moves a cursor backward, and it discards the
 //! queue's in-flight state.
 
+use raftmq_proto::ids::{GroupId, GroupTopic, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::Command;
 use raftmq_state::{ApplyError, CommandReply};
@@ -35,7 +36,7 @@ fn reset_invalidates_receipts_and_restarts_attempt_count() {
             replica.reload();
         }
         let cursor = setup::cursor(&replica);
-        assert_eq!((cursor.next_offset, cursor.commit_offset), (0, 0));
+        assert_eq!((cursor.next_offset, cursor.commit_offset), (QueueOffset(0), QueueOffset(0)));
         assert!(cursor.inflight.is_empty() && setup::ready_offsets(&replica).is_empty());
     }
     // Receipts issued before the reset are rejected.
@@ -50,7 +51,7 @@ fn reset_invalidates_receipts_and_restarts_attempt_count() {
         ..commands::new_messages(0, 1, &[0])
     };
     let popped = setup::pop(&mut replica, 6, part);
-    assert_eq!((popped[0].offset, popped[0].attempt), (0, 1));
+    assert_eq!((popped[0].offset, popped[0].attempt), (QueueOffset(0), 1));
     let ack = Command::Ack(wire::Ack { receipt: Some(receipt) });
     let reply = setup::apply_one(&mut replica, 7, ack);
     assert_eq!(reply, CommandReply::Rejected(ApplyError::ReceiptExpired));
@@ -63,17 +64,23 @@ fn offset_commit_keeps_inflight_messages_and_never_rewinds() {
     setup::send(&mut replica, 2, &["a", "b", "c", "d"]);
     let popped = setup::pop(&mut replica, 3, commands::new_messages(0, 3, &[0, 1, 2]));
     setup::apply_one(&mut replica, 4, commands::commit_offset(4));
-    assert_eq!((setup::cursor(&replica).next_offset, inflight_count(&replica)), (4, 3));
+    assert_eq!(
+        (setup::cursor(&replica).next_offset, inflight_count(&replica)),
+        (QueueOffset(4), 3)
+    );
     assert_eq!(setup::apply_one(&mut replica, 5, commands::ack(&popped[0])), CommandReply::Done);
     assert_eq!(inflight_count(&replica), 2);
     // The invisible time of the remaining two messages has expired.
     setup::apply_one(&mut replica, 2_000, commands::commit_offset(4));
-    assert_eq!(setup::cursor(&replica).commit_offset, 4);
+    assert_eq!(setup::cursor(&replica).commit_offset, QueueOffset(4));
 
     setup::apply_one(&mut replica, 2_001, commands::reset_offset(1));
     setup::pop(&mut replica, 2_002, commands::new_messages(1, 4, &[1, 2, 3]));
     setup::apply_one(&mut replica, 2_003, commands::commit_offset(2));
-    assert_eq!((setup::cursor(&replica).next_offset, inflight_count(&replica)), (4, 3));
+    assert_eq!(
+        (setup::cursor(&replica).next_offset, inflight_count(&replica)),
+        (QueueOffset(4), 3)
+    );
 }
 
 #[test]
@@ -107,19 +114,19 @@ fn pop_selected_before_reset_delivers_nothing() {
     let entry = [commands::reset_offset(1), Command::Pop(pop)];
     let reply = replica.apply(5, &entry).remove(1);
     assert!(setup::expect_popped(reply).is_empty());
-    assert_eq!(setup::cursor(&replica).next_offset, 1);
+    assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(1));
 }
 
 #[test]
 fn reset_clamps_offset_to_queue_bounds() {
     let mut replica = replica_with_inflight(commands::group("g", 3));
     setup::apply_one(&mut replica, 4, commands::reset_offset(99));
-    assert_eq!(setup::cursor(&replica).next_offset, 4);
+    assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(4));
     let next = replica.next_index();
     setup::send(&mut replica, 5, &["c"]);
     setup::apply_one(&mut replica, 6, commands::trim(next));
     setup::apply_one(&mut replica, 7, commands::reset_offset(0));
-    assert_eq!(setup::cursor(&replica).next_offset, 4, "earlier offsets were trimmed");
+    assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(4), "earlier offsets were trimmed");
 }
 
 #[test]
@@ -138,7 +145,7 @@ fn reset_does_not_affect_other_groups_or_topics() {
     }
     let other_states = |replica: &Replica| {
         let all = setup::consumer_states(replica).into_iter();
-        all.filter(|(ids, _)| *ids != (1, 1)).collect::<Vec<_>>()
+        all.filter(|(ids, _)| *ids != GroupTopic::new(GroupId(1), TopicId(1))).collect::<Vec<_>>()
     };
     let before = other_states(&replica);
     assert_eq!(before.len(), 3);
@@ -152,7 +159,7 @@ fn reset_sets_start_offset_of_new_group() {
     setup::send(&mut replica, 2, &["a", "b"]);
     setup::apply_one(&mut replica, 3, commands::reset_offset(1));
     replica.reload();
-    assert_eq!(setup::cursor(&replica).next_offset, 1);
+    assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(1));
     let popped = setup::pop(&mut replica, 4, commands::new_messages(1, 2, &[1]));
     assert_eq!(setup::offsets(&popped), [1]);
 }
@@ -163,7 +170,7 @@ fn reset_discards_large_inflight_set_immediately() {
     let old = setup::pop_many(&mut replica, 2);
     setup::apply_one(&mut replica, 2, commands::reset_offset(3000));
     let cursor = setup::cursor(&replica);
-    assert_eq!((cursor.next_offset, cursor.commit_offset), (3000, 3000));
+    assert_eq!((cursor.next_offset, cursor.commit_offset), (QueueOffset(3000), QueueOffset(3000)));
     assert!(cursor.inflight.is_empty());
     // Pop two messages with the same visibility deadline as before the reset, and defer a third.
     let part =

@@ -4,6 +4,7 @@
 //! An index entry is *requeued* if its record was written by an earlier log entry than the one that
 //! enqueued it, as for delayed messages and dead letters.
 
+use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::CommandReply;
 use raftmq_state::command::{Command, NewMessage, Visibility};
@@ -27,12 +28,12 @@ fn replica_with_dead_letter() -> (Replica, u64) {
 
 fn trimmed_before(replica: &Replica) -> u64 {
     let state = replica.state.read();
-    state.view(&replica.store).trimmed_before()
+    state.view(&replica.store).trimmed_before().get()
 }
 
 fn first_needed_index(replica: &Replica) -> u64 {
     let state = replica.state.read();
-    state.view(&replica.store).first_needed_index()
+    state.view(&replica.store).first_needed_index().get()
 }
 
 #[test]
@@ -63,13 +64,13 @@ fn restart_recovers_bounds_of_short_and_long_queues() {
     let fill = |replica: &mut Replica, time_ms: u64, counts: [u64; 7]| {
         for (queue_id, count) in (0..).zip(counts) {
             let message = |number: u64| NewMessage {
-                queue_id,
+                queue_id: QueueId(queue_id),
                 ..commands::message(&format!("{time_ms}-{queue_id}-{number}"))
             };
             setup::apply_one(replica, time_ms, commands::send((0..count).map(message).collect()));
         }
     };
-    let queues = |replica: &Replica| replica.state.read().view(&replica.store).queues(1);
+    let queues = |replica: &Replica| replica.state.read().view(&replica.store).queues(TopicId(1));
     fill(&mut replica, 2, [0, 3, 40, 0, 1, 0, 0]);
     let next = replica.next_index();
     setup::apply_one(&mut replica, 3, commands::trim(next));
@@ -217,7 +218,11 @@ fn message_popped_after_trim_was_proposed_is_retained() {
     setup::apply_one(&mut replica, 5, commands::ack(&popped[0]));
     setup::apply_one(&mut replica, 6, commands::trim(next));
     assert!(setup::readable(&replica, 1).is_empty());
-    assert_eq!(setup::cursor(&replica).next_offset, 2, "the cursor skips trimmed messages");
+    assert_eq!(
+        setup::cursor(&replica).next_offset,
+        QueueOffset(2),
+        "the cursor skips trimmed messages"
+    );
 }
 
 #[test]
@@ -277,7 +282,7 @@ fn abandoned_inflight_messages_are_eventually_trimmed() {
             replica.reload();
         }
         let cursor = setup::cursor(&replica);
-        assert_eq!((cursor.next_offset, cursor.inflight.len()), (2, 0));
+        assert_eq!((cursor.next_offset, cursor.inflight.len()), (QueueOffset(2), 0));
         assert!(
             setup::readable(&replica, 1).is_empty() && setup::ready_offsets(&replica).is_empty()
         );
@@ -299,7 +304,7 @@ fn many_abandoned_inflight_messages_are_trimmed_in_batches() {
         let cursor = setup::cursor(&replica);
         assert_eq!(cursor.inflight.len() as u64, remaining);
         let first = setup::MANY - remaining;
-        assert_eq!((cursor.commit_offset, trimmed_before(&replica)), (first, 0));
+        assert_eq!((cursor.commit_offset, trimmed_before(&replica)), (QueueOffset(first), 0));
         assert_eq!(setup::bounds(&replica, 1), (first, setup::MANY));
     }
     assert!((1..setup::MANY).contains(&remaining), "the last trim removed {remaining} messages");
@@ -358,13 +363,15 @@ fn topic_with_many_groups_is_trimmed_in_batches() {
     let first_pop =
         |group_id| Command::Pop(wire::Pop { group_id, topic_id: 1, ..Default::default() });
     replica.apply(1, &groups.chain((1..=GROUPS).map(first_pop)).collect::<Vec<_>>());
-    let message =
-        |queue_id: u32| NewMessage { queue_id, ..commands::message(&queue_id.to_string()) };
+    let message = |queue_id: u32| NewMessage {
+        queue_id: QueueId(queue_id),
+        ..commands::message(&queue_id.to_string())
+    };
     setup::apply_one(&mut replica, 1000, commands::send(vec![message(0), message(1)]));
     for deleted in [1, 2] {
         trim_expired(&mut replica, 2001);
-        let queues = replica.state.read().view(&replica.store).queues(1);
-        assert_eq!(queues.iter().map(|queue| queue.min).sum::<u64>(), deleted);
+        let queues = replica.state.read().view(&replica.store).queues(TopicId(1));
+        assert_eq!(queues.iter().map(|queue| queue.min.get()).sum::<u64>(), deleted);
     }
 }
 
@@ -381,7 +388,11 @@ fn inflight_message_is_pinned_against_topic_retention() {
     trim_expired(&mut replica, 3500);
     assert_eq!(setup::bounds(&replica, 1), (3, 3));
     assert_eq!(setup::readable(&replica, DLQ_TOPIC_ID), [(0, "b".to_owned())]);
-    assert_eq!(setup::cursor(&replica).next_offset, 3, "the cursor skips trimmed messages");
+    assert_eq!(
+        setup::cursor(&replica).next_offset,
+        QueueOffset(3),
+        "the cursor skips trimmed messages"
+    );
 }
 
 #[test]

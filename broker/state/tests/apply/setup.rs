@@ -1,5 +1,6 @@
 //! Replica fixtures, and helpers that apply commands and inspect the state.
 
+use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, NewMessage};
 use raftmq_state::{CommandReply, ConsumerStateView, FiredTimers, Popped, QueueCursorView, Sent};
@@ -73,31 +74,35 @@ pub fn pop_many(replica: &mut Replica, time_ms: u64) -> Vec<Popped> {
 }
 
 pub fn offsets(popped: &[Popped]) -> Vec<u64> {
-    popped.iter().map(|popped| popped.offset).collect()
+    popped.iter().map(|popped| popped.offset.get()).collect()
 }
 
 /// Returns the offset and record of each readable message in queue 0 of a topic.
 pub fn readable(replica: &Replica, topic_id: u32) -> Vec<(u64, String)> {
     let state = replica.state.read();
-    let queue = state.view(&replica.store).queues(topic_id).remove(0);
-    queue.messages.iter().map(|(offset, entry)| (*offset, replica.read(entry))).collect()
+    let queue = state.view(&replica.store).queues(TopicId(topic_id)).remove(0);
+    queue.messages.iter().map(|(offset, entry)| (offset.get(), replica.read(entry))).collect()
 }
 
 /// Returns the minimum offset and the exclusive end offset of queue 0 of a topic.
 pub fn bounds(replica: &Replica, topic_id: u32) -> (u64, u64) {
     let state = replica.state.read();
-    let queue = state.view(&replica.store).queues(topic_id).remove(0);
-    (queue.min, queue.max)
+    let queue = state.view(&replica.store).queues(TopicId(topic_id)).remove(0);
+    (queue.min.get(), queue.max.get())
 }
 
-/// Returns every consumer state with its (consumer group ID, topic ID).
-pub fn consumer_states(replica: &Replica) -> Vec<((u32, u32), ConsumerStateView)> {
+/// Returns every consumer state with its group and topic.
+pub fn consumer_states(replica: &Replica) -> Vec<(GroupTopic, ConsumerStateView)> {
     replica.state.read().view(&replica.store).consumer_states()
 }
 
 /// Returns the consumer state of group 1 for topic 1.
 pub fn consumer_state(replica: &Replica) -> ConsumerStateView {
-    consumer_states(replica).into_iter().find(|(ids, _)| *ids == (1, 1)).unwrap().1
+    consumer_states(replica)
+        .into_iter()
+        .find(|(ids, _)| *ids == GroupTopic::new(GroupId(1), TopicId(1)))
+        .unwrap()
+        .1
 }
 
 /// Returns the cursor of group 1 in queue 0 of topic 1.
@@ -108,5 +113,5 @@ pub fn cursor(replica: &Replica) -> QueueCursorView {
 /// Returns the offsets of the deferred (skipped for now, to be delivered later) messages in topic 1
 /// that are ready for delivery to group 1.
 pub fn ready_offsets(replica: &Replica) -> Vec<u64> {
-    consumer_state(replica).ready.into_iter().map(|(_, offset)| offset).collect()
+    consumer_state(replica).ready.into_iter().map(|(_, offset)| offset.get()).collect()
 }

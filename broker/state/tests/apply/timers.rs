@@ -1,7 +1,9 @@
 //! Delayed messages are never delivered early or twice, and can be recalled until they are
 //! delivered.
 
+use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Visibility};
 use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
 
@@ -76,7 +78,7 @@ fn message_already_due_is_enqueued_immediately() {
     let mut replica = new_replica();
     let sent =
         setup::expect_sent(setup::apply_one(&mut replica, 1_000, commands::send_at("a", 1_000)));
-    assert_eq!((sent[0].offset, sent[0].timer), (0, None));
+    assert_eq!((sent[0].offset, sent[0].timer), (QueueOffset(0), None));
 }
 
 #[test]
@@ -191,11 +193,11 @@ fn relocation_preserves_timer_and_recall_handle() {
         let view = state.view(&replica.store);
         assert_eq!(view.timers().iter().map(|timer| timer.0).collect::<Vec<_>>(), [a, b]);
         assert!(
-            view.timers_in_log_before(second_index).is_empty(),
+            view.timers_in_log_before(LogIndex(second_index)).is_empty(),
             "a timer still points to entry {first_index}"
         );
         assert_eq!(
-            view.timers_in_log_before(second_index + 1),
+            view.timers_in_log_before(LogIndex(second_index + 1)),
             [b, a],
             "timers are listed in log order"
         );
@@ -207,8 +209,8 @@ fn relocation_preserves_timer_and_recall_handle() {
     assert_eq!(delivered_ids(&replica), ["b"]);
     let state = replica.state.read();
     let view = state.view(&replica.store);
-    let (_, entry) = view.queues(1)[0].messages[0];
-    assert_eq!(entry.log_index, second_index, "the index must point to the relocated record");
+    let (_, entry) = view.queues(TopicId(1))[0].messages[0];
+    assert_eq!(entry.log_index.get(), second_index, "the index must point to the relocated record");
 }
 
 #[test]
@@ -229,7 +231,7 @@ fn relocate_and_fire_in_one_entry_deliver_each_message_once() {
     let state = replica.state.read();
     let view = state.view(&replica.store);
     assert!(view.timers().is_empty());
-    assert!(view.timers_in_log_before(u64::MAX).is_empty());
+    assert!(view.timers_in_log_before(LogIndex::MAX).is_empty());
 }
 
 #[test]
@@ -266,7 +268,7 @@ fn duplicate_delayed_send_is_deduplicated() {
         setup::expect_sent(setup::apply_one(&mut replica, 1_001, commands::send_at("a", 2_000)));
     assert_eq!(
         (duplicate[0].is_duplicate, duplicate[0].offset, duplicate[0].timer),
-        (true, 0, None)
+        (true, QueueOffset(0), None)
     );
     assert_eq!(delivered_ids(&replica), ["a"]);
 }
@@ -293,9 +295,9 @@ fn store_time_of_delayed_message_is_its_delivery_time() {
     replica.apply(10, &[commands::send(vec![delayed, commands::message("b")])]);
     setup::apply_one(&mut replica, 600, commands::fire_timers(600));
     let state = replica.state.read();
-    let queue = state.view(&replica.store).queues(1).remove(0);
+    let queue = state.view(&replica.store).queues(TopicId(1)).remove(0);
     let stored: Vec<_> = queue.messages.iter().map(|(_, entry)| entry.stored_ms).collect();
     assert_eq!(stored, [10, 600]);
     assert_eq!(queue.messages[1].1.tag_hash, 3);
-    assert_eq!(queue.messages[1].1.enqueued_index(), replica.next_index() - 1);
+    assert_eq!(queue.messages[1].1.enqueued_index().get(), replica.next_index() - 1);
 }

@@ -1,9 +1,11 @@
 //! Transactional messages: a transaction ends exactly once, and later commits or rollbacks return
 //! the original outcome.
 
+use raftmq_proto::ids::{QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use raftmq_proto::v2::TransactionResolution::{Commit, Rollback};
+use raftmq_raft_store::LogIndex;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
 use raftmq_state::{
     ApplyError, CommandReply, DEDUP_WINDOW_MS, FiredTimers, NO_OFFSET, TRANSACTION_OUTCOME_TTL_MS,
@@ -127,7 +129,7 @@ fn transaction_is_rolled_back_after_check_limit() {
         replica.reload();
     }
     let fired = fire(&mut replica, 1_200);
-    assert_eq!((fired.checks.len(), fired.rolled_back), (0, vec![1]));
+    assert_eq!((fired.checks.len(), fired.rolled_back), (0, vec![TopicId(1)]));
     assert_eq!(pending_count(&replica), 0);
     let late = setup::apply_one(&mut replica, 1_201, commands::end_transaction("x", Commit));
     assert_eq!(outcome(late), Outcome::GivenUp);
@@ -208,16 +210,16 @@ fn relocated_half_message_is_checked_and_committed_at_new_location() {
     replica.apply(20, &[Command::Relocate(Relocate { records }), commands::trim(relocated_index)]);
     replica.reload();
     let fired = fire(&mut replica, 1_000);
-    assert_eq!(fired.checks[0].entry.log_index, relocated_index);
+    assert_eq!(fired.checks[0].entry.log_index.get(), relocated_index);
     assert_eq!(
         outcome(setup::apply_one(&mut replica, 1_001, commands::end_transaction("x", Commit))),
         Outcome::Committed
     );
     let state = replica.state.read();
     let view = state.view(&replica.store);
-    assert_eq!(view.queues(1)[0].messages[0].1.log_index, relocated_index);
+    assert_eq!(view.queues(TopicId(1))[0].messages[0].1.log_index.get(), relocated_index);
     assert!(view.timers().is_empty());
-    assert!(view.timers_in_log_before(u64::MAX).is_empty());
+    assert!(view.timers_in_log_before(LogIndex::MAX).is_empty());
 }
 
 #[test]
@@ -260,6 +262,6 @@ fn duplicate_half_message_does_not_start_second_transaction() {
     setup::apply_one(&mut replica, 30, commands::end_transaction("x", Commit));
     let duplicate =
         setup::expect_sent(setup::apply_one(&mut replica, 40, commands::send_half("x", 1_000)));
-    assert_eq!((duplicate[0].is_duplicate, duplicate[0].offset), (true, 0));
+    assert_eq!((duplicate[0].is_duplicate, duplicate[0].offset), (true, QueueOffset(0)));
     assert_eq!(pending_count(&replica), 0);
 }

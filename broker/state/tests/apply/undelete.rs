@@ -1,6 +1,7 @@
 //! A deleted topic can be restored until it is purged. It keeps the messages that retention has not
 //! trimmed.
 
+use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
 use raftmq_state::{ApplyError, CommandReply};
@@ -46,7 +47,7 @@ fn undelete_under_new_name_restores_retained_messages_and_offsets() {
         if restarts {
             replica.reload();
         }
-        assert_eq!(replica.state.read().view(&replica.store).trimmed_before(), kept_from);
+        assert_eq!(replica.state.read().view(&replica.store).trimmed_before().get(), kept_from);
         assert!(setup::consumer_states(&replica).is_empty());
         let sent = setup::apply_one(&mut replica, 15, commands::send_many(1));
         assert_eq!(sent, CommandReply::Rejected(ApplyError::TopicNotFound));
@@ -56,7 +57,7 @@ fn undelete_under_new_name_restores_retained_messages_and_offsets() {
         setup::apply_one(&mut replica, 17, undelete("old"));
         assert!(replica.state.read().topic("old").is_some());
         assert_eq!(setup::bounds(&replica, 1), (1, 3));
-        assert_eq!(setup::cursor(&replica).next_offset, 2);
+        assert_eq!(setup::cursor(&replica).next_offset, QueueOffset(2));
 
         // Retention applies to the restored topic again.
         let end = replica.next_index();

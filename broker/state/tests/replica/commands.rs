@@ -1,6 +1,7 @@
 //! Builders for the commands that a leader proposes, with defaults for the fields that tests do not
 //! care about.
 
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::{MessageType, TransactionResolution};
 use raftmq_state::Popped;
@@ -65,7 +66,7 @@ pub fn fifo_group(name: &str, max_attempts: u32) -> Command {
 /// Returns a message for queue 0 whose record is its ID.
 pub fn message(id: &str) -> NewMessage {
     NewMessage {
-        queue_id: 0,
+        queue_id: QueueId(0),
         tag_hash: 0,
         message_group_hash: 0,
         key_hashes: Vec::new(),
@@ -78,7 +79,7 @@ pub fn message(id: &str) -> NewMessage {
 
 /// Sends `messages` to topic 1.
 pub fn send(messages: Vec<NewMessage>) -> Command {
-    Command::Send(Send { topic_id: 1, messages })
+    Command::Send(Send { topic_id: TopicId(1), messages })
 }
 
 /// Sends `count` messages whose IDs are consecutive numbers from 0.
@@ -117,8 +118,8 @@ pub fn receipt(popped: &Popped) -> wire::Receipt {
     wire::Receipt {
         group_id: 1,
         topic_id: 1,
-        queue_id: popped.queue_id,
-        offset: popped.offset,
+        queue_id: popped.queue_id.get(),
+        offset: popped.offset.get(),
         nonce: popped.nonce,
     }
 }

@@ -79,7 +79,7 @@ impl Replica {
     /// Returns the message record that `entry` points to.
     pub fn read(&self, entry: &IndexEntry) -> String {
         let start = entry.offset as usize;
-        let record = &self.bodies[&entry.log_index][start..start + entry.length as usize];
+        let record = &self.bodies[&entry.log_index.get()][start..start + entry.length as usize];
         String::from_utf8(record.to_vec()).unwrap()
     }
 

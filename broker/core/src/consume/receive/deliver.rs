@@ -115,7 +115,7 @@ impl PopAttempt<'_> {
         let is_wait_over = read.is_err()
             && !receive.wait.is_zero()
             && read_timeout < SLOW_READ_THRESHOLD
-            && found.iter().all(|(_, entry)| entry.log_index >= node.raft.log().log_start_index());
+            && found.iter().all(|(_, entry)| entry.log_index >= node.raft.log_start_index());
         let read = read.unwrap_or_else(|_| {
             found.iter().map(|_| Err(ReadError::Remote(READ_TIMEOUT_ERROR.to_owned()))).collect()
         });
@@ -150,7 +150,7 @@ impl PopAttempt<'_> {
             tracing::warn!(
                 topic = receive.topic,
                 group = receive.group,
-                offset = grant.offset,
+                offset = grant.offset.get(),
                 language = self.caller.language,
                 "message exceeds the size limit for this client language; it will be dead-lettered"
             );
@@ -183,9 +183,8 @@ impl PopAttempt<'_> {
     }
 
     fn receipt(&self, grant: &Popped) -> wire::Receipt {
-        let (group_id, topic_id) = self.target.ids;
         let Popped { queue_id, offset, nonce, .. } = *grant;
-        wire::Receipt { group_id, topic_id, queue_id, offset, nonce }
+        wire::Receipt::new(self.target.ids, queue_id, offset, nonce)
     }
 
     async fn ack(&self, grant: &Popped) {
@@ -206,12 +205,12 @@ impl PopAttempt<'_> {
     ) {
         messages.retain(|message| {
             let Some(receipt) = handle::decode(&message.receipt_handle) else { return true };
-            let position = (receipt.queue_id, receipt.offset);
+            let position = (receipt.queue_id(), receipt.offset());
             let message_group_hash =
                 entries.get(&position).map_or(0, |entry| entry.message_group_hash);
             let comes_after = |(before, hash): &(wire::Receipt, u64)| {
-                (before.queue_id, *hash) == (position.0, message_group_hash)
-                    && before.offset < position.1
+                (before.queue_id(), *hash) == (position.0, message_group_hash)
+                    && before.offset() < position.1
             };
             let stays = message_group_hash == 0 || !undelivered.iter().any(comes_after);
             if !stays {

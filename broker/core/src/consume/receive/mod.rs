@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
@@ -184,8 +185,8 @@ impl Drop for EndGuard<'_> {
 
 /// The resolved group and topic of a receive request.
 struct ReceiveTarget {
-    /// The consumer group id and the topic id.
-    ids: (u32, u32),
+    /// The consumer group and the topic.
+    ids: GroupTopic,
     /// The group's rate limit in messages per second, or 0 for no limit.
     rate_max: u32,
     /// Whether the topic is a parent of lite topics.
@@ -228,7 +229,7 @@ impl Receive {
         let state = node.state.read();
         let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.clone()))?;
         let group = state.group(group).ok_or_else(|| RequestError::GroupNotFound(group.clone()))?;
-        let ids = (group.id, topic.record.id);
+        let ids = GroupTopic::new(group.id(), topic.id());
         let consumer = state.consumer_states.get(&ids);
         let starts_at_latest =
             group.start.is_some_and(|start| start.kind() == wire::start::Kind::Last);
@@ -279,19 +280,20 @@ impl Receive {
 /// this filter.
 async fn subscribe(
     node: &Node,
-    ids: (u32, u32),
+    ids: GroupTopic,
     subscription: &wire::Subscription,
     is_newer_topic: bool,
 ) -> Result<(), HandleError> {
     node.dispatchers.check_filter_budget(subscription)?;
     let command = Command::Subscribe(wire::Subscribe {
-        group_id: ids.0,
-        topic_id: ids.1,
+        group_id: ids.group.get(),
+        topic_id: ids.topic.get(),
         subscription: Some(subscription.clone()),
         from_first: is_newer_topic,
     });
     // The first subscription writes a cursor for each queue.
-    let queue_count = node.state.read().topics.get(&ids.1).map_or(1, |topic| topic.queues.len());
+    let queue_count =
+        node.state.read().topics.get(&ids.topic).map_or(1, |topic| topic.queues.len());
     match node.proposer.propose_encoded(command::encode(&command).with_changes(queue_count)).await?
     {
         CommandReply::Rejected(rejection) => Err(rejection.into()),
@@ -332,7 +334,7 @@ impl PopAttempt<'_> {
         filter_results: &mut FilterResults,
     ) -> Result<Polled, HandleError> {
         let Self { node, caller, receive, selector, .. } = *self;
-        let ReceiveTarget { ids: (group_id, _), rate_max, .. } = *self.target;
+        let ReceiveTarget { ids: GroupTopic { group: group_id, .. }, rate_max, .. } = *self.target;
         let allowed = match node.rate_limiter.try_acquire_receive(group_id, rate_max, receive.count)
         {
             Ok(allowed) => allowed,
@@ -370,6 +372,7 @@ pub fn confirm_deliveries(node: &Node, receipt_handles: &[String]) {
 #[cfg(test)]
 pub(super) mod tests {
     use futures::FutureExt;
+    use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId, TopicQueue};
     use raftmq_proto::raftmq::Encoding;
 
     use super::*;
@@ -391,7 +394,7 @@ pub(super) mod tests {
         for command in [
             Command::CreateTopic(topic),
             Command::CreateGroup(group),
-            Command::Send(Send { topic_id: 1, messages }),
+            Command::Send(Send { topic_id: TopicId(1), messages }),
         ] {
             let reply = node.proposer.propose(&command).await.unwrap();
             assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
@@ -406,7 +409,7 @@ pub(super) mod tests {
         for command in [
             Command::DeleteTopic(delete),
             Command::CreateTopic(create),
-            Command::Send(Send { topic_id: 2, messages }),
+            Command::Send(Send { topic_id: TopicId(2), messages }),
         ] {
             let reply = node.proposer.propose(&command).await.unwrap();
             assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
@@ -446,7 +449,7 @@ pub(super) mod tests {
         fill(&node, true, messages).await;
         let received = receive(32).handle(&node, &RequestContext::for_test(&node)).await.unwrap();
         assert_eq!(
-            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
             [2]
         );
         raft.shutdown().await;
@@ -484,7 +487,7 @@ pub(super) mod tests {
             let caller = RequestContext { client_id, language, ..RequestContext::for_test(&node) };
             let received = receive.handle(&node, &caller).await.unwrap();
             let offsets: Vec<_> =
-                received.iter().map(|delivered| delivered.placed.offset).collect();
+                received.iter().map(|delivered| delivered.placed.offset.get()).collect();
             assert_eq!(offsets, expected, "{group}");
         }
         raft.shutdown().await;
@@ -519,7 +522,7 @@ pub(super) mod tests {
         let receive = Receive { attempt_hash: 7, wait, ..receive(1) };
         let received = receive.handle(&node, &RequestContext::for_test(&node)).await.unwrap();
         assert_eq!(
-            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
             [1]
         );
         raft.shutdown().await;
@@ -559,7 +562,7 @@ pub(super) mod tests {
         let receive = Receive { wait: Duration::from_secs(9), ..receive };
         let received = receive.handle(&node, &caller).await.unwrap();
         assert_eq!(
-            received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+            received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
             [2]
         );
         raft.shutdown().await;
@@ -616,7 +619,7 @@ pub(super) mod tests {
         let properties = [("a".to_owned(), "1".to_owned())].into();
         let matching = Record::new(wire::Message { properties, ..Default::default() });
         let matching = NewMessage { record: matching.bytes().clone(), ..NewMessage::default() };
-        let send = Send { topic_id: 2, messages: vec![matching] };
+        let send = Send { topic_id: TopicId(2), messages: vec![matching] };
         for command in [Command::CreateTopic(topic), Command::Send(send)] {
             node.proposer.propose(&command).await.unwrap();
         }
@@ -655,8 +658,10 @@ pub(super) mod tests {
             let filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
             let receive = Receive { filter, ..receive(1) };
             let caller = RequestContext::for_test(&node);
-            let dispatcher =
-                node.dispatchers.get_or_create(node.wait_for_leadership().await, (1, 1));
+            let dispatcher = node.dispatchers.get_or_create(
+                node.wait_for_leadership().await,
+                GroupTopic::new(GroupId(1), TopicId(1)),
+            );
             let evaluating = async {
                 while dispatcher.filter_permit.available_permits() > 0 {
                     tokio::task::yield_now().await;
@@ -680,10 +685,18 @@ pub(super) mod tests {
         let receive = Receive { filter, wait: Duration::from_secs(5), ..receive(1) };
         let caller = RequestContext::for_test(&node);
         let mut receiving = Box::pin(receive.handle(&node, &caller));
-        let cursor =
-            || Some(node.state.read().consumer_states.get(&(1, 1))?.cursor(0)?.next_offset);
+        let cursor = || {
+            Some(
+                node.state
+                    .read()
+                    .consumer_states
+                    .get(&GroupTopic::new(GroupId(1), TopicId(1)))?
+                    .cursor(QueueId(0))?
+                    .next_offset,
+            )
+        };
         let passed = async {
-            while cursor() != Some(1) {
+            while cursor() != Some(QueueOffset(1)) {
                 tokio::task::yield_now().await;
             }
         };
@@ -696,7 +709,7 @@ pub(super) mod tests {
         let matching = Record::new(wire::Message { properties, ..Default::default() });
         let matching = NewMessage { record: matching.bytes().clone(), ..NewMessage::default() };
         recreate_topic(&node, vec![matching]).await;
-        node.dispatchers.wake_dispatcher((1, 1));
+        node.dispatchers.wake_dispatcher(GroupTopic::new(GroupId(1), TopicId(1)));
         assert_eq!(receiving.await.unwrap().len(), 1);
         raft.shutdown().await;
     }
@@ -725,12 +738,19 @@ pub(super) mod tests {
         {
             // Change the state directly, because a command would wake the subscribers.
             let consumptions = &mut node.state.write().consumer_states;
-            consumptions.get_or_insert((1, 2));
+            consumptions.get_or_insert(GroupTopic::new(GroupId(1), TopicId(2)));
             for client_id in ["c", "d"] {
-                consumptions.subscribe_lite((1, 2), client_id, 9);
+                consumptions.subscribe_lite(
+                    GroupTopic::new(GroupId(1), TopicId(2)),
+                    client_id,
+                    QueueId(9),
+                );
             }
         }
-        node.dispatchers.get_or_create(node.wait_for_leadership().await, (1, 2))
+        node.dispatchers.get_or_create(
+            node.wait_for_leadership().await,
+            GroupTopic::new(GroupId(1), TopicId(2)),
+        )
     }
 
     /// Returns the notifiers of clients `c` and `d`.
@@ -745,7 +765,7 @@ pub(super) mod tests {
         let selector = dispatcher.selector(true);
         let notifiers = register_two(&selector);
         let _waiting = notifiers.each_ref().map(Arc::downgrade);
-        node.dispatchers.wake_lite(&node.state, &[(2, 9)]);
+        node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
 
         let receive = Receive { topic: "lite".to_owned(), ..receive(1) };
         let caller = RequestContext::for_test(&node);
@@ -783,7 +803,7 @@ pub(super) mod tests {
             received = &mut receiving => panic!("there is no message: {received:?}"),
             () = waits => (),
         }
-        node.dispatchers.wake_lite(&node.state, &[(2, 9)]);
+        node.dispatchers.wake_lite(&node.state, &[TopicQueue::new(TopicId(2), QueueId(9))]);
         assert!(staying.notified().now_or_never().is_none(), "only one subscriber is woken");
         drop(receiving);
         assert!(staying.notified().now_or_never().is_some());
@@ -799,7 +819,10 @@ pub(super) mod tests {
         // Empty the in-memory index, as after a restart.
         node.state.write().index_cache = TailIndexCache::default();
         let (receive, caller) = (receive(1), RequestContext::for_test(&node));
-        let dispatcher = node.dispatchers.get_or_create(node.wait_for_leadership().await, (1, 1));
+        let dispatcher = node.dispatchers.get_or_create(
+            node.wait_for_leadership().await,
+            GroupTopic::new(GroupId(1), TopicId(1)),
+        );
         for offset in 0..14 {
             // The reads fetch 2, 4 and 8 index entries. After the third, no receive needs the read
             // permit.
@@ -808,7 +831,7 @@ pub(super) mod tests {
             let received = tokio::time::timeout(Duration::from_secs(30), received).await;
             let received = received.expect("the receive must use the read-ahead").unwrap();
             assert_eq!(
-                received.iter().map(|delivered| delivered.placed.offset).collect::<Vec<_>>(),
+                received.iter().map(|delivered| delivered.placed.offset.get()).collect::<Vec<_>>(),
                 [offset]
             );
         }

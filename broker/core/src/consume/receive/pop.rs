@@ -115,7 +115,7 @@ impl PopAttempt<'_> {
         let Self { node, caller, receive, target, .. } = *self;
         let state = node.state.read();
         let now_ms = clock::not_before(state.time_ms);
-        let group = state.groups.get(&target.ids.0)?;
+        let group = state.groups.get(&target.ids.group)?;
         Some(SelectQuery {
             ids: target.ids,
             filter: &receive.filter,
@@ -128,7 +128,7 @@ impl PopAttempt<'_> {
             max_attempts: group.max_attempts,
             fifo: group.fifo,
             attempt_hash: receive.attempt_hash,
-            by_priority: state.topics.get(&target.ids.1).is_some_and(Topic::is_priority_topic),
+            by_priority: state.topics.get(&target.ids.topic).is_some_and(Topic::is_priority_topic),
             one_lite_topic: target.one_lite_topic,
             one_per_message_group: receive.one_per_message_group,
             filter_results,
@@ -165,7 +165,7 @@ impl PopAttempt<'_> {
             // Other requests exhausted the memory budget during the selection.
             return;
         }
-        let is_remote = |entry: &IndexEntry| entry.log_index < raft.log().log_start_index();
+        let is_remote = |entry: &IndexEntry| entry.log_index < raft.log_start_index();
         let reads_remote = config.tier_to.is_some()
             && pending_filter.entries.iter().any(|(_, entry)| is_remote(entry));
         // Hold only this dispatcher's permit during a disk read. Other dispatchers keep running,

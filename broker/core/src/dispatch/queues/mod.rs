@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
+use raftmq_proto::ids::GroupTopic;
 use raftmq_proto::raftmq as wire;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -240,7 +241,7 @@ impl QueueSelector {
 
     /// Starts tracking the group's subscriptions, so that they expire even if no receive request
     /// reaches selection.
-    pub(crate) fn refresh_filters(&self, state: &SharedState, ids: (u32, u32)) {
+    pub(crate) fn refresh_filters(&self, state: &SharedState, ids: GroupTopic) {
         let mut filters = self.filters.lock();
         let Some(changed_at) =
             state.read().consumer_states.get(&ids).map(|consumer| consumer.subscriptions_revision)
@@ -271,7 +272,7 @@ impl QueueSelector {
         &self,
         duration: Duration,
         state: &SharedState,
-        ids: (u32, u32),
+        ids: GroupTopic,
     ) -> Vec<wire::Subscription> {
         let idle: Vec<_> = {
             let entries = &self.filters.lock().entries;
@@ -298,7 +299,7 @@ impl QueueSelector {
 
     /// Drops the read-ahead entries, unused notifiers and the cached filters of removed
     /// subscriptions. Selection also drops such filters, but an idle group runs no selection.
-    pub(super) fn prune(&self, state: &SharedState, ids: (u32, u32)) {
+    pub(super) fn prune(&self, state: &SharedState, ids: GroupTopic) {
         self.reservations.lock().read_ahead.clear();
         self.waiters.lock().retain(Waiters::is_used);
         let mut reservations = self.reservations.lock();
@@ -317,6 +318,7 @@ impl QueueSelector {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 
     use super::*;
     use crate::dispatch::{FilterResults, PendingPop, Selector};
@@ -331,7 +333,7 @@ mod tests {
     async fn fill(node: &Node) {
         node.wait_for_leadership().await;
         let message = |id: u32| NewMessage {
-            queue_id: id % 2,
+            queue_id: QueueId(id % 2),
             message_group_hash: u64::from(id % 2 + 1),
             message_id: id.to_string().into(),
             ..NewMessage::default()
@@ -344,7 +346,7 @@ mod tests {
             Command::CreateTopic(topic),
             Command::CreateGroup(group),
             subscribe(&Filter::All),
-            Command::Send(Send { topic_id: 1, messages }),
+            Command::Send(Send { topic_id: TopicId(1), messages }),
         ] {
             let reply = node.proposer.propose(&command).await.unwrap();
             assert!(!matches!(reply, CommandReply::Rejected(_)), "{reply:?}");
@@ -396,7 +398,7 @@ mod tests {
         let slot = node.proposer.slot().await.unwrap();
         let now_ms = clock::now_ms();
         let request = SelectQuery {
-            ids: (1, 1),
+            ids: GroupTopic::new(GroupId(1), TopicId(1)),
             filter,
             filter_hash: filter.hash(),
             count,
@@ -422,8 +424,12 @@ mod tests {
         fill(&node).await;
         // Empty the in-memory index, as after a restart.
         node.state.write().index_cache = TailIndexCache::default();
-        let newer = NewMessage { queue_id: 2, message_id: "newer".into(), ..NewMessage::default() };
-        let send = Command::Send(Send { topic_id: 1, messages: vec![newer] });
+        let newer = NewMessage {
+            queue_id: QueueId(2),
+            message_id: "newer".into(),
+            ..NewMessage::default()
+        };
+        let send = Command::Send(Send { topic_id: TopicId(1), messages: vec![newer] });
         node.proposer.propose(&send).await.unwrap();
         let (selector, mut index_cache) = (new_selector(), IndexCache::default());
         let SelectOutcome::NeedsIndexEntries(_, misses) =
@@ -433,7 +439,7 @@ mod tests {
         };
         index_cache.extend(IndexCache::read(
             node.raft.store(),
-            (1, 1),
+            GroupTopic::new(GroupId(1), TopicId(1)),
             misses,
             &Filter::All,
             32,
@@ -458,13 +464,16 @@ mod tests {
             (filter, raftmq_filter::tag_hash(Some(tag)))
         });
         let message = |number: u64| NewMessage {
-            queue_id: 2,
+            queue_id: QueueId(2),
             tag_hash: if number < MANY { other.1 } else { own.1 },
             message_id: format!("tagged-{number}").into(),
             ..NewMessage::default()
         };
         let messages = (0..=MANY).map(message).collect();
-        node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        node.proposer
+            .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
+            .await
+            .unwrap();
         for (filter, offsets) in [(&other.0, 0..MANY), (&own.0, MANY..MANY + 1)] {
             node.proposer.propose(&subscribe(filter)).await.unwrap();
             let part = wire::QueuePop {
@@ -490,7 +499,10 @@ mod tests {
             select_and_pop_with(&node, &selector, &index_cache, 1, false, &own.0, &filter_results)
                 .await;
         let SelectOutcome::Submitted(pending) = outcome else { panic!("no message was selected") };
-        assert_eq!(pending.entries.into_keys().collect::<Vec<_>>(), [(2, MANY)]);
+        assert_eq!(
+            pending.entries.into_keys().collect::<Vec<_>>(),
+            [(QueueId(2), QueueOffset(MANY))]
+        );
 
         // A member whose filter has changed also scans all expired deliveries without a pause, and
         // only then waits.
@@ -619,7 +631,13 @@ mod tests {
         };
         complete(&selector, pending).await;
 
-        let idle = || selector.idle_subscriptions(Duration::ZERO, &node.state, (1, 1));
+        let idle = || {
+            selector.idle_subscriptions(
+                Duration::ZERO,
+                &node.state,
+                GroupTopic::new(GroupId(1), TopicId(1)),
+            )
+        };
         assert_eq!(
             idle(),
             [condition.subscription()],
@@ -629,7 +647,7 @@ mod tests {
         let unsubscribe = wire::Unsubscribe { group_id: 1, topic_id: 1, subscription };
         node.proposer.propose(&Command::Unsubscribe(unsubscribe)).await.unwrap();
         assert!(idle().is_empty(), "a removed subscription must not expire again");
-        selector.prune(&node.state, (1, 1));
+        selector.prune(&node.state, GroupTopic::new(GroupId(1), TopicId(1)));
         assert_eq!(selector.filters.lock().entries.len(), 1, "the removed filter is still cached");
         raft.shutdown().await;
     }
@@ -669,13 +687,16 @@ mod tests {
         fill(&node).await;
         let hash = |offset: u64| if offset < MANY { 7 } else { 8 };
         let message = |offset: u64| NewMessage {
-            queue_id: 2,
+            queue_id: QueueId(2),
             message_group_hash: hash(offset),
             message_id: format!("grouped-{offset}").into(),
             ..NewMessage::default()
         };
         let messages = (0..=MANY).map(message).collect();
-        node.proposer.propose(&Command::Send(Send { topic_id: 1, messages })).await.unwrap();
+        node.proposer
+            .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
+            .await
+            .unwrap();
         let pop = |part: wire::QueuePop, visible_at_ms| {
             let (queues, (group_id, topic_id)) = (vec![part], (1, 1));
             let pop = wire::Pop { group_id, topic_id, queues, visible_at_ms, ..Default::default() };
@@ -705,7 +726,10 @@ mod tests {
                 _ => notifier.notified().now_or_never().expect("the receive would wait"),
             }
         };
-        assert_eq!(pending.entries.into_keys().collect::<Vec<_>>(), [(2, MANY)]);
+        assert_eq!(
+            pending.entries.into_keys().collect::<Vec<_>>(),
+            [(QueueId(2), QueueOffset(MANY))]
+        );
         raft.shutdown().await;
     }
 
@@ -720,7 +744,7 @@ mod tests {
             queue_ids.extend(pending.reservation.queue_ids);
         }
         // The rest of a queue is not selected while the pop of its first part is pending.
-        assert_eq!(queue_ids, [0, 1]);
+        assert_eq!(queue_ids, [0, 1].map(QueueId));
         raft.shutdown().await;
     }
 

@@ -13,7 +13,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
+use raftmq_raft_store::LogIndex;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::dispatch::filter_eval::FilterMatch;
@@ -53,7 +55,7 @@ pub(super) struct SelectContext<'a> {
 #[derive(Clone, Default)]
 pub(super) struct QueueReservation {
     /// The next offset to select.
-    next: u64,
+    next: QueueOffset,
     /// The number of pending pops.
     pending_pops: usize,
     /// The number of pending pops that advance the cursor.
@@ -70,9 +72,9 @@ pub(super) struct Reservations {
     pub(super) queues: Vec<QueueReservation>,
     /// Read-ahead index entries of new messages by queue id, with their share of the read-ahead
     /// budget.
-    pub(super) read_ahead: BTreeMap<u32, (NewEntries, OwnedSemaphorePermit)>,
+    pub(super) read_ahead: BTreeMap<QueueId, (NewEntries, OwnedSemaphorePermit)>,
     /// The (queue id, offset) of each expired or deferred message in a pending pop.
-    pub(super) redeliveries: HashSet<(u32, u64)>,
+    pub(super) redeliveries: HashSet<(QueueId, QueueOffset)>,
     /// The attempt id hashes of pending pops.
     pub(super) attempts: Vec<u64>,
     /// The queue to scan first. It rotates for fairness.
@@ -86,12 +88,12 @@ pub(super) struct Reservations {
     pass_selections: u64,
     /// The (expiry time, queue id, offset) at which the scan of expired deliveries resumes. It
     /// rotates for fairness.
-    pub(super) expired_from: (u64, u32, u64),
+    pub(super) expired_from: (u64, QueueId, QueueOffset),
     /// The earliest start of the next pass over the expired deliveries, as Unix time in
     /// milliseconds.
     next_pass_ms: u64,
     /// The log index of the last offset reset that `queues` reflects.
-    pub(super) reset_at: u64,
+    pub(super) reset_at: LogIndex,
 }
 
 impl SelectContext<'_> {
@@ -100,7 +102,7 @@ impl SelectContext<'_> {
     fn match_filters(
         &self,
         selection: &mut Selection,
-        position: (u32, u64),
+        position: (QueueId, QueueOffset),
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
         let (own_filter, other_filters) = (self.request.filter, self.other_filters);
@@ -156,15 +158,17 @@ struct InflightCounts {
 
 impl InflightCounts {
     /// Computes the counts, treating reserved offsets below `next` as in flight.
-    fn new(cursor: &QueueCursor, next: u64, now_ms: u64, filter_hash: u64) -> Self {
-        let reserved = next.saturating_sub(cursor.next_offset) as usize;
+    fn new(cursor: &QueueCursor, next: QueueOffset, now_ms: u64, filter_hash: u64) -> Self {
+        let reserved = next.distance_from(cursor.next_offset) as usize;
         let total_inflight = cursor.inflight.len() - cursor.deferred_count + reserved;
         let deadlines = cursor.deadlines_by_filter.get(&filter_hash);
         let filter_inflight = deadlines.map_or(0, BTreeSet::len) + reserved;
         // Stop counting early: there may be many expired deliveries, and every poll repeats this
         // while the limit is reached.
         let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let past = deadlines.into_iter().flat_map(|positions| positions.range(..(now_ms + 1, 0)));
+        let past = deadlines
+            .into_iter()
+            .flat_map(|positions| positions.range(..(now_ms + 1, QueueOffset(0))));
         let expired = past.take(count_limit).count();
         Self { total_inflight, deferred: cursor.deferred_count, filter_inflight, expired }
     }
@@ -200,10 +204,8 @@ impl Reservations {
     /// Returns whether selection must skip the queue. In a FIFO group, a pending pop may block any
     /// message that is selected now. A queue that was added after the selection began is skipped
     /// too.
-    fn is_busy(&self, request: &SelectQuery<'_>, queue_id: u32) -> bool {
-        self.queues
-            .get(queue_id as usize)
-            .is_none_or(|queue| request.fifo && queue.pending_pops > 0)
+    fn is_busy(&self, request: &SelectQuery<'_>, queue_id: QueueId) -> bool {
+        self.queues.get(queue_id.index()).is_none_or(|queue| request.fifo && queue.pending_pops > 0)
     }
 
     /// Selects messages for one receive request.
@@ -230,7 +232,7 @@ impl Reservations {
     pub(super) fn advance(&mut self, selection: &Selection, request: &SelectQuery<'_>) {
         let queues = selection.queues.values();
         for queue in queues.filter(|queue| queue.next_offset > queue.from_offset) {
-            self.queues[queue.queue_id as usize].next = queue.next_offset;
+            self.queues[queue.queue_id().index()].next = queue.next_offset();
         }
         self.first_queue = (self.first_queue + 1) % self.queues.len().max(1);
         if let Some(next) = selection.expired_from {
@@ -258,10 +260,10 @@ impl Reservations {
             self.attempts.push(pop.attempt_hash);
         }
         for queue_id in &pop.queue_ids {
-            self.queues[*queue_id as usize].pending_pops += 1;
+            self.queues[queue_id.index()].pending_pops += 1;
         }
         for queue_id in &pop.advanced_queue_ids {
-            self.queues[*queue_id as usize].advancing_pops += 1;
+            self.queues[queue_id.index()].advancing_pops += 1;
         }
     }
 
@@ -274,10 +276,10 @@ impl Reservations {
         // An attempt id has at most one pending pop.
         self.attempts.retain(|hash| *hash != pop.attempt_hash);
         for queue_id in &pop.queue_ids {
-            self.queues[*queue_id as usize].pending_pops -= 1;
+            self.queues[queue_id.index()].pending_pops -= 1;
         }
         for queue_id in &pop.advanced_queue_ids {
-            let queue = &mut self.queues[*queue_id as usize];
+            let queue = &mut self.queues[queue_id.index()];
             queue.advancing_pops -= 1;
             queue.stale |= !matched;
         }
@@ -308,7 +310,7 @@ impl Reservations {
         let SelectContext { state, request, .. } = *view;
         let mut scanned = HashSet::new();
         if !view.other_filters.is_empty() {
-            let queue_ids = self.queues(self.queues.len(), request).map(|id| id as u32);
+            let queue_ids = self.queues(self.queues.len(), request).map(|id| QueueId(id as u32));
             let expired = state.due_for_filter(request.filter_hash, queue_ids, EXPIRED_SCANNED_MAX);
             for candidate in state.candidates(expired) {
                 if selection.should_stop(request) {
@@ -354,7 +356,7 @@ impl Reservations {
         };
         let Some(entry) = entry else {
             // Compaction replaced the message.
-            selection.queue(queue_id).dropped.push(offset);
+            selection.queue(queue_id).dropped.push(offset.get());
             return;
         };
         match view.match_filters(selection, (queue_id, offset), &entry) {
@@ -363,7 +365,7 @@ impl Reservations {
                 self.select_successors(view, queue_id, offset, message_group_hash, selection);
             }
             // The message was delivered with a filter that no longer exists.
-            Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset),
+            Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset.get()),
             Some(FilterMatch::OtherMember) | None => (),
         }
     }
@@ -382,8 +384,8 @@ impl Reservations {
     fn select_successors(
         &self,
         view: &SelectContext<'_>,
-        queue_id: u32,
-        offset: u64,
+        queue_id: QueueId,
+        offset: QueueOffset,
         message_group_hash: u64,
         selection: &mut Selection,
     ) {
@@ -479,7 +481,7 @@ impl Reservations {
         let Some(entry) = entry else {
             if !reserved {
                 // Compaction replaced the message.
-                selection.queue(queue_id).dropped.push(offset);
+                selection.queue(queue_id).dropped.push(offset.get());
             }
             return false;
         };
@@ -495,7 +497,7 @@ impl Reservations {
             }
             // The message was deferred for a filter that no longer exists.
             Some(FilterMatch::Unmatched) if !reserved => {
-                selection.queue(queue_id).dropped.push(offset);
+                selection.queue(queue_id).dropped.push(offset.get());
             }
             _ => (),
         }
@@ -507,7 +509,8 @@ impl Reservations {
         let mut scanned = 0;
         for queue_id in self.queues(queues.len(), view.request) {
             let reservation = &self.queues[queue_id];
-            let is_eligible = !reservation.stale && !self.is_busy(view.request, queue_id as u32);
+            let is_eligible =
+                !reservation.stale && !self.is_busy(view.request, QueueId(queue_id as u32));
             if !is_eligible || reservation.next >= queues[queue_id].max {
                 continue;
             }
@@ -529,7 +532,7 @@ impl Reservations {
         let request = view.request;
         let queue = view.cursors.queues[queue_id];
         let (from, max) = (self.queues[queue_id].next, queue.max);
-        let id = queue_id as u32;
+        let id = QueueId(queue_id as u32);
         let compute_counts = |cursor: &QueueCursor| {
             InflightCounts::new(cursor, from, request.now_ms, request.filter_hash)
         };
@@ -542,12 +545,13 @@ impl Reservations {
         let read_ahead = self.read_ahead.get(&id).filter(|_| queue.is_contiguous);
         let cached =
             request.index_cache.new_entries(id, from, read_ahead.map(|(read_ahead, _)| read_ahead));
-        let pop = wire::QueuePop { queue_id: id, from_offset: from, ..Default::default() };
+        let pop =
+            wire::QueuePop { queue_id: id.get(), from_offset: from.get(), ..Default::default() };
         let queue_pop = QueueScan { pop, counts }.run(view, from..max, cached, scanned, selection);
-        selection.has_more |= queue_pop.next_offset < max;
+        selection.has_more |= queue_pop.next_offset() < max;
         // Another member's filter may match the deferred messages.
         selection.has_more |= !queue_pop.held.is_empty() && !view.other_filters.is_empty();
-        if queue_pop.next_offset > from {
+        if queue_pop.next_offset() > from {
             let queue = selection.queue(id);
             *queue = wire::QueuePop {
                 again: std::mem::take(&mut queue.again),
@@ -572,12 +576,12 @@ impl QueueScan {
     fn run(
         mut self,
         view: &SelectContext<'_>,
-        offsets: Range<u64>,
+        offsets: Range<QueueOffset>,
         cached: Option<&NewEntries>,
         scanned: &mut usize,
         selection: &mut Selection,
     ) -> wire::QueuePop {
-        let (request, queue_id) = (view.request, self.pop.queue_id);
+        let (request, queue_id) = (view.request, self.pop.queue_id());
         // The offset of the first message that the cursor cannot pass yet.
         let mut stopped_at = None;
         for candidate in new_candidates(view.state, queue_id, offsets.clone(), cached) {
@@ -613,7 +617,7 @@ impl QueueScan {
             }
         }
         // Offsets without a candidate were removed from the queue, so the cursor passes them.
-        self.pop.next_offset = stopped_at.unwrap_or(offsets.end);
+        self.pop.next_offset = stopped_at.unwrap_or(offsets.end).get();
         self.pop
     }
 
@@ -633,7 +637,7 @@ impl QueueScan {
         if in_order && filter_match == FilterMatch::Requester {
             self.counts.total_inflight += 1;
             self.counts.filter_inflight += 1;
-            self.pop.taken.push(offset);
+            self.pop.taken.push(offset.get());
             if request.fifo {
                 self.pop.taken_message_groups.push(message_group_hash);
             }
@@ -645,7 +649,7 @@ impl QueueScan {
             let is_first =
                 message_group_hash == 0 || selection.blocked.insert((queue_id, message_group_hash));
             self.counts.deferred += usize::from(is_first);
-            self.pop.held.push(offset);
+            self.pop.held.push(offset.get());
             if request.fifo {
                 self.pop.held_message_groups.push(message_group_hash);
             }
@@ -654,7 +658,11 @@ impl QueueScan {
 }
 
 /// Selects the messages of an earlier request with the same attempt id, whose response was lost.
-fn select_reread(view: &SelectContext<'_>, positions: Vec<(u32, u64)>, selection: &mut Selection) {
+fn select_reread(
+    view: &SelectContext<'_>,
+    positions: Vec<(QueueId, QueueOffset)>,
+    selection: &mut Selection,
+) {
     for candidate in view
         .state
         .candidates(positions)
@@ -674,30 +682,34 @@ fn select_reread(view: &SelectContext<'_>, positions: Vec<(u32, u64)>, selection
 #[cfg(test)]
 mod tests {
     use super::*;
+    use raftmq_proto::ids::{GroupId, GroupTopic, TopicId};
     use raftmq_state::ConsumerStates;
 
-    const IDS: (u32, u32) = (1, 2);
+    const IDS: GroupTopic = GroupTopic::new(GroupId(1), TopicId(2));
 
     #[test]
     fn continuous_redeliveries_do_not_block_new_messages() {
         let mut cursors =
             CursorSnapshot { queues: vec![Default::default()], ..CursorSnapshot::default() };
         let pop = |advanced_queue_ids| Reservation {
-            queue_ids: vec![0],
+            queue_ids: vec![QueueId(0)],
             advanced_queue_ids,
             redeliveries: Vec::new(),
             attempt_hash: 0,
         };
-        let (new, redelivery) = (pop(vec![0]), pop(Vec::new()));
+        let (new, redelivery) = (pop(vec![QueueId(0)]), pop(Vec::new()));
         let mut reservations = Reservations::default();
         reservations.sync_cursors(&cursors);
         reservations.begin(&new);
         reservations.begin(&redelivery);
-        cursors.queues[0].next_offset = 5;
+        cursors.queues[0].next_offset = QueueOffset(5);
         reservations.end(&new, false);
         assert!(reservations.queues[0].stale);
         reservations.sync_cursors(&cursors);
-        assert_eq!((reservations.queues[0].next, reservations.queues[0].stale), (5, false));
+        assert_eq!(
+            (reservations.queues[0].next, reservations.queues[0].stale),
+            (QueueOffset(5), false)
+        );
         reservations.end(&redelivery, false);
         assert!(!reservations.queues[0].stale, "a redelivery does not advance the cursor");
     }
@@ -707,13 +719,19 @@ mod tests {
         let attempt = 1;
         let record =
             wire::InflightRecord { attempt, visible_at_ms, filter_hash, ..Default::default() };
-        for offset in from..from + INFLIGHT_MAX as u64 {
-            all.insert_delivery(IDS, 0, offset, record.clone().into());
+        for offset in (from..from + INFLIGHT_MAX as u64).map(QueueOffset) {
+            all.insert_delivery(IDS, QueueId(0), offset, record.clone().into());
         }
     }
 
     fn is_full(all: &ConsumerStates, now_ms: u64, filter_hash: u64) -> bool {
-        InflightCounts::new(&all.get(&IDS).unwrap().queues[&0], 0, now_ms, filter_hash).is_full()
+        InflightCounts::new(
+            &all.get(&IDS).unwrap().queues[&QueueId(0)],
+            QueueOffset(0),
+            now_ms,
+            filter_hash,
+        )
+        .is_full()
     }
 
     #[test]
@@ -731,7 +749,7 @@ mod tests {
         all.get_or_insert(IDS);
         fill_inflight(&mut all, 0, 10, 0);
         assert!(!is_full(&all, 50, 0));
-        all.reset(IDS, 0, 0);
+        all.reset(IDS, QueueId(0), QueueOffset(0));
         fill_inflight(&mut all, INFLIGHT_MAX as u64, 100, 0);
         assert!(is_full(&all, 50, 0));
     }

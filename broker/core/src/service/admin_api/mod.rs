@@ -383,7 +383,7 @@ mod tests {
         // The timeout expires before the leader is elected.
         create.set_timeout(Duration::from_millis(1));
         assert!(follower.create_topic(create).now_or_never().is_none());
-        let created = node.wait_for_applied(|state| state.topic("t").map(|topic| topic.record.id));
+        let created = node.wait_for_applied(|state| state.topic("t").map(|topic| topic.id()));
         let created = tokio::time::timeout(Duration::from_secs(30), created).await;
         created.expect("the leader should complete the change");
         raft.shutdown().await;

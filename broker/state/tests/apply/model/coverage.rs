@@ -136,7 +136,7 @@ fn record_command_events(
             let ids: Vec<(u32, String)> = halves.collect();
             let is_pending_duplicate = |index: usize| {
                 let id = String::from_utf8(send.messages[index].message_id.to_vec()).unwrap();
-                sent[index].duplicate && ids.contains(&(send.topic_id, id))
+                sent[index].duplicate && ids.contains(&(send.topic_id.get(), id))
             };
             let pending = (0..sent.len()).any(is_pending_duplicate);
             record_event(counts, "a half message was pending when it was sent again", pending);

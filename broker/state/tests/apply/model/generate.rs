@@ -7,12 +7,13 @@
 
 use std::collections::BTreeSet;
 
+use raftmq_proto::ids::{QueueId, TopicId};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::v2::TransactionResolution;
 use raftmq_state::command::{Command, NewMessage, Relocate, RelocatedRecord, Send, Visibility};
 
 use super::reference::{
-    GroupTopic, Inflight, Model, QueueProgress, Timer, is_next_in_order, make_receipt,
+    ConsumerKey, Inflight, Model, QueueProgress, Timer, is_next_in_order, make_receipt,
 };
 use super::rng::SeededRng;
 use crate::replica::commands;
@@ -107,7 +108,7 @@ fn plain_topic_id(model: &Model, rng: &mut SeededRng) -> Option<u32> {
     rng.pick(&plain.map(|(id, _)| *id).collect::<Vec<_>>())
 }
 
-fn ids(model: &Model, rng: &mut SeededRng) -> Option<GroupTopic> {
+fn ids(model: &Model, rng: &mut SeededRng) -> Option<ConsumerKey> {
     let group_id = rng.pick(&model.groups.keys().copied().collect::<Vec<_>>())?;
     Some((group_id, topic_id(model, rng)?))
 }
@@ -131,8 +132,10 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
         };
         let message_group_hash = rng.below(3);
         messages.push(NewMessage {
-            queue_id: if message_group_hash == 0 { rng.next() } else { message_group_hash } as u32
-                % queue_count as u32,
+            queue_id: QueueId(
+                if message_group_hash == 0 { rng.next() } else { message_group_hash } as u32
+                    % queue_count as u32,
+            ),
             tag_hash: rng.below(3),
             message_group_hash,
             key_hashes: vec![7; rng.below(2) as usize],
@@ -142,7 +145,7 @@ fn send(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Comma
             record_offset: 0,
         });
     }
-    Some(Command::Send(Send { topic_id, messages }))
+    Some(Command::Send(Send { topic_id: TopicId(topic_id), messages }))
 }
 
 fn pop(applied: &Model, projected: &Model, rng: &mut SeededRng) -> Option<Command> {

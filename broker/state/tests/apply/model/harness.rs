@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
 use raftmq_state::{ApplyError, CommandReply, NO_OFFSET};
@@ -250,8 +251,8 @@ impl MappedReplica {
                     known.map_or(u64::MAX, |(number, _)| *number)
                 };
                 let sent = sent.into_iter().map(|message| Sent {
-                    queue_id: message.queue_id,
-                    offset: (message.offset != NO_OFFSET).then_some(message.offset),
+                    queue_id: message.queue_id.get(),
+                    offset: (message.offset != NO_OFFSET).then_some(message.offset.get()),
                     duplicate: message.is_duplicate,
                     timer: message.timer.map(number),
                 });
@@ -262,7 +263,12 @@ impl MappedReplica {
             CommandReply::Popped(popped) => {
                 let popped = popped.iter();
                 let popped = popped.map(|message| {
-                    (message.queue_id, message.offset, message.attempt, delivery(&message.nonce))
+                    (
+                        message.queue_id.get(),
+                        message.offset.get(),
+                        message.attempt,
+                        delivery(&message.nonce),
+                    )
                 });
                 ModelReply::Popped(popped.collect())
             }
@@ -273,13 +279,13 @@ impl MappedReplica {
                     .iter()
                     .map(|check| {
                         (
-                            check.topic_id,
+                            check.topic_id.get(),
                             text(&check.transaction_id),
                             self.replica.read(&check.entry),
                         )
                     })
                     .collect(),
-                rolled_back: fired.rolled_back,
+                rolled_back: fired.rolled_back.into_iter().map(TopicId::get).collect(),
             },
             CommandReply::Recalled { message_id } => ModelReply::Recalled(text(&message_id)),
             CommandReply::TransactionEnded(ended) => ModelReply::TransactionEnded(ended),

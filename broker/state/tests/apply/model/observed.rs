@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 
+use raftmq_proto::ids::{QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_state::{ConsumerStateView, IndexEntry};
 
-use super::reference::{GroupTopic, Inflight, Model, QueueProgress, is_next_in_order};
+use super::reference::{ConsumerKey, Inflight, Model, QueueProgress, is_next_in_order};
 use crate::replica::Replica;
 
 #[derive(Debug, PartialEq)]
@@ -13,7 +14,7 @@ pub struct ObservedState {
     pub time_ms: u64,
     pub topics: Vec<(wire::TopicRecord, Vec<ObservedQueue>)>,
     pub groups: Vec<wire::GroupRecord>,
-    pub consumer_states: Vec<(GroupTopic, ObservedConsumerState)>,
+    pub consumer_states: Vec<(ConsumerKey, ObservedConsumerState)>,
     pub timers: Vec<ObservedTimer>,
     pub half_messages: Vec<ObservedHalfMessage>,
 }
@@ -37,15 +38,15 @@ pub struct ObservedMessage {
 
 /// The queue ID, next offset, commit offset, and the in-flight or deferred (skipped for now, to be
 /// delivered later) messages by offset.
-pub type ObservedCursor = (u32, u64, u64, Vec<(u64, Inflight)>);
+pub type ObservedCursor = (QueueId, u64, u64, Vec<(u64, Inflight)>);
 
 #[derive(Debug, PartialEq)]
 pub struct ObservedConsumerState {
     /// The cursor of each queue that the group has started to consume.
     pub queues: Vec<ObservedCursor>,
-    pub due: Vec<(u64, u32, u64)>,
-    pub ready: Vec<(u32, u64)>,
-    pub attempts: Vec<(u64, u32, u64)>,
+    pub due: Vec<(u64, QueueId, QueueOffset)>,
+    pub ready: Vec<(QueueId, QueueOffset)>,
+    pub attempts: Vec<(u64, QueueId, QueueOffset)>,
     pub subscriptions: Vec<wire::Subscription>,
 }
 
@@ -136,28 +137,32 @@ fn consumer_state_from_model(
     subscriptions: &[wire::Subscription],
 ) -> ObservedConsumerState {
     let (mut due, mut ready, mut attempts) = (Vec::new(), Vec::new(), Vec::new());
-    for (queue_id, progress) in (0..).zip(queues) {
+    for (queue_id, progress) in QueueId::all().zip(queues) {
         for (offset, inflight) in &progress.inflight {
             if inflight.attempt > 0 {
-                due.push((inflight.visible_at_ms, queue_id, *offset));
+                due.push((inflight.visible_at_ms, queue_id, QueueOffset(*offset)));
             } else if is_next_in_order(progress, inflight.message_group, *offset, |_, _| false) {
-                ready.push((queue_id, *offset));
+                ready.push((queue_id, QueueOffset(*offset)));
             }
             if inflight.attempt_hash != 0 {
-                attempts.push((inflight.attempt_hash, queue_id, *offset));
+                attempts.push((inflight.attempt_hash, queue_id, QueueOffset(*offset)));
             }
         }
     }
     due.sort_unstable();
     attempts.sort_unstable();
-    let queue = |(queue_id, progress): (u32, &QueueProgress)| {
+    let queue = |(queue_id, progress): (QueueId, &QueueProgress)| {
         let commit = progress.inflight.keys().next().copied().unwrap_or(progress.cursor);
         let inflight =
             progress.inflight.iter().map(|(offset, inflight)| (*offset, inflight.clone()));
         (queue_id, progress.cursor, commit, inflight.collect())
     };
     ObservedConsumerState {
-        queues: (0..).zip(queues).filter(|(_, progress)| progress.started).map(queue).collect(),
+        queues: QueueId::all()
+            .zip(queues)
+            .filter(|(_, progress)| progress.started)
+            .map(queue)
+            .collect(),
         due,
         ready,
         attempts,
@@ -178,13 +183,13 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
     let queues = |topic_id| {
         let queues = view.queues(topic_id).into_iter();
         let queues = queues.map(|queue| ObservedQueue {
-            min: queue.min,
-            max: queue.max,
+            min: queue.min.get(),
+            max: queue.max.get(),
             messages: queue
                 .messages
                 .iter()
                 .map(|(offset, entry)| ObservedMessage {
-                    offset: *offset,
+                    offset: offset.get(),
                     record: read(entry),
                     tag: entry.tag_hash,
                     message_group: entry.message_group_hash,
@@ -197,12 +202,21 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
     };
     let observed = ObservedState {
         time_ms: view.time_ms(),
-        topics: view.topics().into_iter().map(|topic| (topic.clone(), queues(topic.id))).collect(),
+        topics: view
+            .topics()
+            .into_iter()
+            .map(|topic| (topic.clone(), queues(topic.id())))
+            .collect(),
         groups: view.groups(),
         consumer_states: view
             .consumer_states()
             .into_iter()
-            .map(|(ids, consumer)| (ids, consumer_state_from_replica(consumer, deliveries)))
+            .map(|(ids, consumer)| {
+                (
+                    (ids.group.get(), ids.topic.get()),
+                    consumer_state_from_replica(consumer, deliveries),
+                )
+            })
             .collect(),
         timers: view
             .timers()
@@ -220,7 +234,7 @@ pub fn from_replica(replica: &Replica, deliveries: &HashMap<u64, u64>) -> Observ
             .half_messages()
             .into_iter()
             .map(|(topic_id, id, half, entry)| ObservedHalfMessage {
-                topic_id,
+                topic_id: topic_id.get(),
                 queue_id: half.queue_id,
                 id: super::reference::text(&id),
                 record: read(&entry),
@@ -261,8 +275,8 @@ fn consumer_state_from_replica(
     };
     let queues = view.queues.into_iter().map(|(queue_id, progress)| {
         let inflight =
-            progress.inflight.into_iter().map(|(offset, record)| (offset, to_model(record)));
-        (queue_id, progress.next_offset, progress.commit_offset, inflight.collect())
+            progress.inflight.into_iter().map(|(offset, record)| (offset.get(), to_model(record)));
+        (queue_id, progress.next_offset.get(), progress.commit_offset.get(), inflight.collect())
     });
     ObservedConsumerState {
         queues: queues.collect(),

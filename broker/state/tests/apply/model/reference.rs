@@ -14,7 +14,7 @@ use raftmq_state::{DEDUP_WINDOW_MS, TRANSACTION_OUTCOME_TTL_MS};
 const HOUR_MS: u64 = 3_600_000;
 
 /// A consumer group ID and a topic ID.
-pub type GroupTopic = (u32, u32);
+pub type ConsumerKey = (u32, u32);
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message {
@@ -132,7 +132,7 @@ pub struct Model {
     pub command: u64,
     pub topics: BTreeMap<u32, Topic>,
     pub groups: BTreeMap<u32, wire::GroupRecord>,
-    pub consumer_states: BTreeMap<GroupTopic, ConsumerState>,
+    pub consumer_states: BTreeMap<ConsumerKey, ConsumerState>,
     pub timers: Vec<Timer>,
     pub half_messages: BTreeMap<(u32, String), HalfMessage>,
     pub ended: BTreeMap<(u32, String), wire::TransactionOutcomeRecord>,
@@ -191,7 +191,7 @@ impl Model {
             Command::DeleteTopic(command) => self.delete_topic(&command.name),
             Command::CreateGroup(command) => self.create_group(command),
             Command::DeleteGroup(command) => self.delete_group(&command.name),
-            Command::Send(send) => self.send(send.topic_id, send.messages),
+            Command::Send(send) => self.send(send.topic_id.get(), send.messages),
             Command::Pop(command) => self.pop(&command),
             Command::Ack(command) => self.ack(&command.receipt.unwrap()),
             Command::ChangeInvisible(command) => {
@@ -356,7 +356,7 @@ impl Model {
         {
             return Sent { duplicate: true, ..sent.clone() };
         }
-        let queue_id = new.queue_id;
+        let queue_id = new.queue_id.get();
         let message = Message {
             record: text(&new.record),
             id,
@@ -415,7 +415,7 @@ impl Model {
 
     // Consumers.
 
-    fn init_cursors(&mut self, ids: GroupTopic, from_first: bool) {
+    fn init_cursors(&mut self, ids: ConsumerKey, from_first: bool) {
         let start = self.groups[&ids.0].start.filter(|_| !from_first).unwrap_or_default();
         let cursor = |queue: &Queue| match start.kind() {
             wire::start::Kind::First => queue.min,
@@ -440,7 +440,7 @@ impl Model {
     }
 
     /// Returns the consumer state for `ids`, creating an empty state if there is none.
-    fn consumer_state(&mut self, ids: GroupTopic) -> &mut ConsumerState {
+    fn consumer_state(&mut self, ids: ConsumerKey) -> &mut ConsumerState {
         let queues = vec![QueueProgress::default(); self.topics[&ids.1].queues.len()];
         let empty = ConsumerState { queues, subscriptions: Vec::new() };
         self.consumer_states.entry(ids).or_insert(empty)
@@ -642,7 +642,7 @@ impl Model {
 
     fn reset(
         &mut self,
-        ids: (u32, u32),
+        ids: ConsumerKey,
         queues: &[wire::QueueOffset],
         is_commit: bool,
     ) -> Result<ModelReply, &'static str> {
