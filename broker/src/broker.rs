@@ -21,8 +21,8 @@ use raftmq_transport::{
 };
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::service::Routes;
 use tonic::transport::Server;
+use tonic::transport::server::Router;
 
 use crate::fatal::fatal_exit;
 use crate::http;
@@ -73,7 +73,6 @@ pub enum StartError {
 pub struct Broker {
     node: Node,
     raft: RaftGroup,
-    stop: CancellationToken,
     tasks: TaskTracker,
     client_address: SocketAddr,
     admin_address: SocketAddr,
@@ -150,21 +149,19 @@ impl Broker {
         tasks.spawn(console.clone().run_sampler(stop.clone()));
         let http_routes = http::router(node.clone(), metrics).merge(console.router());
         tasks.spawn(serve_http(http_listener, http_routes, stop.clone()));
-        let (remoting_service, remoting_stop) = (service.clone(), stop.clone());
         tasks.spawn(remoting::serve_shared_port(
-            remoting_service,
+            service.clone(),
             remoting_connections,
-            remoting_stop,
+            stop.clone(),
         ));
         tasks.spawn(serve_clients(service, client, stop.clone()));
-        let admin_routes = grpc::admin::routes(node.clone());
-        tasks.spawn(serve_admin(admin_routes, admin, stop.clone()));
+        let admin_router = server().add_routes(grpc::admin::routes(node.clone()));
+        tasks.spawn(serve_grpc(admin_router, admin, "admin", stop));
         tasks.close();
         let address_error = |source| listen_error(&config.client_listen, source);
         Ok(Self {
             node,
             raft,
-            stop,
             tasks,
             client_address: addresses.0.map_err(address_error)?,
             admin_address: addresses.1.map_err(address_error)?,
@@ -214,7 +211,7 @@ impl Broker {
 
     /// Stops the node without transferring leadership. Use this when the whole broker group stops.
     pub async fn stop(self) {
-        self.stop.cancel();
+        self.node.stop.cancel();
         if tokio::time::timeout(DRAIN_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!(
                 waited_s = DRAIN_TIMEOUT.as_secs(),
@@ -291,20 +288,15 @@ async fn serve_clients(service: Service, listener: Listener, stop: CancellationT
         let reflection = reflection.max_decoding_message_size(INTROSPECTION_BYTES_MAX);
         server = server.add_service(reflection);
     }
-    let served =
-        server.serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned()).await;
-    if let Err(error) = served {
-        tracing::error!(%error, "gRPC server on the client port failed");
-    }
+    serve_grpc(server, listener, "client", stop).await;
 }
 
-async fn serve_admin(routes: Routes, listener: Listener, stop: CancellationToken) {
-    let served = server()
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned())
-        .await;
-    if let Err(error) = served {
-        tracing::error!(%error, "gRPC server on the admin port failed");
+/// Serves gRPC requests until `stop` is cancelled. `port` names the port in the log.
+async fn serve_grpc(router: Router, listener: Listener, port: &str, stop: CancellationToken) {
+    let served =
+        router.serve_with_incoming_shutdown(listener.into_incoming(), stop.cancelled_owned());
+    if let Err(error) = served.await {
+        tracing::error!(%error, "gRPC server on the {port} port failed");
     }
 }
 

@@ -6,21 +6,19 @@
 
 use std::convert::Infallible;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Arc;
 
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
 use prost::Message;
 use raftmq_env::{net, task};
 use raftmq_proto::ids::{QueueId, QueueOffset};
-use raftmq_proto::v2::messaging_service_server::MessagingService as Messaging;
 use raftmq_proto::{Codec, raftmq as wire, v2};
 use raftmq_raft_store::commit_log::FatalHandler;
 use raftmq_raft_store::state_machine::Apply;
 use raftmq_raft_store::{RaftGroup, RaftHandle};
 use tokio_util::sync::CancellationToken;
 use tonic::codec::Codec as _;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
 use crate::broker::StartError;
 use raftmq_core::admin::losses;
@@ -33,6 +31,9 @@ use raftmq_grpc::MessagingService;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 
+/// The gRPC messaging service of a node, which simulated clients call without a connection.
+pub type Client = MessagingService;
+
 /// A running simulated node. It belongs to the simulated process that started it.
 pub struct SimulatedBroker {
     node: Node,
@@ -40,78 +41,16 @@ pub struct SimulatedBroker {
     raft: RaftGroup,
 }
 
-/// A server-streaming gRPC response.
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-/// A client that calls the messaging service of a node directly, without a connection.
-#[derive(Clone)]
-pub struct Client(MessagingService);
-
-impl Client {
-    /// Calls the `SendMessage` RPC.
-    ///
-    /// # Errors
-    /// Currently never fails: a rejected request is reported in the status field of the response.
-    pub async fn send_message(
-        &self,
-        request: Request<v2::SendMessageRequest>,
-    ) -> Result<Response<v2::SendMessageResponse>, Status> {
-        Messaging::send_message(&self.0, request).await
-    }
-
-    /// Calls the `ReceiveMessage` RPC.
-    ///
-    /// # Errors
-    /// See [`Self::send_message`].
-    pub async fn receive_message(
-        &self,
-        request: Request<v2::ReceiveMessageRequest>,
-    ) -> Result<Response<ResponseStream<v2::ReceiveMessageResponse>>, Status> {
-        Messaging::receive_message(&self.0, request).await
-    }
-
-    /// Calls the `AckMessage` RPC.
-    ///
-    /// # Errors
-    /// See [`Self::send_message`].
-    pub async fn ack_message(
-        &self,
-        request: Request<v2::AckMessageRequest>,
-    ) -> Result<Response<v2::AckMessageResponse>, Status> {
-        Messaging::ack_message(&self.0, request).await
-    }
-
-    /// Calls the `EndTransaction` RPC.
-    ///
-    /// # Errors
-    /// See [`Self::send_message`].
-    pub async fn end_transaction(
-        &self,
-        request: Request<v2::EndTransactionRequest>,
-    ) -> Result<Response<v2::EndTransactionResponse>, Status> {
-        Messaging::end_transaction(&self.0, request).await
-    }
-
-    /// Calls the `Telemetry` RPC with a single command and keeps the request stream open.
-    ///
-    /// # Errors
-    /// See [`Self::send_message`].
-    pub async fn telemetry(
-        &self,
-        request: Request<v2::TelemetryCommand>,
-    ) -> Result<Response<ResponseStream<v2::TelemetryCommand>>, Status> {
-        let request = request.map(|command| {
-            // A gRPC frame starts with the compression flag (0) and the message length.
-            let mut frame = vec![0];
-            frame.extend_from_slice(&(command.encoded_len() as u32).to_be_bytes());
-            frame.extend_from_slice(&command.encode_to_vec());
-            let frames = futures::stream::iter([Ok::<_, Infallible>(frame)]);
-            let body = axum::body::Body::from_stream(frames.chain(futures::stream::pending()));
-            let decoder = Codec::<v2::TelemetryCommand, v2::TelemetryCommand>::default().decoder();
-            Streaming::new_request(decoder, body, None, None)
-        });
-        Messaging::telemetry(&self.0, request).await
-    }
+/// Returns the request stream of a `Telemetry` call, which yields `command` and then stays open.
+pub fn telemetry_stream(command: v2::TelemetryCommand) -> Streaming<v2::TelemetryCommand> {
+    // A gRPC frame starts with the compression flag (0) and the message length.
+    let mut frame = vec![0];
+    frame.extend_from_slice(&(command.encoded_len() as u32).to_be_bytes());
+    frame.extend_from_slice(&command.encode_to_vec());
+    let frames = futures::stream::iter([Ok::<_, Infallible>(frame)]);
+    let body = axum::body::Body::from_stream(frames.chain(futures::stream::pending()));
+    let decoder = Codec::<v2::TelemetryCommand, v2::TelemetryCommand>::default().decoder();
+    Streaming::new_request(decoder, body, None, None)
 }
 
 /// A message as stored on a node.
@@ -156,7 +95,7 @@ impl SimulatedBroker {
 
     /// Returns a client whose requests run in the simulated process of this node.
     pub fn client(&self) -> Client {
-        Client(self.service.clone())
+        self.service.clone()
     }
 
     /// Returns the Raft handle of this node.

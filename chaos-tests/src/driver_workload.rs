@@ -309,6 +309,7 @@ fn delivery_operations(
         topic: topic.clone(),
         deliveries,
         invisible_ms: number("invisible_ms").unwrap_or(0),
+        batch_size: None,
         attempt_id: None,
     };
     let seen = history::Delivery {

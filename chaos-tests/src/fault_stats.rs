@@ -140,6 +140,7 @@ mod tests {
             topic: "t".to_owned(),
             deliveries: vec![delivery],
             invisible_ms: 0,
+            batch_size: None,
             attempt_id: None,
         };
         operation(end_ms, Phase::Ok, action)

@@ -36,16 +36,11 @@ pub async fn add_newest(
 ) -> Result<u64, Failure> {
     let store = BackupStore::open(url)?;
     store.check_directory()?;
-    let missing = || {
-        Failure::new(
-            Exit::NotFound,
-            format!("{url} has no backup of broker group {broker_group_id}"),
-        )
+    let Some(newest) = manifest::newest_for_group(&store, broker_group_id).await? else {
+        let text = format!("{url} has no backup of broker group {broker_group_id}");
+        return Err(Failure::new(Exit::NotFound, text));
     };
-    let plan = RestorePlan::new(
-        &[manifest::newest_for_group(&store, broker_group_id).await?.ok_or_else(missing)?],
-        u64::MAX,
-    )?;
+    let plan = RestorePlan::new(&[newest], u64::MAX)?;
     plan.add_to(recovery, &store, target, &mut TransferMeter::new(output, 0)).await?;
     Ok(plan.bytes())
 }

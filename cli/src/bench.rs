@@ -23,6 +23,7 @@ use clap::{Args, Subcommand};
 use futures::future::{join_all, try_join_all};
 use raftmq_client::{Consumer, ConsumerOptions, Producer, ProducerOptions, RpcError};
 use rand::RngCore;
+use serde::Serialize;
 
 use crate::commands::EndpointArgs;
 use crate::exit::Failure;
@@ -78,9 +79,7 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
     match args.command {
         BenchCommand::Send(load) => Box::pin(send::run(load, endpoint, output)).await,
         BenchCommand::Receive(receive) => Box::pin(receive::run(receive, endpoint, output)).await,
-        BenchCommand::EndToEnd(end_to_end) => {
-            Box::pin(end_to_end::run(end_to_end, endpoint, output)).await
-        }
+        BenchCommand::EndToEnd(args) => Box::pin(end_to_end::run(args, endpoint, output)).await,
         BenchCommand::Scale(scale) => Box::pin(scale::run(scale, endpoint, output)).await,
         BenchCommand::EchoServer(echo) => Box::pin(echo_server::run(echo)).await,
         BenchCommand::Disk(disk) => disk::run(disk, output).await,
@@ -89,7 +88,7 @@ pub async fn run(args: BenchArgs) -> Result<(), Failure> {
 }
 
 /// The options that define a send load.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Serialize)]
 pub struct LoadArgs {
     /// Topic to send to
     #[arg(long, default_value = "bench")]
@@ -122,10 +121,12 @@ pub struct LoadArgs {
 
     /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10.0)]
+    #[serde(skip)]
     seconds: f64,
 
     /// Duration of the warm-up before the measurement, in seconds
     #[arg(long, default_value_t = 1.0)]
+    #[serde(skip)]
     warmup_seconds: f64,
 }
 
@@ -152,10 +153,7 @@ async fn consumers(
 }
 
 /// Closes all clients, which notifies the brokers of their termination.
-async fn close<T, F>(clients: Arc<Vec<T>>, close: impl Fn(T) -> F)
-where
-    F: Future<Output = ()>,
-{
+async fn close<T, F: Future<Output = ()>>(clients: Arc<Vec<T>>, close: impl Fn(T) -> F) {
     // All workers have finished, so this is the last reference.
     if let Some(clients) = Arc::into_inner(clients) {
         join_all(clients.into_iter().map(close)).await;

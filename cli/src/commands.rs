@@ -1,6 +1,6 @@
 //! The subcommands of `raftmq`, one module each, and the options that they share.
 //!
-//! Each command module defines a clap `Args` struct and a `run` function, which `main` calls. Admin
+//! Each command module defines its clap arguments and a `run` function, which `main` calls. Admin
 //! commands connect to the admin port of a broker (`AdminArgs`). Commands that act as a producer or
 //! consumer connect to a client port (`EndpointArgs`).
 
@@ -26,10 +26,10 @@ pub mod transaction;
 pub mod user;
 pub mod why;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use raftmq_client::{Admin, addresses};
 
-use crate::output::COMMON_OPTIONS;
+use crate::output::{COMMON_OPTIONS, OutputArgs};
 
 /// The options that select the brokers for an admin command.
 #[derive(Args, Clone, Debug)]
@@ -58,6 +58,18 @@ impl AdminArgs {
             None => admin,
         }
     }
+}
+
+/// A command such as `raftmq topic`, whose subcommands `C` send requests to an admin port and print
+/// the response.
+#[derive(Args)]
+pub struct AdminCommand<C: Subcommand> {
+    #[command(subcommand)]
+    command: C,
+    #[command(flatten)]
+    admin: AdminArgs,
+    #[command(flatten)]
+    output: OutputArgs,
 }
 
 /// The consistency option of commands that read topics, consumer groups or messages.

@@ -6,7 +6,7 @@
 //! restarted command resumes after the last copied message.
 //!
 //! - `queue` has the loop that copies a queue, and `offset_sync` translates consumer offsets.
-//! - `metadata`, `offsets` and `retries` handle topics, consumer groups and their progress.
+//! - `metadata`, `remote_queue` and `retries` handle topics, consumer groups and their progress.
 //! - `migrate` copies in one direction, and `mirror` in both.
 //!
 //! One task per queue copies messages and retries after errors. The caller's task periodically
@@ -18,8 +18,8 @@ mod metadata;
 pub mod migrate;
 pub mod mirror;
 mod offset_sync;
-mod offsets;
 mod queue;
+mod remote_queue;
 mod retries;
 
 use std::time::Duration;

@@ -18,16 +18,20 @@ pub mod slow;
 use std::time::Duration;
 
 use raftmq_proto::names;
+use serde::Serialize;
 
 pub use self::collector::Collector;
 
-/// A diagnosed problem and its remedy.
-#[derive(Debug, PartialEq, Eq)]
+/// A diagnosed problem and its remedy. It serializes to the JSON output of `raftmq why`.
+#[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
+    #[serde(rename = "cause")]
     pub problem: String,
     /// The remedy, or the command to run next.
+    #[serde(rename = "next")]
     pub fix: String,
     /// The measurements that support the finding, one per line.
+    #[serde(rename = "figures")]
     pub evidence: Vec<String>,
 }
 

@@ -229,16 +229,14 @@ impl From<remoting::RemotingError> for Failure {
 
 impl From<SendError> for Failure {
     fn from(error: SendError) -> Self {
-        let attempts = error.attempts.len();
-        let mut failure = Failure::from(error.last);
-        failure.message = match attempts {
-            1 => format!("failed to send message {}: {}", error.message_id, failure.message),
-            _ => format!(
-                "failed to send message {} after {attempts} attempts: {}",
-                error.message_id, failure.message
-            ),
+        let attempts = match error.attempts.len() {
+            1 => String::new(),
+            count => format!(" after {count} attempts"),
         };
-        failure
+        let cause = Failure::from(error.last);
+        let message =
+            format!("failed to send message {}{attempts}: {}", error.message_id, cause.message);
+        Failure { message, ..cause }
     }
 }
 

@@ -7,6 +7,7 @@
 use std::io::{IsTerminal, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{OnceLock, mpsc};
 use std::time::Duration;
 use std::{io, thread};
@@ -23,8 +24,6 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Registry, fmt, reload};
-
-use crate::stop;
 
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -98,8 +97,17 @@ pub fn queued_stderr() -> BoxMakeWriter {
     let dropped = lossy.error_counter();
     let _already_set = QUEUES.set(LogQueues { lossless: lossless.clone(), dropped, guards });
     raftmq_broker::set_fatal_exit_hook(flush);
-    let is_logged = |line: &Metadata<'_>| is_relevant(line, stop::is_requested());
+    let is_logged = |line: &Metadata<'_>| is_relevant(line, IS_STOPPING.load(Ordering::Relaxed));
     BoxMakeWriter::new(lossless.with_filter(is_lossless).or_else(lossy.with_filter(is_logged)))
+}
+
+/// Whether this process has received a shutdown signal.
+static IS_STOPPING: AtomicBool = AtomicBool::new(false);
+
+/// Records a shutdown signal. From then on, the errors that a shutdown causes are not logged, and a
+/// corrupt state store does not restart the process.
+pub fn begin_shutdown() {
+    IS_STOPPING.store(true, Ordering::Relaxed);
 }
 
 fn is_relevant(line: &Metadata<'_>, is_stopping: bool) -> bool {
@@ -216,7 +224,9 @@ pub fn abort_on_panic() {
     let _ = setrlimit(Resource::Core, Rlimit { current, maximum });
     std::panic::set_hook(Box::new(|panic| {
         let corruption = panic.payload().downcast_ref::<CorruptStateStore>();
-        if let Some(CorruptStateStore(reason)) = corruption.filter(|_| !stop::is_requested()) {
+        if let Some(CorruptStateStore(reason)) =
+            corruption.filter(|_| !IS_STOPPING.load(Ordering::Relaxed))
+        {
             tracing::error!(reason, "state store is corrupt; restarting to rebuild it");
             flush();
             let error = restart();

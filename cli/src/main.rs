@@ -39,6 +39,7 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
+use crate::commands::AdminCommand;
 use crate::exit::{EXIT_CODES, Failure};
 use crate::logging::LogFormat;
 use crate::output::COMMON_OPTIONS;
@@ -70,23 +71,42 @@ struct Cli {
     command: Command,
 }
 
-/// The subcommands. The help text of each is the doc comment of its `Args` struct.
+/// The subcommands. The help text of each is the doc comment of its variant or, if that has none,
+/// of its `Args` struct.
 #[derive(Subcommand)]
 enum Command {
     Dev(commands::dev::DevArgs),
     Namesrv(commands::namesrv::NamesrvArgs),
     Broker(Box<commands::broker::BrokerArgs>),
-    Topic(commands::topic::TopicArgs),
-    Group(commands::group::GroupArgs),
+    /// Create, update, list, describe and delete topics.
+    #[command(after_help = commands::topic::AFTER_HELP)]
+    Topic(AdminCommand<commands::topic::TopicCommand>),
+    /// Create, update, list and delete consumer groups, show their lag, and reset their offsets.
+    #[command(after_help = commands::group::AFTER_HELP)]
+    Group(AdminCommand<commands::group::GroupCommand>),
     Message(Box<commands::message::MessageArgs>),
-    Dlq(commands::dlq::DlqArgs),
-    Lite(commands::lite::LiteArgs),
-    Transaction(commands::transaction::TransactionArgs),
-    User(commands::user::UserArgs),
-    Policy(commands::policy::PolicyArgs),
+    /// Show dead letters, send them back to their topics, or delete them.
+    #[command(after_help = commands::dlq::AFTER_HELP)]
+    Dlq(AdminCommand<commands::dlq::DlqCommand>),
+    /// List lite topics, the named queues within a topic of type lite.
+    #[command(after_help = commands::lite::AFTER_HELP)]
+    Lite(AdminCommand<commands::lite::LiteCommand>),
+    /// List pending transactions, which no producer has committed or rolled back yet.
+    #[command(after_help = commands::transaction::AFTER_HELP)]
+    Transaction(AdminCommand<commands::transaction::TransactionCommand>),
+    /// Create, update, list and delete users.
+    #[command(after_help = commands::user::AFTER_HELP)]
+    User(AdminCommand<commands::user::UserCommand>),
+    /// Create, list and delete the access control policies of users.
+    #[command(after_help = commands::policy::AFTER_HELP)]
+    Policy(AdminCommand<commands::policy::PolicyCommand>),
     InitSecurity(commands::init_security::InitSecurityArgs),
-    Cluster(commands::cluster::ClusterArgs),
-    Config(commands::config::ConfigArgs),
+    /// Show cluster status, and add, remove, replace or drain nodes.
+    #[command(after_help = commands::cluster::AFTER_HELP)]
+    Cluster(AdminCommand<commands::cluster::ClusterCommand>),
+    /// Show the settings of running brokers, and change some of them until the next restart.
+    #[command(after_help = commands::config::AFTER_HELP)]
+    Config(AdminCommand<commands::config::ConfigCommand>),
     Backup(Box<commands::backup::BackupArgs>),
     Doctor(commands::doctor::DoctorArgs),
     Why(commands::why::WhyArgs),

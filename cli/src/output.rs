@@ -39,7 +39,7 @@ pub struct OutputArgs {
 impl OutputArgs {
     /// Prints `value` as JSON, or as formatted by `text`. Exits the process if the reader has
     /// closed standard output.
-    pub fn print<T: Serialize>(
+    pub fn print<T: Serialize + ?Sized>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
@@ -57,7 +57,7 @@ impl OutputArgs {
         write(&self.render(value, text)?).map(drop)
     }
 
-    fn render<T: Serialize>(
+    fn render<T: Serialize + ?Sized>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
@@ -95,36 +95,49 @@ fn write(text: &str) -> Result<bool, Failure> {
 /// A text table in which each column is as wide as its widest cell.
 ///
 /// A heading that starts with `>` marks a right-aligned numeric column. The `>` is not printed.
-pub struct Table(comfy_table::Table);
+pub struct Table<'a, Row> {
+    rows: &'a [Row],
+    /// The heading and the cells of each column.
+    columns: Vec<(&'static str, Vec<String>)>,
+}
 
-impl Table {
-    pub fn new<const N: usize>(headings: [&'static str; N]) -> Self {
+impl<'a, Row> Table<'a, Row> {
+    /// Creates a table that has one line for each of `rows`, and no columns yet.
+    pub fn new(rows: &'a [Row]) -> Self {
+        Self { rows, columns: Vec::new() }
+    }
+
+    /// Appends a column that shows the result of `cell` for each row.
+    pub fn column<C: ToString>(
+        mut self,
+        heading: &'static str,
+        cell: impl Fn(&'a Row) -> C,
+    ) -> Self {
+        self.columns.push((heading, self.rows.iter().map(|row| cell(row).to_string()).collect()));
+        self
+    }
+
+    /// Renders the table, or returns `empty_text` if it has no rows.
+    pub fn text_or(&self, empty_text: &str) -> String {
+        if self.rows.is_empty() { empty_text.to_owned() } else { self.to_string() }
+    }
+}
+
+impl<Row> fmt::Display for Table<'_, Row> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING);
-        table.set_header(headings.map(|heading| heading.trim_start_matches('>')));
-        for (column, heading) in table.column_iter_mut().zip(headings) {
+        table.set_header(self.columns.iter().map(|(heading, _)| heading.trim_start_matches('>')));
+        for (column, (heading, _)) in table.column_iter_mut().zip(&self.columns) {
             column.set_padding((0, 2));
             if heading.starts_with('>') {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        Self(table)
-    }
-
-    pub fn row<const N: usize>(&mut self, cells: [String; N]) {
-        debug_assert_eq!(N, self.0.column_iter().len(), "a row must have one cell per heading");
-        self.0.add_row(cells);
-    }
-
-    /// Renders the table, or returns `empty_text` if it has no rows.
-    pub fn text_or(&self, empty_text: &str) -> String {
-        if self.0.is_empty() { empty_text.to_owned() } else { self.to_string() }
-    }
-}
-
-impl fmt::Display for Table {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.0.trim_fmt())
+        for row in 0..self.rows.len() {
+            table.add_row(self.columns.iter().map(|(_, cells)| &cells[row]));
+        }
+        writeln!(f, "{}", table.trim_fmt())
     }
 }
 
@@ -167,9 +180,11 @@ mod tests {
 
     #[test]
     fn columns_are_as_wide_as_their_widest_cell() {
-        let mut table = Table::new(["NAME", ">QUEUES", "NOTE"]);
-        table.row(["demo".to_owned(), "8".to_owned(), String::new()]);
-        table.row(["a-longer-name".to_owned(), "1024".to_owned(), "x".to_owned()]);
+        let rows = [("demo", 8, ""), ("a-longer-name", 1024, "x")];
+        let table = Table::new(&rows)
+            .column("NAME", |row| row.0)
+            .column(">QUEUES", |row| row.1)
+            .column("NOTE", |row| row.2);
         let expected =
             ["NAME           QUEUES  NOTE", "demo                8", "a-longer-name    1024  x"];
         assert_eq!(table.to_string().lines().collect::<Vec<_>>(), expected);

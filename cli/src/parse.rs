@@ -41,18 +41,16 @@ pub fn time(text: &str) -> Result<SystemTime, String> {
 /// Parses a queue position: `first`, `last`, or an RFC 3339 timestamp, which selects the first
 /// message stored at or after that time.
 pub fn position(text: &str) -> Result<Start, String> {
+    let invalid = |_| {
+        format!(
+            "invalid position {text:?}: expected first, last or an RFC 3339 timestamp such as \
+             2026-01-31T10:00:00Z"
+        )
+    };
     let (kind, timestamp_ms) = match text {
         "first" => (Kind::First, 0),
         "last" => (Kind::Last, 0),
-        time => (
-            Kind::Timestamp,
-            unix_time_ms(self::time(time).map_err(|_| {
-                format!(
-                    "invalid position {text:?}: expected first, last or an RFC 3339 timestamp \
-                     such as 2026-01-31T10:00:00Z"
-                )
-            })?)?,
-        ),
+        _ => (Kind::Timestamp, unix_time_ms(time(text).map_err(invalid)?)?),
     };
     Ok(Start { kind: kind.into(), timestamp_ms })
 }

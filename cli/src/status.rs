@@ -1,7 +1,6 @@
 //! Queries the status of broker groups and summarizes consumer lag, for commands and diagnoses.
 
-use crate::exit::Failure;
-use crate::output;
+use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use raftmq_client::{Admin, AdminError};
@@ -12,17 +11,15 @@ use raftmq_proto::raftmq::{
 use serde::Serialize;
 use tracing::warn;
 
-use std::collections::BTreeMap;
+use crate::exit::Failure;
+use crate::output;
 
 /// Queries every admin address and returns one status per broker group, taken from the node that
 /// reaches the most members.
 pub async fn status(admin: &Admin) -> Result<Vec<ClusterStatusResponse>, Failure> {
     let query = |address: &String| {
         let node = Admin::new(vec![address.clone()]);
-        async move {
-            let request = ClusterStatusRequest {};
-            node.call(request, AdminClient::cluster_status).await
-        }
+        async move { node.call(ClusterStatusRequest {}, AdminClient::cluster_status).await }
     };
     let mut responses = Vec::new();
     let mut causes = Vec::new();
@@ -78,9 +75,8 @@ pub async fn status_of_all_groups(
     let is_new = |name: &String| !broker_groups.iter().any(|known| known.group == *name);
     let names = listed.iter().map(|group| group.name.clone()).filter(is_new);
     let others = names.collect::<Vec<_>>().into_iter().map(async |name| {
-        let request = ClusterStatusRequest {};
         let broker_group = admin.for_broker_group(name.as_str());
-        let status = broker_group.call(request, AdminClient::cluster_status).await;
+        let status = broker_group.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
         status.inspect_err(|error| {
             warn!(broker_group = name, %error, "failed to query a broker group; omitting it");
         })
@@ -113,14 +109,13 @@ pub fn no_leader_text(broker_group: &ClusterStatusResponse) -> String {
     let missing = broker_group.members.iter().filter(|member| !member.unreachable.is_empty());
     let missing: Vec<_> = missing.map(|member| member.node_id.to_string()).collect();
     let name = &broker_group.group;
-    let reason = match (missing.is_empty(), has_quorum(broker_group)) {
-        (true, _) => {
-            return format!(
-                "broker group {name} has no leader, although all its nodes are reachable"
-            );
-        }
-        (false, true) => "the others have not elected one yet, which takes two seconds".to_owned(),
-        (false, false) => format!("a majority of {} voters is needed", broker_group.voter_count),
+    if missing.is_empty() {
+        return format!("broker group {name} has no leader, although all its nodes are reachable");
+    }
+    let reason = if has_quorum(broker_group) {
+        "the others have not elected one yet, which takes two seconds".to_owned()
+    } else {
+        format!("a majority of {} voters is needed", broker_group.voter_count)
     };
     let unreachable_nodes = match &*missing {
         [one] => format!("node {one} is unreachable"),
@@ -196,16 +191,5 @@ impl LagView {
             0 => "-".to_owned(),
             _ => output::duration_ms(self.lag_ms),
         }
-    }
-
-    pub fn cells(&self) -> [String; 6] {
-        [
-            self.ready_count.to_string(),
-            self.inflight_count.to_string(),
-            self.retry_count.to_string(),
-            self.held_count.to_string(),
-            self.lag_count.to_string(),
-            self.age(),
-        ]
     }
 }

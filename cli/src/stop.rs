@@ -1,26 +1,17 @@
 //! Signal handling for graceful shutdown (SIGTERM, SIGINT) and certificate reloads (SIGHUP).
 
-use std::future::Future;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::info;
 
-use crate::exit::Failure;
 use crate::logging;
-
-static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
-
-/// Returns whether this process has received a shutdown signal.
-pub fn is_requested() -> bool {
-    IS_REQUESTED.load(Ordering::Relaxed)
-}
 
 /// Installs the signal handlers. Call it before starting anything that needs a graceful shutdown.
 ///
 /// The returned future resolves on the first SIGTERM or SIGINT. A second signal exits the process
 /// immediately. SIGHUP reloads the TLS certificates.
-pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
+pub fn requested() -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
@@ -36,7 +27,7 @@ pub fn requested() -> Result<impl Future<Output = ()>, Failure> {
                     continue;
                 }
             }
-            IS_REQUESTED.store(true, Ordering::Relaxed);
+            logging::begin_shutdown();
             match shutdown_tx.take() {
                 // An error means that the command has already finished.
                 Some(shutdown_tx) => drop(shutdown_tx.send(())),

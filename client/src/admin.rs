@@ -2,7 +2,6 @@
 //! requests to the leader when necessary.
 
 use std::error::Error;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,11 +15,11 @@ use raftmq_proto::route::{BROKER_GROUP_HEADER, MISSING_HEADER};
 use raftmq_proto::signature::Credentials;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 use tracing::warn;
 
 use super::RpcError;
-use super::connection::channel;
+use super::connection::{RESPONSE_BYTES_MAX, channel};
 use super::error::{find_source, root_cause};
 
 /// The default request timeout. It exceeds the duration of an election, so that a request succeeds
@@ -29,8 +28,13 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of the liveness probe. A node that does not respond in time is considered hung, and
 /// the next node is tried.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum size of a response. The largest response is the list of all topics.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// The cause that is reported for a server that responds with `Unimplemented`.
+const UNIMPLEMENTED_CAUSE: &str = concat!(
+    "the server does not implement this RPC: either this is not an admin port, or the server is \
+     older than raftmq ",
+    env!("CARGO_PKG_VERSION"),
+    " and needs an upgrade"
+);
 
 /// A method of the admin service, such as `AdminClient::list_topics`.
 pub trait AdminCall<Req, Res>:
@@ -60,18 +64,16 @@ pub struct Admin {
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// No address responded. The request had no effect.
-    #[error("no broker is reachable: {}", Causes(.0))]
-    Unreachable(
-        /// Each address that was tried, with its error.
-        Vec<(String, String)>,
-    ),
+    ///
+    /// Contains each address that was tried, with its error.
+    #[error("no broker is reachable: {}", list_causes(.0))]
+    Unreachable(Vec<(String, String)>),
     /// At least one node responded, but none can serve the request now, usually because there is no
     /// leader. The request had no effect.
-    #[error("no broker can serve the request now: {}", Causes(.0))]
-    Unavailable(
-        /// Each address that was tried, with its error.
-        Vec<(String, String)>,
-    ),
+    ///
+    /// Contains each address that was tried, with its error.
+    #[error("no broker can serve the request now: {}", list_causes(.0))]
+    Unavailable(Vec<(String, String)>),
     /// A broker was reached but timed out or failed. The request may have taken effect.
     #[error("{address} did not complete the request: {message}")]
     Unknown {
@@ -86,7 +88,7 @@ pub enum AdminError {
         /// The broker, as `host:port`.
         address: String,
         /// The gRPC status code.
-        code: tonic::Code,
+        code: Code,
         /// The server's error message.
         message: String,
     },
@@ -98,16 +100,9 @@ pub enum AdminError {
     InvalidBrokerGroup(String),
 }
 
-struct Causes<'a>(&'a [(String, String)]);
-
-impl fmt::Display for Causes<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, (address, cause)) in self.0.iter().enumerate() {
-            let separator = if position == 0 { "" } else { ", " };
-            write!(f, "{separator}{address} ({cause})")?;
-        }
-        Ok(())
-    }
+fn list_causes(causes: &[(String, String)]) -> String {
+    let causes = causes.iter().map(|(address, cause)| format!("{address} ({cause})"));
+    causes.collect::<Vec<_>>().join(", ")
 }
 
 impl Admin {
@@ -122,8 +117,8 @@ impl Admin {
         Self { broker_group: Some(name.into()), ..self.clone() }
     }
 
-    /// Returns a client that targets a broker group as named by [`Self::query_all`]. An empty name keeps
-    /// the current target.
+    /// Returns a client that targets a broker group as named by [`Self::query_all`]. An empty name
+    /// keeps the current target.
     pub fn for_listed_group(&self, name: &str) -> Self {
         if name.is_empty() { self.clone() } else { self.for_broker_group(name) }
     }
@@ -180,16 +175,7 @@ impl Admin {
         request: Req,
         call: impl AdminCall<Req, Res>,
     ) -> Result<Res, AdminError> {
-        let broker_group = self.broker_group.as_ref().map(|name| {
-            // An invalid name must fail, because without the header the responding node would apply
-            // the request to its own broker group.
-            let value = name.parse::<AsciiMetadataValue>().ok();
-            // Parsing accepts non-ASCII bytes, but the server cannot decode them.
-            value
-                .filter(|_| name.is_ascii())
-                .ok_or_else(|| AdminError::InvalidBrokerGroup(name.clone()))
-        });
-        let broker_group = broker_group.transpose()?;
+        let broker_group = self.broker_group.as_deref().map(broker_group_header).transpose()?;
         let (mut causes, mut has_responded) = (Vec::new(), false);
         let count = self.addresses.len();
         let start_index = self.start_index.load(Ordering::Relaxed);
@@ -213,26 +199,37 @@ impl Admin {
             if let Some(broker_group) = &broker_group {
                 request.metadata_mut().insert(BROKER_GROUP_HEADER, broker_group.clone());
             }
-            match tokio::time::timeout(self.timeout, call(&mut node, request)).await {
-                Ok(Ok(response)) => {
+            let Ok(result) = tokio::time::timeout(self.timeout, call(&mut node, request)).await
+            else {
+                let message = format!("no response within {:?}", self.timeout);
+                return Err(AdminError::Unknown { address: address.clone(), message });
+            };
+            let status = match result {
+                Ok(response) => {
                     let broker_groups = header(response.metadata(), MISSING_HEADER);
                     if !broker_groups.is_empty() {
                         warn!(broker_groups, "unreachable groups will apply the change later");
                     }
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => match classify_error(address, &status) {
-                    RetryDecision::TryNext(cause) => causes.push((address.clone(), cause)),
-                    RetryDecision::Unavailable(cause) => {
-                        has_responded = true;
-                        causes.push((address.clone(), cause));
-                    }
-                    RetryDecision::Final(error) => return Err(error),
-                },
-                Err(_) => {
-                    let message = format!("no response within {:?}", self.timeout);
-                    return Err(AdminError::Unknown { address: address.clone(), message });
+                Err(status) => status,
+            };
+            let (address, message) = (address.clone(), status.message().to_owned());
+            if let Some(error) = find_source::<tonic::ConnectError>(&status) {
+                causes.push((address, root_cause(error)));
+                continue;
+            }
+            match status.code() {
+                // The node has no leader to forward to, but another node may have one.
+                Code::Unavailable => {
+                    has_responded = true;
+                    causes.push((address, message));
                 }
+                Code::Unimplemented => causes.push((address, UNIMPLEMENTED_CAUSE.to_owned())),
+                Code::DeadlineExceeded | Code::Cancelled | Code::Unknown => {
+                    return Err(AdminError::Unknown { address, message });
+                }
+                code => return Err(AdminError::Rejected { address, code, message }),
             }
         }
         Err(if has_responded {
@@ -365,7 +362,7 @@ pub fn collect_results<T>(
 impl AdminError {
     /// Returns whether a broker reported that the requested resource does not exist.
     pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Rejected { code: tonic::Code::NotFound, .. })
+        matches!(self, Self::Rejected { code: Code::NotFound, .. })
     }
 }
 
@@ -382,33 +379,12 @@ async fn probe_liveness(channel: Channel, timeout: Duration) -> Result<(), Strin
     }
 }
 
-enum RetryDecision {
-    /// The request did not reach an admin service and had no effect.
-    TryNext(String),
-    /// A broker responded that it is unavailable, and the request had no effect.
-    Unavailable(String),
-    Final(AdminError),
-}
-
-fn classify_error(address: &str, status: &Status) -> RetryDecision {
-    if let Some(error) = find_source::<tonic::ConnectError>(status) {
-        return RetryDecision::TryNext(root_cause(error));
-    }
-    let address = address.to_owned();
-    let message = status.message().to_owned();
-    match status.code() {
-        // The node has no leader to forward to, but another node may have one.
-        tonic::Code::Unavailable => RetryDecision::Unavailable(message),
-        tonic::Code::Unimplemented => RetryDecision::TryNext(format!(
-            "the server does not implement this RPC: either this is not an admin port, or the \
-             server is older than raftmq {} and needs an upgrade",
-            env!("CARGO_PKG_VERSION")
-        )),
-        tonic::Code::DeadlineExceeded | tonic::Code::Cancelled | tonic::Code::Unknown => {
-            RetryDecision::Final(AdminError::Unknown { address, message })
-        }
-        code => RetryDecision::Final(AdminError::Rejected { address, code, message }),
-    }
+/// Converts the name of a broker group into a header value. An invalid name must fail, because
+/// without the header the responding node would apply the request to its own broker group.
+fn broker_group_header(name: &str) -> Result<AsciiMetadataValue, AdminError> {
+    // Parsing accepts non-ASCII bytes, but the server cannot decode them.
+    let value = name.parse().ok().filter(|_| name.is_ascii());
+    value.ok_or_else(|| AdminError::InvalidBrokerGroup(name.to_owned()))
 }
 
 #[cfg(test)]
@@ -428,9 +404,9 @@ mod tests {
             )
         };
         let expected = [("a".to_owned(), 1)];
-        assert_eq!(collect(tonic::Code::Internal, false).unwrap(), expected);
-        assert!(collect(tonic::Code::Internal, true).is_err());
-        assert_eq!(collect(tonic::Code::NotFound, true).unwrap(), expected, "NotFound is skipped");
+        assert_eq!(collect(Code::Internal, false).unwrap(), expected);
+        assert!(collect(Code::Internal, true).is_err());
+        assert_eq!(collect(Code::NotFound, true).unwrap(), expected, "NotFound is skipped");
     }
 
     #[tokio::test]

@@ -3,7 +3,6 @@
 //! Every request has a deadline. A server that does not respond is marked as suspect, so that
 //! callers temporarily prefer other servers.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,16 +11,11 @@ use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::pull_message_response::Content as PullContent;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::v2::{
-    AckMessageEntry, AckMessageRequest, AckMessageResultEntry, ChangeInvisibleDurationRequest,
-    Code, EndTransactionRequest, ForwardMessageToDeadLetterQueueRequest, GetOffsetRequest, Message,
-    NotifyClientTerminationRequest, PullMessageRequest, QueryOffsetRequest, QueryRouteRequest,
-    RecallMessageRequest, ReceiveMessageRequest, ReceiveMessageResponse, Resource,
-    SendMessageRequest, SendResultEntry, Settings, SyncLiteSubscriptionRequest,
-    UpdateOffsetRequest,
+    self, AckMessageResultEntry, Code, Message, Resource, SendResultEntry, Settings,
 };
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::identity::Identity;
 use super::message::resource;
@@ -44,6 +38,8 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// The time for which a server is avoided after it failed to respond.
 const SUSPECT_DURATION: Duration = Duration::from_secs(2);
 
+type Client = MessagingServiceClient<Channel>;
+
 /// A connection to one server. Clones are cheap and share the connection.
 #[derive(Clone)]
 pub(crate) struct Connection(Arc<Inner>);
@@ -52,7 +48,7 @@ struct Inner {
     address: String,
     identity: Identity,
     timeout: Duration,
-    client: MessagingServiceClient<Channel>,
+    client: Client,
     session: Mutex<Option<Session>>,
     /// Held while a session is being opened, so that concurrent requests do not each open one.
     open_session_lock: tokio::sync::Mutex<()>,
@@ -86,7 +82,7 @@ impl Connection {
         identity: Identity,
         timeout: Duration,
     ) -> Result<Self, RpcError> {
-        let client = MessagingServiceClient::new(channel(address)?)
+        let client = Client::new(channel(address)?)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
             .max_encoding_message_size(RESPONSE_BYTES_MAX);
         Ok(Self(Arc::new(Inner {
@@ -111,23 +107,21 @@ impl Connection {
 
     pub(crate) async fn query_route(&self, topic: &str) -> Result<Route, RpcError> {
         const RPC: &str = "QueryRoute";
-        let request = QueryRouteRequest {
+        let request = v2::QueryRouteRequest {
             topic: Some(resource(topic)),
             endpoints: raftmq_proto::route::endpoints(&self.0.address),
         };
-        let request = self.request(request);
         let mut client = self.0.client.clone();
         // Bypass `call`, because a broker that serves routes may still hang on sends and must
         // remain suspect.
-        let pending = client.query_route(request);
+        let pending = client.query_route(self.request(request));
         let response = await_response(&self.0.address, RPC, self.0.timeout, pending).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
         let route = Route::from_wire(response.message_queues);
         if route.queues.is_empty() {
-            Err(self.malformed(RPC, "the route has no usable queue".to_owned()))
-        } else {
-            Ok(route)
+            return Err(self.malformed(RPC, "the route has no usable queue".to_owned()));
         }
+        Ok(route)
     }
 
     /// Opens a telemetry session and exchanges settings, unless a session is already alive.
@@ -152,13 +146,13 @@ impl Connection {
         checks: Option<mpsc::Sender<TransactionCheck>>,
     ) -> Result<Session, RpcError> {
         let target = SessionTarget {
-            address: &self.0.address,
-            identity: &self.0.identity,
+            address: self.0.address.clone(),
+            identity: self.0.identity.clone(),
             client: self.0.client.clone(),
             timeout: self.0.timeout,
             checks,
         };
-        Session::open(target, settings.clone()).await
+        target.open(settings.clone()).await
     }
 
     /// Returns the settings that the server sent, or `None` if there is no session.
@@ -173,9 +167,8 @@ impl Connection {
     ) -> Result<Vec<SendResultEntry>, RpcError> {
         const RPC: &str = "SendMessage";
         let count = messages.len();
-        let request = self.request(SendMessageRequest { messages });
-        let mut client = self.0.client.clone();
-        let response = self.call(RPC, self.0.timeout, client.send_message(request)).await?;
+        let response =
+            self.call(RPC, Client::send_message, v2::SendMessageRequest { messages }).await?;
         for entry in &response.entries {
             RpcError::check(&self.0.address, RPC, entry.status.clone())?;
         }
@@ -190,7 +183,7 @@ impl Connection {
     /// Long-polls for messages for up to `wait`. An empty result is not an error.
     pub(crate) async fn receive(
         &self,
-        request: ReceiveMessageRequest,
+        request: v2::ReceiveMessageRequest,
         wait: Duration,
     ) -> Result<Vec<Message>, RpcError> {
         const RPC: &str = "ReceiveMessage";
@@ -198,10 +191,19 @@ impl Connection {
         let request = self.0.identity.request(request, Some(timeout));
         let mut client = self.0.client.clone();
         let collected = async {
-            let frames = client.receive_message(request).await?.into_inner();
-            collect(frames).await.map(Response::new)
+            let mut frames = client.receive_message(request).await?.into_inner();
+            let (mut status, mut messages) = (None, Vec::new());
+            // Read the response stream to its end, as the official clients do.
+            while let Some(frame) = frames.message().await? {
+                match frame.content {
+                    Some(Content::Status(received)) => status = Some(received),
+                    Some(Content::Message(message)) => messages.push(*message),
+                    Some(Content::DeliveryTimestamp(_)) | None => {}
+                }
+            }
+            Ok(Response::new((status, messages)))
         };
-        let (status, messages) = self.call(RPC, timeout, collected).await?;
+        let (status, messages) = self.await_and_record(RPC, timeout, collected).await?;
         if status.as_ref().is_some_and(|status| status.code() == Code::MessageNotFound) {
             return Ok(Vec::new());
         }
@@ -212,9 +214,9 @@ impl Connection {
     /// Long-polls a queue for up to `wait`, and returns the messages and the offset to resume from.
     pub(crate) async fn pull(
         &self,
-        request: PullMessageRequest,
+        request: v2::PullMessageRequest,
         wait: Duration,
-    ) -> Result<(Vec<Message>, Option<i64>), RpcError> {
+    ) -> Result<(Vec<Message>, Option<u64>), RpcError> {
         const RPC: &str = "PullMessage";
         let (offset, timeout) = (request.offset, wait + self.0.timeout);
         let request = self.0.identity.request(request, Some(timeout));
@@ -232,27 +234,23 @@ impl Connection {
             }
             Ok(Response::new((status, messages, next_offset)))
         };
-        let (status, messages, next_offset) = self.call(RPC, timeout, collected).await?;
+        let (status, messages, next_offset) =
+            self.await_and_record(RPC, timeout, collected).await?;
         if status.as_ref().is_some_and(|status| status.code() == Code::MessageNotFound) {
             // A server that found no messages may omit the next offset.
-            return Ok((Vec::new(), next_offset.or(Some(offset))));
+            return Ok((Vec::new(), next_offset.unwrap_or(offset).try_into().ok()));
         }
         RpcError::check(&self.0.address, RPC, status)?;
-        Ok((messages, next_offset))
+        Ok((messages, next_offset.and_then(|offset| offset.try_into().ok())))
     }
 
     /// Acknowledges deliveries of one topic. The results are in the order that the server chose.
     pub(crate) async fn ack(
         &self,
-        group: Resource,
-        topic: Resource,
-        entries: Vec<AckMessageEntry>,
+        request: v2::AckMessageRequest,
     ) -> Result<Vec<AckMessageResultEntry>, RpcError> {
         const RPC: &str = "AckMessage";
-        let request =
-            self.request(AckMessageRequest { group: Some(group), topic: Some(topic), entries });
-        let mut client = self.0.client.clone();
-        let response = self.call(RPC, self.0.timeout, client.ack_message(request)).await?;
+        let response = self.call(RPC, Client::ack_message, request).await?;
         // Each entry has a separate status. Without entries, the overall status applies.
         if response.entries.is_empty() {
             RpcError::check(&self.0.address, RPC, response.status)?;
@@ -263,26 +261,19 @@ impl Connection {
     /// Sends this client's lite topic subscriptions to the server.
     pub(crate) async fn subscribe_lite(
         &self,
-        request: SyncLiteSubscriptionRequest,
+        request: v2::SyncLiteSubscriptionRequest,
     ) -> Result<(), RpcError> {
         const RPC: &str = "SyncLiteSubscription";
-        let request = self.request(request);
-        let mut client = self.0.client.clone();
-        let synced = client.sync_lite_subscription(request);
-        let response = self.call(RPC, self.0.timeout, synced).await?;
+        let response = self.call(RPC, Client::sync_lite_subscription, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)
     }
 
     /// Recalls a delayed message and returns its message ID.
-    pub(crate) async fn recall(
-        &self,
-        topic: Resource,
-        recall_handle: String,
-    ) -> Result<String, RpcError> {
+    pub(crate) async fn recall(&self, topic: &str, handle: &str) -> Result<String, RpcError> {
         const RPC: &str = "RecallMessage";
-        let request = self.request(RecallMessageRequest { topic: Some(topic), recall_handle });
-        let mut client = self.0.client.clone();
-        let response = self.call(RPC, self.0.timeout, client.recall_message(request)).await?;
+        let (topic, recall_handle) = (Some(resource(topic)), handle.to_owned());
+        let request = v2::RecallMessageRequest { topic, recall_handle };
+        let response = self.call(RPC, Client::recall_message, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
         Ok(response.message_id)
     }
@@ -290,12 +281,10 @@ impl Connection {
     /// Changes the invisible duration of a delivery, and returns its new receipt handle.
     pub(crate) async fn change_invisible(
         &self,
-        request: ChangeInvisibleDurationRequest,
+        request: v2::ChangeInvisibleDurationRequest,
     ) -> Result<String, RpcError> {
         const RPC: &str = "ChangeInvisibleDuration";
-        let mut client = self.0.client.clone();
-        let pending = client.change_invisible_duration(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response = self.call(RPC, Client::change_invisible_duration, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
         Ok(response.receipt_handle)
     }
@@ -303,12 +292,11 @@ impl Connection {
     /// Dead-letters a delivery. Fails with `InvalidReceiptHandle` if the delivery has expired.
     pub(crate) async fn dead_letter(
         &self,
-        request: ForwardMessageToDeadLetterQueueRequest,
+        request: v2::ForwardMessageToDeadLetterQueueRequest,
     ) -> Result<(), RpcError> {
         const RPC: &str = "ForwardMessageToDeadLetterQueue";
-        let mut client = self.0.client.clone();
-        let pending = client.forward_message_to_dead_letter_queue(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response =
+            self.call(RPC, Client::forward_message_to_dead_letter_queue, request).await?;
         let mut status = response.status;
         // For an expired delivery, RaftMQ returns OK with a different message, because push
         // consumers would retry an error forever.
@@ -324,33 +312,30 @@ impl Connection {
     /// Commits or rolls back a half message.
     pub(crate) async fn end_transaction(
         &self,
-        request: EndTransactionRequest,
+        request: v2::EndTransactionRequest,
     ) -> Result<(), RpcError> {
         const RPC: &str = "EndTransaction";
-        let mut client = self.0.client.clone();
-        let pending = client.end_transaction(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response = self.call(RPC, Client::end_transaction, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)
     }
 
     /// Commits a consumer group's offset in a queue.
-    pub(crate) async fn update_offset(&self, request: UpdateOffsetRequest) -> Result<(), RpcError> {
+    pub(crate) async fn update_offset(
+        &self,
+        request: v2::UpdateOffsetRequest,
+    ) -> Result<(), RpcError> {
         const RPC: &str = "UpdateOffset";
-        let mut client = self.0.client.clone();
-        let pending = client.update_offset(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response = self.call(RPC, Client::update_offset, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)
     }
 
     /// Returns a consumer group's committed offset, or `None` if it has never committed one.
     pub(crate) async fn get_offset(
         &self,
-        request: GetOffsetRequest,
+        request: v2::GetOffsetRequest,
     ) -> Result<Option<u64>, RpcError> {
         const RPC: &str = "GetOffset";
-        let mut client = self.0.client.clone();
-        let pending = client.get_offset(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response = self.call(RPC, Client::get_offset, request).await?;
         if response.status.as_ref().is_some_and(|status| status.code() == Code::OffsetNotFound) {
             return Ok(None);
         }
@@ -359,11 +344,12 @@ impl Connection {
     }
 
     /// Returns the queue offset that matches the policy of the request.
-    pub(crate) async fn query_offset(&self, request: QueryOffsetRequest) -> Result<u64, RpcError> {
+    pub(crate) async fn query_offset(
+        &self,
+        request: v2::QueryOffsetRequest,
+    ) -> Result<u64, RpcError> {
         const RPC: &str = "QueryOffset";
-        let mut client = self.0.client.clone();
-        let pending = client.query_offset(self.request(request));
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let response = self.call(RPC, Client::query_offset, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)?;
         u64::try_from(response.offset)
             .map_err(|_| self.malformed(RPC, "negative offset".to_owned()))
@@ -372,10 +358,8 @@ impl Connection {
     /// Notifies the server that the client is terminating.
     pub(crate) async fn terminate(&self, group: Option<Resource>) -> Result<(), RpcError> {
         const RPC: &str = "NotifyClientTermination";
-        let request = self.request(NotifyClientTerminationRequest { group });
-        let mut client = self.0.client.clone();
-        let pending = client.notify_client_termination(request);
-        let response = self.call(RPC, self.0.timeout, pending).await?;
+        let request = v2::NotifyClientTerminationRequest { group };
+        let response = self.call(RPC, Client::notify_client_termination, request).await?;
         RpcError::check(&self.0.address, RPC, response.status)
     }
 
@@ -391,7 +375,7 @@ impl Connection {
         self.0.session.lock().as_ref().is_some_and(Session::is_alive)
     }
 
-    fn request<T>(&self, message: T) -> tonic::Request<T> {
+    fn request<T>(&self, message: T) -> Request<T> {
         self.0.identity.request(message, Some(self.0.timeout))
     }
 
@@ -399,7 +383,19 @@ impl Connection {
         RpcError::Malformed { address: self.0.address.clone(), rpc, problem }
     }
 
-    async fn call<T>(
+    /// Makes the unary RPC `method`, such as `Client::send_message`, whose name is `rpc`.
+    async fn call<Req, Res>(
+        &self,
+        rpc: &'static str,
+        method: impl AsyncFnOnce(&mut Client, Request<Req>) -> Result<Response<Res>, Status>,
+        message: Req,
+    ) -> Result<Res, RpcError> {
+        let mut client = self.0.client.clone();
+        self.await_and_record(rpc, self.0.timeout, method(&mut client, self.request(message))).await
+    }
+
+    /// Awaits a response for up to `timeout`, and records whether the server was reachable.
+    async fn await_and_record<T>(
         &self,
         rpc: &'static str,
         timeout: Duration,
@@ -429,19 +425,4 @@ pub(crate) async fn await_response<T>(
         Ok(Err(status)) => Err(RpcError::from_grpc(address, rpc, timeout, &status)),
         Err(_) => Err(RpcError::Timeout { address: address.to_owned(), rpc, timeout }),
     }
-}
-
-/// Reads the response stream to its end, as the official clients do.
-async fn collect(
-    mut frames: Streaming<ReceiveMessageResponse>,
-) -> Result<(Option<raftmq_proto::v2::Status>, Vec<Message>), Status> {
-    let (mut status, mut messages) = (None, Vec::new());
-    while let Some(frame) = frames.message().await? {
-        match frame.content {
-            Some(Content::Status(received)) => status = Some(received),
-            Some(Content::Message(message)) => messages.push(*message),
-            Some(Content::DeliveryTimestamp(_)) | None => {}
-        }
-    }
-    Ok((status, messages))
 }

@@ -1,6 +1,7 @@
 //! A consumer of one topic for one consumer group. As with the official `SimpleConsumer`, the
 //! caller decides when to receive and when to acknowledge.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -8,8 +9,8 @@ use std::time::Duration;
 use raftmq_proto::route::broker_group_of;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::{
-    AckMessageEntry, ClientType, FilterExpression, FilterType, LiteSubscriptionAction,
-    MessageQueue, ReceiveMessageRequest, Subscription, SubscriptionEntry,
+    AckMessageEntry, AckMessageRequest, ClientType, FilterExpression, FilterType,
+    LiteSubscriptionAction, MessageQueue, ReceiveMessageRequest, Subscription, SubscriptionEntry,
     SyncLiteSubscriptionRequest,
 };
 
@@ -97,6 +98,11 @@ impl ConsumerOptions {
         }
     }
 
+    pub(crate) fn ack_request(&self, entries: Vec<AckMessageEntry>) -> AckMessageRequest {
+        let (group, topic) = (Some(resource(&self.group)), Some(resource(&self.topic)));
+        AckMessageRequest { group, topic, entries }
+    }
+
     pub(crate) fn lite_request(
         &self,
         action: LiteSubscriptionAction,
@@ -181,21 +187,13 @@ impl Consumer {
         let lite_topics = self.options.lite_topics.clone();
         let request = self.options.lite_request(LiteSubscriptionAction::CompleteAdd, lite_topics);
         for broker_group in self.pool.route.current().by_broker_group() {
-            let subscribe = |connection: Connection| {
-                let (request, settings) = (request.clone(), &self.pool.settings);
-                async move {
-                    connection.ensure_session(settings).await?;
-                    connection.subscribe_lite(request).await
-                }
+            let subscribe = async |connection: Connection| {
+                connection.ensure_session(&self.pool.settings).await?;
+                connection.subscribe_lite(request.clone()).await
             };
             call_with_failover(self.pool.get_all(&broker_group)?, subscribe).await?;
         }
         Ok(())
-    }
-
-    /// Returns the client ID by which brokers identify this consumer.
-    pub fn client_id(&self) -> &str {
-        self.pool.client_id()
     }
 
     /// Returns the currently cached route.
@@ -230,24 +228,30 @@ impl Consumer {
         }
         let sequence = self.next_broker_group.fetch_add(1, Ordering::Relaxed);
         let wait = options.wait.min(ROUND_ROBIN_WAIT);
-        self.receive_via_route(
-            &broker_groups[sequence % broker_groups.len()],
-            ReceiveOptions { wait, ..options },
-        )
-        .await
+        let route = &broker_groups[sequence % broker_groups.len()];
+        self.receive_via_route(route, ReceiveOptions { wait, ..options }).await
     }
 
+    /// Receives from the next queue of `route`, round-robin.
     async fn receive_via_route(
         &self,
         route: &Route,
         options: ReceiveOptions,
     ) -> Result<Received, RpcError> {
-        let (queue, connection, broker_name) = self.select_queue(route)?;
-        let received = self.receive_from(&connection, queue, options).await;
-        if received.is_err() {
-            self.pool.route.refresh_soon();
+        let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
+        let mut queue = &route.queues[sequence % route.queues.len()];
+        let (position, connection) = self.pool.pick(route, queue.broker)?;
+        if position != queue.broker {
+            // The queue's broker recently failed to respond, so use a queue of its substitute.
+            queue = route.queues.iter().find(|other| other.broker == position).unwrap_or(queue);
         }
-        let messages = received?.into_iter();
+        let broker_name = route.brokers[position].name.clone();
+        let receive = async {
+            connection.ensure_session(&self.pool.settings).await?;
+            let request = self.options.receive_request(queue.wire.clone(), options);
+            connection.receive(request, options.wait.max(SERVER_WAIT_MIN)).await
+        };
+        let messages = receive.await.inspect_err(|_| self.pool.route.refresh_soon())?.into_iter();
         let deliveries =
             messages.map(|message| Delivery::from_wire(message, &broker_name)).collect();
         Ok(Received { deliveries, broker_name, address: connection.address().to_owned() })
@@ -264,19 +268,21 @@ impl Consumer {
         deliveries: &[Delivery],
     ) -> Result<Vec<Result<(), RpcError>>, RpcError> {
         let Some(first) = deliveries.first() else { return Ok(Vec::new()) };
-        let entries: Vec<_> = deliveries.iter().map(ack_entry).collect();
-        let connections = self.broker_group_connections(&first.broker_name)?;
-        let ack = |connection: Connection| {
-            let (entries, settings) = (entries.clone(), &self.pool.settings);
-            let group = resource(&self.options.group);
-            let topic = resource(&self.options.topic);
-            async move {
-                connection.ensure_session(settings).await?;
-                let results = connection.ack(group, topic, entries).await?;
-                Ok(match_ack_results(deliveries, results, connection.address()))
-            }
+        let ack = async |connection: Connection| {
+            connection.ensure_session(&self.pool.settings).await?;
+            let request = self.options.ack_request(deliveries.iter().map(ack_entry).collect());
+            let results = connection.ack(request).await?.into_iter();
+            // The server may reorder the results, so they are matched by receipt handle. A delivery
+            // without a result counts as not acknowledged.
+            let mut by_handle: HashMap<_, _> =
+                results.map(|result| (result.receipt_handle, result.status)).collect();
+            let check = |delivery: &Delivery| {
+                let status = by_handle.remove(&delivery.receipt_handle).flatten();
+                RpcError::check(connection.address(), "AckMessage", status)
+            };
+            Ok(deliveries.iter().map(check).collect())
         };
-        call_with_failover(connections, ack).await
+        call_with_failover(self.broker_group_connections(&first.broker_name)?, ack).await
     }
 
     /// Notifies all brokers that this consumer is terminating.
@@ -284,45 +290,15 @@ impl Consumer {
         self.pool.notify_termination(Some(resource(&self.options.group))).await;
     }
 
-    async fn receive_from(
-        &self,
-        connection: &Connection,
-        queue: MessageQueue,
-        options: ReceiveOptions,
-    ) -> Result<Vec<raftmq_proto::v2::Message>, RpcError> {
-        connection.ensure_session(&self.pool.settings).await?;
-        let request = self.options.receive_request(queue, options);
-        connection.receive(request, options.wait.max(SERVER_WAIT_MIN)).await
-    }
-
-    /// Selects the next queue round-robin. If its broker is suspect, returns a queue of the
-    /// substitute broker instead.
-    fn select_queue(&self, route: &Route) -> Result<(MessageQueue, Connection, String), RpcError> {
-        let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let queue = &route.queues[sequence % route.queues.len()];
-        let (position, connection) = self.pool.pick(route, queue.broker)?;
-        let queue = if position == queue.broker {
-            queue
-        } else {
-            route.queues.iter().find(|other| other.broker == position).unwrap_or(queue)
-        };
-        Ok((queue.wire.clone(), connection, route.brokers[position].name.clone()))
-    }
-
     /// Returns the connections to the named broker and then to the other nodes of its broker group,
-    /// with suspect nodes last. Any of them forwards acknowledgements to the leader.
+    /// with recently unresponsive nodes last. Any of them forwards acknowledgements to the leader.
     fn broker_group_connections(&self, broker_name: &str) -> Result<Vec<Connection>, RpcError> {
         let route = self.pool.route.current();
-        let mut brokers: Vec<_> = route
-            .brokers
-            .iter()
-            .filter(|broker| broker_group_of(&broker.name) == broker_group_of(broker_name))
-            .collect();
+        let mut brokers: Vec<_> = route.brokers.iter().collect();
+        brokers.retain(|broker| broker_group_of(&broker.name) == broker_group_of(broker_name));
         brokers.sort_by_key(|broker| broker.name != broker_name);
-        let mut connections = brokers
-            .into_iter()
-            .map(|broker| self.pool.get(&broker.address))
-            .collect::<Result<Vec<_>, _>>()?;
+        let connections = brokers.into_iter().map(|broker| self.pool.get(&broker.address));
+        let mut connections = connections.collect::<Result<Vec<_>, _>>()?;
         connections.sort_by_key(Connection::is_suspect);
         Ok(connections)
     }
@@ -334,22 +310,4 @@ fn ack_entry(delivery: &Delivery) -> AckMessageEntry {
         receipt_handle: delivery.receipt_handle.clone(),
         lite_topic: None,
     }
-}
-
-/// Matches acknowledgement results to `deliveries` by receipt handle. A delivery without a result
-/// counts as not acknowledged.
-fn match_ack_results(
-    deliveries: &[Delivery],
-    results: Vec<raftmq_proto::v2::AckMessageResultEntry>,
-    address: &str,
-) -> Vec<Result<(), RpcError>> {
-    let mut by_handle: std::collections::HashMap<_, _> =
-        results.into_iter().map(|result| (result.receipt_handle, result.status)).collect();
-    deliveries
-        .iter()
-        .map(|delivery| {
-            let status = by_handle.remove(&delivery.receipt_handle).flatten();
-            RpcError::check(address, "AckMessage", status)
-        })
-        .collect()
 }

@@ -20,6 +20,7 @@ use tokio::task::JoinSet;
 use super::connection::Connection;
 use super::identity::Identity;
 use super::message::resource;
+use super::producer::publishing;
 pub use super::session::TransactionCheck;
 use super::{
     ConsumerOptions, Outcome, OutgoingMessage, PullOptions, REQUEST_TIMEOUT, ReceiveOptions,
@@ -56,10 +57,9 @@ impl DirectProducer {
         brokers: &[String],
         topic: &str,
     ) -> Result<(Self, mpsc::Receiver<TransactionCheck>), RpcError> {
-        let publishing = v2::Publishing { topics: vec![resource(topic)], ..Default::default() };
-        let publishing = PubSub::Publishing(publishing);
         let (checks, receiver) = mpsc::channel(CHECKS_MAX);
-        let brokers = Brokers::start(brokers, ClientType::Producer, publishing, Some(checks))?;
+        let brokers =
+            Brokers::start(brokers, ClientType::Producer, publishing(topic), Some(checks))?;
         Ok((Self { topic: topic.to_owned(), brokers }, receiver))
     }
 
@@ -114,8 +114,7 @@ impl DirectProducer {
 
     /// Recalls a delayed message, and returns its message ID.
     pub async fn recall(&self, recall_handle: &str) -> Result<String, RpcError> {
-        let (topic, handle) = (resource(&self.topic), recall_handle.to_owned());
-        self.brokers.attempt(async |broker| broker.recall(topic, handle).await).await
+        self.brokers.attempt(async |broker| broker.recall(&self.topic, recall_handle).await).await
     }
 }
 
@@ -167,14 +166,13 @@ impl DirectConsumer {
 
     /// Acknowledges the received message that has these system properties.
     pub async fn ack(&self, delivery: &v2::SystemProperties) -> Result<(), RpcError> {
-        let (group, topic) = (resource(&self.options.group), resource(&self.options.topic));
         let entry = v2::AckMessageEntry {
             message_id: delivery.message_id.clone(),
             receipt_handle: delivery.receipt_handle().to_owned(),
             lite_topic: delivery.lite_topic.clone(),
         };
         let ack = async |broker: Connection| {
-            let result = broker.ack(group, topic, vec![entry]).await?.pop();
+            let result = broker.ack(self.options.ack_request(vec![entry])).await?.pop();
             RpcError::check(broker.address(), "AckMessage", result.and_then(|result| result.status))
         };
         self.brokers.attempt(ack).await
@@ -221,9 +219,7 @@ impl DirectConsumer {
         pull: PullOptions,
     ) -> Result<(Vec<v2::Message>, Option<u64>), RpcError> {
         let request = self.options.pull_request(pull);
-        let (messages, next_offset) =
-            self.brokers.attempt(async |broker| broker.pull(request, pull.wait).await).await?;
-        Ok((messages, next_offset.and_then(|offset| u64::try_from(offset).ok())))
+        self.brokers.attempt(async |broker| broker.pull(request, pull.wait).await).await
     }
 
     /// Commits the group's offset in a queue.

@@ -1,6 +1,7 @@
 //! Request errors, and whether a failed request may still have taken effect.
 
 use std::error::Error;
+use std::iter;
 use std::time::Duration;
 
 use raftmq_proto::v2::{Code, Status};
@@ -82,23 +83,23 @@ impl RpcError {
     /// Returns whether the request may have taken effect.
     pub fn outcome(&self) -> Outcome {
         match self {
-            RpcError::NoAddress | RpcError::InvalidAddress { .. } | RpcError::Connect { .. } => {
+            Self::NoAddress | Self::InvalidAddress { .. } | Self::Connect { .. } => {
                 Outcome::NotApplied
             }
-            RpcError::Timeout { .. } | RpcError::Transport { .. } | RpcError::Malformed { .. } => {
+            Self::Timeout { .. } | Self::Transport { .. } | Self::Malformed { .. } => {
                 Outcome::Unknown
             }
             // Codes 4xxxx mean that the request was rejected before it was executed. With other
             // codes, the server may have made a Raft proposal whose result it did not see.
-            RpcError::Rejected { code, .. } if is_client_error(*code) => Outcome::NotApplied,
-            RpcError::Rejected { .. } => Outcome::Unknown,
+            Self::Rejected { code, .. } if is_client_error(*code) => Outcome::NotApplied,
+            Self::Rejected { .. } => Outcome::Unknown,
         }
     }
 
     /// Returns the status code if the server rejected the request.
     pub fn code(&self) -> Option<Code> {
         match self {
-            RpcError::Rejected { code, .. } => Some(*code),
+            Self::Rejected { code, .. } => Some(*code),
             _ => None,
         }
     }
@@ -106,24 +107,19 @@ impl RpcError {
     /// Returns whether the same request could succeed later or on another server.
     pub fn is_retryable(&self) -> bool {
         match self {
-            RpcError::NoAddress | RpcError::InvalidAddress { .. } => false,
-            RpcError::Rejected { code: Code::TooManyRequests, .. } => true,
-            RpcError::Rejected { code, .. } => {
-                !is_client_error(*code) && *code != Code::NotImplemented
-            }
-            RpcError::Connect { .. }
-            | RpcError::Timeout { .. }
-            | RpcError::Transport { .. }
-            | RpcError::Malformed { .. } => true,
+            Self::NoAddress | Self::InvalidAddress { .. } => false,
+            Self::Rejected { code: Code::TooManyRequests, .. } => true,
+            Self::Rejected { code, .. } => !is_client_error(*code) && *code != Code::NotImplemented,
+            Self::Connect { .. }
+            | Self::Timeout { .. }
+            | Self::Transport { .. }
+            | Self::Malformed { .. } => true,
         }
     }
 
     /// Returns whether the server did not respond, in which case it should be avoided temporarily.
     pub(crate) fn is_unreachable(&self) -> bool {
-        matches!(
-            self,
-            RpcError::Connect { .. } | RpcError::Timeout { .. } | RpcError::Transport { .. }
-        )
+        matches!(self, Self::Connect { .. } | Self::Timeout { .. } | Self::Transport { .. })
     }
 
     /// Converts the status of a response into a result. A missing status is a protocol violation.
@@ -135,11 +131,11 @@ impl RpcError {
         let address = address.to_owned();
         let Some(status) = status else {
             let problem = "the status is missing".to_owned();
-            return Err(RpcError::Malformed { address, rpc, problem });
+            return Err(Self::Malformed { address, rpc, problem });
         };
         match status.code() {
             Code::Ok => Ok(()),
-            code => Err(RpcError::Rejected { address, rpc, code, message: status.message }),
+            code => Err(Self::Rejected { address, rpc, code, message: status.message }),
         }
     }
 
@@ -153,47 +149,38 @@ impl RpcError {
     ) -> Self {
         let address = address.to_owned();
         if let Some(error) = find_source::<tonic::ConnectError>(status) {
-            return RpcError::Connect { address, cause: root_cause(error) };
+            return Self::Connect { address, cause: root_cause(error) };
         }
         if find_source::<tonic::TimeoutExpired>(status).is_some()
             || status.code() == tonic::Code::DeadlineExceeded
         {
-            return RpcError::Timeout { address, rpc, timeout };
+            return Self::Timeout { address, rpc, timeout };
         }
         if status.code() == tonic::Code::Unimplemented {
             let problem = "this port does not implement the RPC".to_owned();
-            return RpcError::Malformed { address, rpc, problem };
+            return Self::Malformed { address, rpc, problem };
         }
         let cause = match status.message() {
             "" => status.code().to_string(),
             text => text.to_owned(),
         };
-        RpcError::Transport { address, rpc, cause }
+        Self::Transport { address, rpc, cause }
     }
 }
 
 /// Returns the message of the innermost source, for example `Connection refused` instead of
 /// `transport error`.
 pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
+    sources(error).last().unwrap_or(error).to_string()
 }
 
 /// Returns the first error of type `E` in the source chain of `error`.
-pub(crate) fn find_source<'a, E: Error + 'static>(
-    error: &'a (dyn Error + 'static),
-) -> Option<&'a E> {
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        if let Some(found) = error.downcast_ref() {
-            return Some(found);
-        }
-        cause = error.source();
-    }
-    None
+pub(crate) fn find_source<E: Error + 'static>(error: &dyn Error) -> Option<&E> {
+    sources(error).find_map(|source| source.downcast_ref())
+}
+
+fn sources(error: &dyn Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    iter::successors(error.source(), |&error| error.source())
 }
 
 fn is_client_error(code: Code) -> bool {

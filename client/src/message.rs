@@ -128,14 +128,11 @@ impl Delivery {
     pub(crate) fn from_wire(message: Message, broker_name: &str) -> Self {
         let system = message.system_properties.unwrap_or_default();
         let is_corrupted = is_corrupted(&system, &message.body);
-        let time = |timestamp: Option<prost_types::Timestamp>| {
-            timestamp.and_then(|timestamp| SystemTime::try_from(timestamp).ok())
-        };
         Self {
             topic: message.topic.unwrap_or_default().name,
             properties: message.user_properties.into_iter().collect(),
-            born: time(system.born_timestamp),
-            stored: time(system.store_timestamp),
+            born: system.born_timestamp.and_then(|time| time.try_into().ok()),
+            stored: system.store_timestamp.and_then(|time| time.try_into().ok()),
             message_id: system.message_id,
             tag: system.tag,
             keys: system.keys,
@@ -157,12 +154,8 @@ pub(crate) fn resource(name: &str) -> Resource {
 /// Returns whether `body` does not match its MD5 digest, which official servers send as upper-case
 /// hex. Other digest types are not checked.
 fn is_corrupted(system: &SystemProperties, body: &[u8]) -> bool {
-    match &system.body_digest {
-        Some(digest) if digest.r#type() == DigestType::Md5 => {
-            format!("{:X}", Md5::digest(body)) != digest.checksum
-        }
-        _ => false,
-    }
+    let md5 = system.body_digest.as_ref().filter(|digest| digest.r#type() == DigestType::Md5);
+    md5.is_some_and(|digest| format!("{:X}", Md5::digest(body)) != digest.checksum)
 }
 
 #[cfg(test)]

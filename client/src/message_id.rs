@@ -38,14 +38,11 @@ impl MessageId {
         static PROCESS: OnceLock<[u8; 8]> = OnceLock::new();
         static COUNTER: AtomicU32 = AtomicU32::new(0);
         let process = PROCESS.get_or_init(|| {
-            let [mut host @ .., _, _]: [u8; 8] = rand::random();
+            let mut process: [u8; 8] = rand::random();
             // Mark the address as locally administered and unicast, so that it cannot match a real
             // network card.
-            host[0] = host[0] & !1 | 2;
-            let pid = (std::process::id() as u16).to_be_bytes();
-            let mut process = [0; 8];
-            process[..6].copy_from_slice(&host);
-            process[6..].copy_from_slice(&pid);
+            process[0] = process[0] & !1 | 2;
+            process[6..].copy_from_slice(&(std::process::id() as u16).to_be_bytes());
             process
         });
         let seconds = SystemTime::UNIX_EPOCH

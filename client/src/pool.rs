@@ -2,10 +2,10 @@
 //! topic, and a connection to each broker.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use parking_lot::RwLock;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::{ClientType, Resource, Settings};
@@ -60,11 +60,8 @@ impl ConnectionPool {
         let route = RouteWatch::start(endpoints, topic.to_owned()).await?;
         let settings = identity.settings(client_type, pub_sub, timeout);
         let pool = Self { route, settings, identity, timeout, by_address };
-        let (brokers, settings) = (pool.get_all(&pool.route.current())?, &pool.settings);
-        call_with_failover(brokers, |connection| async move {
-            connection.ensure_session(settings).await
-        })
-        .await?;
+        let open = async |connection: Connection| connection.ensure_session(&pool.settings).await;
+        call_with_failover(pool.get_all(&pool.route.current())?, open).await?;
         Ok(pool)
     }
 
@@ -111,9 +108,7 @@ impl ConnectionPool {
         let notifications =
             connections.iter().map(|connection| connection.close_session(group.clone()));
         // A broker that misses the notification notices when the telemetry stream closes.
-        let _result =
-            tokio::time::timeout(TERMINATION_TIMEOUT, futures::future::join_all(notifications))
-                .await;
+        let _result = tokio::time::timeout(TERMINATION_TIMEOUT, join_all(notifications)).await;
     }
 }
 
@@ -130,9 +125,20 @@ impl RouteWatch {
         let route = query(&endpoints, &topic).await?;
         let current = Arc::new(RwLock::new(Arc::new(route)));
         let outdated = Arc::new(Notify::new());
-        let refresh = refresh(endpoints, topic, Arc::clone(&current), Arc::clone(&outdated));
-        let task = tokio::spawn(refresh).abort_handle();
-        Ok(Self { current, outdated, task })
+        let (cache, requested) = (Arc::clone(&current), Arc::clone(&outdated));
+        let task = tokio::spawn(async move {
+            loop {
+                // Refresh when the interval elapses or on request, whichever comes first.
+                let _elapsed = tokio::time::timeout(REFRESH_INTERVAL, requested.notified()).await;
+                match query(&endpoints, &topic).await {
+                    Ok(route) => *cache.write() = Arc::new(route),
+                    // Keep the previous route, which may still be correct.
+                    Err(error) => debug!(%error, topic, "failed to refresh the route"),
+                }
+                tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
+            }
+        });
+        Ok(Self { current, outdated, task: task.abort_handle() })
     }
 
     pub(crate) fn current(&self) -> Arc<Route> {
@@ -151,24 +157,6 @@ impl Drop for RouteWatch {
     }
 }
 
-async fn refresh(
-    endpoints: Vec<Connection>,
-    topic: String,
-    current: Arc<RwLock<Arc<Route>>>,
-    outdated: Arc<Notify>,
-) {
-    loop {
-        // Refresh when the interval elapses or a refresh is requested, whichever comes first.
-        let _elapsed = tokio::time::timeout(REFRESH_INTERVAL, outdated.notified()).await;
-        match query(&endpoints, &topic).await {
-            Ok(route) => *current.write() = Arc::new(route),
-            // Keep the previous route, which may still be correct.
-            Err(error) => debug!(%error, topic, "failed to refresh the route"),
-        }
-        tokio::time::sleep(REFRESH_INTERVAL_MIN).await;
-    }
-}
-
 async fn query(endpoints: &[Connection], topic: &str) -> Result<Route, RpcError> {
     let query = |endpoint: Connection| async move { endpoint.query_route(topic).await };
     call_with_failover(endpoints.iter().cloned(), query).await
@@ -180,13 +168,10 @@ async fn query(endpoints: &[Connection], topic: &str) -> Result<Route, RpcError>
 /// # Errors
 /// Returns the first error with an unknown outcome, if there is one, because later failures do not
 /// undo that attempt. Otherwise returns the last error.
-pub(crate) async fn call_with_failover<T, Fut>(
+pub(crate) async fn call_with_failover<T, Fut: Future<Output = Result<T, RpcError>>>(
     connections: impl IntoIterator<Item = Connection>,
     call: impl Fn(Connection) -> Fut,
-) -> Result<T, RpcError>
-where
-    Fut: Future<Output = Result<T, RpcError>>,
-{
+) -> Result<T, RpcError> {
     let mut failure = RpcError::NoAddress;
     for connection in connections {
         let error = match call(connection).await {

@@ -86,10 +86,6 @@ pub struct SendError {
 }
 
 impl SendError {
-    fn new(messages: &[OutgoingMessage], attempts: Vec<FailedAttempt>, last: RpcError) -> Self {
-        Self { message_id: messages[0].id, attempts, last }
-    }
-
     /// Returns [`Outcome::NotApplied`] only if no attempt can have taken effect.
     pub fn outcome(&self) -> Outcome {
         let unknown =
@@ -105,27 +101,15 @@ impl Producer {
     /// Returns an [`RpcError`] if no endpoint has a route for the topic, or no broker responds.
     pub async fn start(options: ProducerOptions) -> Result<Self, RpcError> {
         let ProducerOptions { endpoints, topic, request_timeout } = options;
-        let publishing = Publishing { topics: vec![resource(&topic)], ..Publishing::default() };
-        let publishing = PubSub::Publishing(publishing);
-        let pool = ConnectionPool::start(
-            &endpoints,
-            &topic,
-            request_timeout,
-            ClientType::Producer,
-            publishing,
-        )
-        .await?;
+        let (client_type, pub_sub) = (ClientType::Producer, publishing(&topic));
+        let pool = ConnectionPool::start(&endpoints, &topic, request_timeout, client_type, pub_sub)
+            .await?;
         Ok(Self { topic, pool, next_queue: AtomicUsize::new(0) })
     }
 
     /// Returns the client ID by which brokers identify this producer.
     pub fn client_id(&self) -> &str {
         self.pool.client_id()
-    }
-
-    /// Returns the currently cached route.
-    pub fn route(&self) -> std::sync::Arc<Route> {
-        self.pool.route.current()
     }
 
     /// Sends one message and returns once the server has acknowledged it.
@@ -157,16 +141,28 @@ impl Producer {
         assert!(!messages.is_empty(), "a batch must contain at least one message");
         let started = Instant::now();
         let sequence = self.next_queue.fetch_add(1, Ordering::Relaxed);
-        let mut failed = Vec::new();
+        let (message_id, mut failed) = (messages[0].id, Vec::new());
         loop {
             let attempt_started = Instant::now();
             let route = self.pool.route.current();
             let target = match self.target(&route, sequence, failed.len()) {
                 Ok(target) => target,
-                Err(error) => return Err(SendError::new(messages, failed, error)),
+                Err(last) => return Err(SendError { message_id, attempts: failed, last }),
             };
             let error = match self.attempt(&target, messages).await {
-                Ok(entries) => return Ok(receipts(entries, &target, failed, started.elapsed())),
+                Ok(entries) => {
+                    let elapsed = started.elapsed();
+                    let to_receipt = |entry: SendResultEntry| SendReceipt {
+                        message_id: entry.message_id,
+                        queue_offset: entry.offset,
+                        recall_handle: entry.recall_handle,
+                        broker_name: target.broker_name.clone(),
+                        address: target.connection.address().to_owned(),
+                        failed_attempts: failed.clone(),
+                        elapsed,
+                    };
+                    return Ok(entries.into_iter().map(to_receipt).collect());
+                }
                 Err(error) => error,
             };
             self.pool.route.refresh_soon();
@@ -176,7 +172,7 @@ impl Producer {
                 error: error.clone(),
             });
             if !error.is_retryable() || failed.len() >= attempts_max(&target.connection) {
-                return Err(SendError::new(messages, failed, error));
+                return Err(SendError { message_id, attempts: failed, last: error });
             }
             if let Some(delay) = retry_backoff(failed.len(), route.brokers.len(), &error) {
                 tokio::time::sleep(delay).await;
@@ -192,7 +188,7 @@ impl Producer {
     pub async fn recall(&self, recall_handle: &str) -> Result<String, RpcError> {
         let recall = |connection: Connection| async move {
             connection.ensure_session(&self.pool.settings).await?;
-            connection.recall(resource(&self.topic), recall_handle.to_owned()).await
+            connection.recall(&self.topic, recall_handle).await
         };
         let mut failure = RpcError::NoAddress;
         // Only the broker group that stored the message recognizes the handle.
@@ -243,6 +239,11 @@ impl Producer {
     }
 }
 
+/// Returns the part of a client's settings that declares it as a producer for `topic`.
+pub(crate) fn publishing(topic: &str) -> PubSub {
+    PubSub::Publishing(Publishing { topics: vec![resource(topic)], ..Publishing::default() })
+}
+
 /// Returns the maximum number of attempts from the server's retry policy, or the default.
 fn attempts_max(connection: &Connection) -> usize {
     let policy = connection.server_settings().and_then(|settings| settings.backoff_policy);
@@ -255,24 +256,6 @@ struct Target {
     queue_id: i32,
     connection: Connection,
     broker_name: String,
-}
-
-fn receipts(
-    entries: Vec<SendResultEntry>,
-    target: &Target,
-    failed_attempts: Vec<FailedAttempt>,
-    elapsed: Duration,
-) -> Vec<SendReceipt> {
-    let to_receipt = |entry: SendResultEntry| SendReceipt {
-        message_id: entry.message_id,
-        queue_offset: entry.offset,
-        recall_handle: entry.recall_handle,
-        broker_name: target.broker_name.clone(),
-        address: target.connection.address().to_owned(),
-        failed_attempts: failed_attempts.clone(),
-        elapsed,
-    };
-    entries.into_iter().map(to_receipt).collect()
 }
 
 /// Returns the backoff before the next attempt. There is none until every broker has been tried,

@@ -64,22 +64,17 @@ impl Consumer {
     /// This method is cancel safe, because a pull has no side effects.
     pub async fn pull(&self, pull: PullOptions) -> Result<Pulled, RpcError> {
         let route = self.pool.route.current();
-        let request = self.options.pull_request(pull);
-        let pull_from = |connection: Connection| {
-            let request = request.clone();
-            async move {
-                connection.ensure_session(&self.pool.settings).await?;
-                let (messages, next_offset) = connection.pull(request, pull.wait).await?;
-                Ok((messages, next_offset, connection.address().to_owned()))
-            }
+        let pull_from = async |connection: Connection| {
+            connection.ensure_session(&self.pool.settings).await?;
+            let request = self.options.pull_request(pull);
+            let (messages, next_offset) = connection.pull(request, pull.wait).await?;
+            let broker = route.brokers.iter().find(|broker| broker.address == connection.address());
+            let broker_name = broker.map_or("", |broker| &broker.name);
+            let deliveries =
+                messages.into_iter().map(|wire| Delivery::from_wire(wire, broker_name));
+            let next_offset = next_offset.unwrap_or(pull.offset);
+            Ok(Pulled { deliveries: deliveries.collect(), next_offset })
         };
-        let (messages, next_offset, address) =
-            call_with_failover(self.pool.get_all(&route)?, pull_from).await?;
-        let broker = route.brokers.iter().find(|broker| broker.address == address);
-        let broker_name = broker.map_or("", |broker| &broker.name);
-        let deliveries =
-            messages.into_iter().map(|message| Delivery::from_wire(message, broker_name)).collect();
-        let next_offset = next_offset.and_then(|next| u64::try_from(next).ok());
-        Ok(Pulled { deliveries, next_offset: next_offset.unwrap_or(pull.offset) })
+        call_with_failover(self.pool.get_all(&route)?, pull_from).await
     }
 }

@@ -21,6 +21,18 @@ use crate::credentials;
 /// time of a pull.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const BUFFER_BYTES: usize = 64 << 10;
+/// The response codes that mean that the server executed the request.
+const SUCCESS_CODES: [i32; 7] = [
+    codes::SUCCESS,
+    // The pull succeeded but returned no messages.
+    codes::PULL_NOT_FOUND,
+    codes::PULL_RETRY_IMMEDIATELY,
+    codes::PULL_OFFSET_MOVED,
+    // RocketMQ stored the message, although the disk or a replica is slow or unavailable.
+    codes::FLUSH_DISK_TIMEOUT,
+    codes::SLAVE_NOT_AVAILABLE,
+    codes::FLUSH_SLAVE_TIMEOUT,
+];
 
 /// The error of a failed remoting request.
 #[derive(Debug, thiserror::Error)]
@@ -181,8 +193,7 @@ impl Cluster {
     /// Returns all broker names, each with the address of its master.
     pub async fn masters(&self) -> Result<Vec<(String, String)>, RemotingError> {
         self.brokers().await?;
-        let masters = self.brokers.lock().clone();
-        Ok(masters.into_iter().collect())
+        Ok(self.brokers.lock().clone().into_iter().collect())
     }
 
     /// Returns the names of the clusters that are registered with the name server.
@@ -251,7 +262,7 @@ impl Cluster {
             }
         };
         match result {
-            Ok(response) if is_success(response.code) => Ok(response),
+            Ok(response) if SUCCESS_CODES.contains(&response.code) => Ok(response),
             Ok(Frame { code, remark: text, .. }) => {
                 Err(RemotingError::Rejected { address: address.to_owned(), code, text })
             }
@@ -264,7 +275,7 @@ impl Cluster {
     fn connection(&self, address: &str) -> Connecting {
         let mut connections = self.connections.lock();
         // Drop the connections that the server has closed since the last request.
-        connections.retain(|_, connection| !matches!(connection.peek(), Some(Ok(connection)) if connection.is_closed()));
+        connections.retain(|_, entry| !matches!(entry.peek(), Some(Ok(open)) if open.is_closed()));
         let connection = connections.entry(address.to_owned()).or_insert_with(|| {
             let address = address.to_owned();
             let connect = async move { Connection::connect(&address).await };
@@ -280,22 +291,6 @@ impl Cluster {
             connections.remove(address);
         }
     }
-}
-
-/// Returns whether `code` means that the server executed the request.
-fn is_success(code: i32) -> bool {
-    const SUCCESS_CODES: [i32; 7] = [
-        codes::SUCCESS,
-        // The pull succeeded but returned no messages.
-        codes::PULL_NOT_FOUND,
-        codes::PULL_RETRY_IMMEDIATELY,
-        codes::PULL_OFFSET_MOVED,
-        // RocketMQ stored the message, although the disk or a replica is slow or unavailable.
-        codes::FLUSH_DISK_TIMEOUT,
-        codes::SLAVE_NOT_AVAILABLE,
-        codes::FLUSH_SLAVE_TIMEOUT,
-    ];
-    SUCCESS_CODES.contains(&code)
 }
 
 /// Quotes the numeric keys that RocketMQ writes in some maps, such as `{0:"address"}`, to produce

@@ -46,19 +46,17 @@ impl Route {
     }
 
     /// Builds a route from a server's response, and skips queues without a usable broker.
-    pub(crate) fn from_wire(queues: Vec<MessageQueue>) -> Self {
-        let mut route = Route { queues: Vec::new(), brokers: Vec::new() };
-        let mut positions = BTreeMap::new();
-        for wire in queues {
+    pub(crate) fn from_wire(wire_queues: Vec<MessageQueue>) -> Self {
+        let (mut queues, mut brokers, mut positions) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for wire in wire_queues {
             let Some(broker) = usable_broker(&wire) else { continue };
-            let brokers = &mut route.brokers;
             let position = *positions.entry(broker.name.clone()).or_insert_with(|| {
                 brokers.push(broker);
                 brokers.len() - 1
             });
-            route.queues.push(Queue { id: wire.id, broker: position, wire });
+            queues.push(Queue { id: wire.id, broker: position, wire });
         }
-        route
+        Self { queues, brokers }
     }
 }
 

@@ -12,8 +12,7 @@ use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
 use raftmq_proto::v2::{
-    ClientType, Code, HeartbeatRequest, RecoverOrphanedTransactionCommand, Resource, Settings,
-    Status, TelemetryCommand,
+    Code, HeartbeatRequest, RecoverOrphanedTransactionCommand, Settings, Status, TelemetryCommand,
 };
 use raftmq_proto::{CODE_TRAILER, header};
 use tokio::sync::mpsc;
@@ -26,6 +25,8 @@ use tracing::debug;
 use super::RpcError;
 use super::identity::Identity;
 
+/// The name of the RPC in errors.
+const RPC: &str = "Telemetry";
 /// The interval between heartbeats, as in the official clients.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -38,10 +39,10 @@ pub(crate) struct Session {
     task: JoinHandle<()>,
 }
 
-/// The parameters for opening a session with a broker.
-pub(crate) struct SessionTarget<'a> {
-    pub(crate) address: &'a str,
-    pub(crate) identity: &'a Identity,
+/// The broker with which a session is opened, and the state that the session needs to serve it.
+pub(crate) struct SessionTarget {
+    pub(crate) address: String,
+    pub(crate) identity: Identity,
     pub(crate) client: MessagingServiceClient<Channel>,
     pub(crate) timeout: Duration,
     /// The queue for transaction checks, or `None` to ignore them.
@@ -49,20 +50,6 @@ pub(crate) struct SessionTarget<'a> {
 }
 
 impl Session {
-    const RPC: &'static str = "Telemetry";
-
-    /// Opens the stream, sends `settings` and waits for the server's settings.
-    pub(crate) async fn open(
-        target: SessionTarget<'_>,
-        settings: Settings,
-    ) -> Result<Self, RpcError> {
-        let (address, timeout) = (target.address.to_owned(), target.timeout);
-        match tokio::time::timeout(timeout, Self::exchange(target, settings)).await {
-            Ok(opened) => opened,
-            Err(_) => Err(RpcError::Timeout { address, rpc: Self::RPC, timeout }),
-        }
-    }
-
     /// Returns the settings with which the server responded.
     pub(crate) fn server_settings(&self) -> &Settings {
         &self.server_settings
@@ -75,45 +62,6 @@ impl Session {
     /// Waits until the stream is closed.
     pub(crate) async fn closed(mut self) {
         let _result = (&mut self.task).await;
-    }
-
-    async fn exchange(mut target: SessionTarget<'_>, settings: Settings) -> Result<Self, RpcError> {
-        let heartbeat = heartbeat(&settings);
-        let (commands, outgoing) = mpsc::channel(8);
-        let first = TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
-        // This cannot fail, because the channel is empty and its receiver is alive.
-        let _sent = commands.try_send(first);
-        // The stream has no deadline, because it lives as long as the client.
-        let request = target.identity.request(ReceiverStream::new(outgoing), None);
-        let to_error = |status: tonic::Status| match status.code() {
-            // The broker rejected the settings, for example because the consumer group does not
-            // exist.
-            tonic::Code::InvalidArgument => RpcError::Rejected {
-                address: target.address.to_owned(),
-                rpc: Self::RPC,
-                code: rejection_code(&status),
-                message: status.message().to_owned(),
-            },
-            _ => RpcError::from_grpc(target.address, Self::RPC, target.timeout, &status),
-        };
-        let mut incoming = target.client.telemetry(request).await.map_err(to_error)?.into_inner();
-        let server_settings = loop {
-            let command = incoming.message().await.map_err(to_error)?;
-            match extract_settings(target.address, command)? {
-                Some(settings) => break settings,
-                None => continue,
-            }
-        };
-        let stream = OpenStream {
-            incoming,
-            commands,
-            checks: target.checks,
-            identity: target.identity.clone(),
-            client: target.client,
-            heartbeat,
-        };
-        let task = tokio::spawn(stream.run(target.timeout));
-        Ok(Self { server_settings, task })
     }
 }
 
@@ -130,54 +78,69 @@ fn rejection_code(status: &tonic::Status) -> Code {
     code.and_then(|code| Code::try_from(code).ok()).unwrap_or(Code::BadRequest)
 }
 
-/// Extracts the settings from the server's response, or returns `None` for any other command that
-/// precedes them.
-fn extract_settings(
-    address: &str,
-    command: Option<TelemetryCommand>,
-) -> Result<Option<Settings>, RpcError> {
-    let Some(TelemetryCommand { status, command }) = command else {
-        return Err(RpcError::Malformed {
-            address: address.to_owned(),
-            rpc: Session::RPC,
-            problem: "the stream ended without settings".to_owned(),
-        });
-    };
-    if status.is_some() {
-        RpcError::check(address, Session::RPC, status)?;
-    }
-    match command {
-        Some(Command::Settings(settings)) => Ok(Some(settings)),
-        _ => Ok(None),
-    }
-}
-
 fn heartbeat(settings: &Settings) -> HeartbeatRequest {
-    let group: Option<Resource> = match &settings.pub_sub {
+    let group = match &settings.pub_sub {
         Some(PubSub::Subscription(subscription)) => subscription.group.clone(),
         Some(PubSub::Publishing(_)) | None => None,
     };
-    let client_type = settings.client_type.unwrap_or(ClientType::Unspecified.into());
-    HeartbeatRequest { group, client_type }
+    HeartbeatRequest { group, client_type: settings.client_type.unwrap_or_default() }
 }
 
-struct OpenStream {
-    incoming: Streaming<TelemetryCommand>,
-    commands: mpsc::Sender<TelemetryCommand>,
-    checks: Option<mpsc::Sender<TransactionCheck>>,
-    identity: Identity,
-    client: MessagingServiceClient<Channel>,
-    heartbeat: HeartbeatRequest,
-}
+impl SessionTarget {
+    /// Opens the stream, sends `settings` and waits for the server's settings.
+    pub(crate) async fn open(self, settings: Settings) -> Result<Session, RpcError> {
+        let (address, timeout) = (self.address.clone(), self.timeout);
+        let opened = tokio::time::timeout(timeout, self.exchange(settings)).await;
+        opened.map_err(|_| RpcError::Timeout { address, rpc: RPC, timeout })?
+    }
 
-impl OpenStream {
-    async fn run(mut self, timeout: Duration) {
+    async fn exchange(mut self, settings: Settings) -> Result<Session, RpcError> {
+        let heartbeat = heartbeat(&settings);
+        let (commands, outgoing) = mpsc::channel(8);
+        let first = TelemetryCommand { status: None, command: Some(Command::Settings(settings)) };
+        // This cannot fail, because the channel is empty and its receiver is alive.
+        let _sent = commands.try_send(first);
+        // The stream has no deadline, because it lives as long as the client.
+        let request = self.identity.request(ReceiverStream::new(outgoing), None);
+        let to_error = |status: tonic::Status| match status.code() {
+            // The broker rejected the settings, for example because the consumer group does not
+            // exist.
+            tonic::Code::InvalidArgument => RpcError::Rejected {
+                address: self.address.clone(),
+                rpc: RPC,
+                code: rejection_code(&status),
+                message: status.message().to_owned(),
+            },
+            _ => RpcError::from_grpc(&self.address, RPC, self.timeout, &status),
+        };
+        let mut incoming = self.client.telemetry(request).await.map_err(to_error)?.into_inner();
+        // Other commands may precede the server's settings.
+        while let Some(response) = incoming.message().await.map_err(to_error)? {
+            if response.status.is_some() {
+                RpcError::check(&self.address, RPC, response.status)?;
+            }
+            if let Some(Command::Settings(server_settings)) = response.command {
+                let task = tokio::spawn(self.run(incoming, commands, heartbeat));
+                return Ok(Session { server_settings, task });
+            }
+        }
+        let problem = "the stream ended without settings".to_owned();
+        Err(RpcError::Malformed { address: self.address, rpc: RPC, problem })
+    }
+
+    /// Handles the server's commands and sends heartbeats until the stream ends.
+    async fn run(
+        mut self,
+        mut incoming: Streaming<TelemetryCommand>,
+        commands: mpsc::Sender<TelemetryCommand>,
+        heartbeat: HeartbeatRequest,
+    ) {
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.tick().await;
         loop {
             tokio::select! {
-                command = self.incoming.message() => match command {
-                    Ok(Some(command)) if self.handle_command(&command) => {}
+                command = incoming.message() => match command {
+                    Ok(Some(command)) if self.handle_command(&command, &commands) => {}
                     Ok(_) => break,
                     Err(status) => {
                         debug!(%status, "telemetry stream ended");
@@ -185,7 +148,7 @@ impl OpenStream {
                     }
                 },
                 _ = ticks.tick() => {
-                    let request = self.identity.request(self.heartbeat.clone(), Some(timeout));
+                    let request = self.identity.request(heartbeat.clone(), Some(self.timeout));
                     // A dead connection also ends the stream, which the other branch detects.
                     if let Err(status) = self.client.heartbeat(request).await {
                         debug!(%status, "heartbeat failed");
@@ -196,25 +159,27 @@ impl OpenStream {
     }
 
     /// Handles a command from the server. Returns `false` if the server requests a reconnect.
-    fn handle_command(&self, command: &TelemetryCommand) -> bool {
-        let response = match &command.command {
+    fn handle_command(
+        &self,
+        command: &TelemetryCommand,
+        responses: &mpsc::Sender<TelemetryCommand>,
+    ) -> bool {
+        match &command.command {
             Some(Command::ReconnectEndpointsCommand(_)) => return false,
             Some(Command::PrintThreadStackTraceCommand(_) | Command::VerifyMessageCommand(_)) => {
-                let code = Code::NotImplemented.into();
                 let message = "the raftmq client does not support this command".to_owned();
-                TelemetryCommand { status: Some(Status { code, message }), command: None }
+                let status = Some(Status { code: Code::NotImplemented.into(), message });
+                // The response is dropped if the server does not read the stream.
+                let _sent = responses.try_send(TelemetryCommand { status, command: None });
             }
             Some(Command::RecoverOrphanedTransactionCommand(check)) => {
                 // If the queue is full, the check is dropped. The broker will repeat it.
                 if let Some(checks) = &self.checks {
                     let _sent = checks.try_send(check.clone());
                 }
-                return true;
             }
-            _ => return true,
-        };
-        // The response is dropped if the server does not read the stream.
-        let _sent = self.commands.try_send(response);
+            _ => {}
+        }
         true
     }
 }

@@ -15,9 +15,9 @@
 //! - All groups with the same cluster name have the same cluster id, or none yet.
 
 use std::collections::{BTreeMap, HashMap};
+use std::mem;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{fmt, mem};
 
 use prost::Message;
 use raftmq_proto::limits::TERM_STEP_MAX;
@@ -194,9 +194,10 @@ pub enum Accepted {
 
 /// The reason why a registration was rejected. The message is returned to the broker, which logs
 /// it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// The sender is a deposed leader.
+    #[error("term {term} is older than term {registered}, led by node {leader_id}")]
     OlderTerm {
         /// The sender's term.
         term: u64,
@@ -207,6 +208,10 @@ pub enum RegisterError {
     },
     /// Two nodes claim to lead the same term. Raft rules this out, so it indicates a
     /// misconfiguration.
+    #[error(
+        "node {leader_id} is already the leader of term {term}; check whether two \
+         clusters are mixed up"
+    )]
     OtherLeader {
         /// The term that both nodes claim.
         term: u64,
@@ -214,6 +219,7 @@ pub enum RegisterError {
         leader_id: u64,
     },
     /// A later heartbeat from the same leader has already been registered.
+    #[error("revision {revision} is older than registered revision {registered}")]
     OlderRevision {
         /// The sender's revision.
         revision: u64,
@@ -221,6 +227,12 @@ pub enum RegisterError {
         registered: u64,
     },
     /// The name belongs to another group. The broker names of the two groups would collide too.
+    #[error(
+        "the name {group} belongs to another group, led by {leader}; to keep both, \
+         recreate one of them under a different name (`group`); to replace the other \
+         group, stop all its nodes and wait {ttl_s} s for the name to be released",
+        ttl_s = NAME_TTL.as_secs()
+    )]
     NameTaken {
         /// The name of both groups.
         group: String,
@@ -228,6 +240,13 @@ pub enum RegisterError {
         leader: String,
     },
     /// The group's data belongs to another cluster with the same name.
+    #[error(
+        "the data of this broker group belongs to another cluster: its cluster id is \
+         {cluster_id:016x}, but cluster {cluster} has id {registered:016x} on this name \
+         server; correct `name_servers` or `cluster`, or start the group with empty \
+         data directories to join this cluster; if the other cluster no longer \
+         exists, restart the name servers"
+    )]
     OtherCluster {
         /// The name of both clusters.
         cluster: String,
@@ -238,67 +257,24 @@ pub enum RegisterError {
     },
     /// A group with the same id is registered and shares no address with the sender, so one of the
     /// two runs on copied data.
+    #[error(
+        "this group is already running elsewhere, led by {leader}, so one of the two \
+         uses a copy of the data; stop the unwanted group, and the other gets the \
+         routes within seconds"
+    )]
     DuplicateGroup {
         /// The leader of the registered group.
         leader: String,
     },
     /// The route omits its topics, and the table has none for this term and revision.
+    #[error("the topics of this revision are not registered")]
     NeedsTopics,
     /// A limit is exceeded. The message contains the value and the limit.
+    #[error("{0}")]
     TooMany(String),
     /// The route is invalid or inconsistent.
+    #[error("{0}")]
     Malformed(String),
-}
-
-impl fmt::Display for RegisterError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RegisterError::OlderTerm { term, registered: known, leader_id } => {
-                write!(f, "term {term} is older than term {known}, led by node {leader_id}")
-            }
-            RegisterError::OtherLeader { term, leader_id } => {
-                write!(
-                    f,
-                    "node {leader_id} is already the leader of term {term}; check whether two \
-                     clusters are mixed up"
-                )
-            }
-            RegisterError::OlderRevision { revision, registered: known } => {
-                write!(f, "revision {revision} is older than registered revision {known}")
-            }
-            RegisterError::NameTaken { group, leader } => {
-                write!(
-                    f,
-                    "the name {group} belongs to another group, led by {leader}; to keep both, \
-                     recreate one of them under a different name (`group`); to replace the other \
-                     group, stop all its nodes and wait {} s for the name to be released",
-                    NAME_TTL.as_secs()
-                )
-            }
-            RegisterError::OtherCluster { cluster, cluster_id, registered: known } => {
-                write!(
-                    f,
-                    "the data of this broker group belongs to another cluster: its cluster id is \
-                     {cluster_id:016x}, but cluster {cluster} has id {known:016x} on this name \
-                     server; correct `name_servers` or `cluster`, or start the group with empty \
-                     data directories to join this cluster; if the other cluster no longer \
-                     exists, restart the name servers"
-                )
-            }
-            RegisterError::DuplicateGroup { leader } => {
-                write!(
-                    f,
-                    "this group is already running elsewhere, led by {leader}, so one of the two \
-                     uses a copy of the data; stop the unwanted group, and the other gets the \
-                     routes within seconds"
-                )
-            }
-            RegisterError::NeedsTopics => {
-                f.write_str("the topics of this revision are not registered")
-            }
-            RegisterError::TooMany(text) | RegisterError::Malformed(text) => f.write_str(text),
-        }
-    }
 }
 
 /// The reason why a topic has no route.
@@ -436,7 +412,7 @@ impl RouteTable {
     /// Rejects a group whose cluster id differs from the id of the known groups. An expired group
     /// with the same name is ignored, because the new group may be replacing it.
     fn check_cluster(&mut self, route: &GroupRoute, now: Instant) -> Result<(), RegisterError> {
-        let is_live = self.groups.get(&route.group).is_some_and(|entry| entry.expires > now);
+        let is_live = self.is_live(&route.group, now);
         let other = self
             .joined_groups(&route.cluster, now)
             .find(|(name, _)| is_live || **name != route.group);
@@ -466,7 +442,7 @@ impl RouteTable {
     /// Rejects a group whose name is owned by another group, or that is a copy of a live group.
     fn check_ownership(&mut self, route: &GroupRoute, now: Instant) -> Result<(), RegisterError> {
         let grace_period_end = *self.grace_period_end.get_or_insert(now + STARTUP_GRACE_PERIOD);
-        let is_live = self.groups.get(&route.group).is_some_and(|entry| entry.expires > now);
+        let is_live = self.is_live(&route.group, now);
         let Some(owner) = self.owners.get_mut(&route.group) else {
             if !route.was_refused || now >= grace_period_end {
                 return Ok(());
@@ -591,9 +567,7 @@ impl RouteTable {
     /// Returns [`NoRoute`] if the topic has no route.
     pub fn leaders(&self, resource: &Resource, now: Instant) -> Result<Vec<String>, NoRoute> {
         self.collect(&names::qualified_name(resource), now, |group, _| {
-            let is_leader = |member: &&RouteMember| member.node_id == group.leader_id;
-            let leader = group.members.iter().find(is_leader);
-            leader.map(|member| member.client_address.clone()).into_iter().collect()
+            group.leader().map(|member| member.client_address.clone()).into_iter().collect()
         })
     }
 
@@ -674,7 +648,7 @@ impl RouteTable {
     /// Returns the groups that may have failed: they stopped reporting and were not draining.
     fn unreachable_owners(&self, now: Instant) -> impl Iterator<Item = (&String, &Owner)> {
         self.owners.iter().filter(move |(name, owner)| {
-            let is_live = self.groups.get(*name).is_some_and(|entry| entry.expires > now);
+            let is_live = self.is_live(name, now);
             !is_live && !owner.is_draining && now < owner.last_seen + UNREACHABLE_GROUP_TTL
         })
     }
@@ -709,6 +683,10 @@ impl RouteTable {
         (self.groups.len(), self.groups.values().map(|entry| entry.topics.all.len()).sum())
     }
 
+    fn is_live(&self, group: &str, now: Instant) -> bool {
+        self.groups.get(group).is_some_and(|entry| entry.expires > now)
+    }
+
     fn live(&self, now: Instant) -> impl Iterator<Item = &RouteEntry> {
         self.groups.values().filter(move |entry| entry.expires > now)
     }
@@ -723,38 +701,32 @@ impl RouteTable {
         RESPONSE_BYTES_MAX / self.groups_with_topic(topic, now).count().max(1)
     }
 
+    /// Concatenates the items of all groups that have `topic`, or returns the items of the group
+    /// that would auto-create it.
     fn collect<'a, T>(
         &'a self,
         topic: &str,
         now: Instant,
         to_items: impl Fn(&'a GroupRoute, &RouteTopic) -> Vec<T>,
     ) -> Result<Vec<T>, NoRoute> {
-        let mut any_group = false;
-        let mut creator = None;
-        let mut found = Vec::new();
-        for entry in self.live(now) {
-            any_group = true;
-            let is_better = |current: &GroupRoute| current.is_draining && !entry.route.is_draining;
-            if entry.route.auto_create_topics && creator.is_none_or(is_better) {
-                creator = Some(&entry.route);
-            }
-            if let Some(topic) = entry.topics.get(topic) {
-                found.extend(to_items(&entry.route, topic));
-            }
+        let groups =
+            self.live(now).filter_map(|entry| Some((&entry.route, entry.topics.get(topic)?)));
+        let found: Vec<T> = groups.flat_map(|(group, topic)| to_items(group, topic)).collect();
+        if !found.is_empty() {
+            return Ok(found);
         }
-        if found.is_empty() && self.leaderless(topic, now).next().is_some() {
+        if self.leaderless(topic, now).next().is_some() {
             return Err(NoRoute::Leaderless);
         }
-        if let (true, Some(creator)) = (found.is_empty(), creator)
+        // The first group that auto-creates topics will get the topic, unless it is draining and
+        // another one is not.
+        let creators = self.live(now).filter(|entry| entry.route.auto_create_topics);
+        if let Some(creator) = creators.min_by_key(|entry| entry.route.is_draining)
             && names::validate_new_topic(topic).is_ok()
         {
-            return Ok(to_items(creator, &route::auto_created_topic(topic)));
+            return Ok(to_items(&creator.route, &route::auto_created_topic(topic)));
         }
-        match (found.is_empty(), any_group) {
-            (false, _) => Ok(found),
-            (true, true) => Err(NoRoute::UnknownTopic),
-            (true, false) => Err(NoRoute::NoGroup),
-        }
+        Err(if self.live(now).next().is_some() { NoRoute::UnknownTopic } else { NoRoute::NoGroup })
     }
 
     /// Evicts groups that first registered after `route` did, until the group and topic limits
@@ -817,47 +789,30 @@ fn take_within_budget<T: Message>(budget: usize, items: impl IntoIterator<Item =
 
 /// Returns the client addresses of all members, leader first.
 fn addresses(route: &GroupRoute) -> Vec<String> {
-    let mut members: Vec<&RouteMember> = route.members.iter().collect();
-    members.sort_by_key(|member| (member.node_id != route.leader_id, member.node_id));
-    members.into_iter().map(|member| member.client_address.clone()).collect()
+    route.members_leader_first().into_iter().map(|member| member.client_address.clone()).collect()
 }
 
 /// Describes the group's leader for error messages and listings.
 fn describe_leader(route: &GroupRoute) -> String {
-    let member = route.members.iter().find(|member| member.node_id == route.leader_id);
-    let address = member.map_or("an unknown address", |member| &member.client_address);
+    let address = route.leader().map_or("an unknown address", |member| &member.client_address);
     format!("node {} at {address}, cluster {}", route.leader_id, route.cluster)
 }
 
 /// Checks that the registration `new` may replace `existing`, by term, leader and revision.
 fn check_supersedes(new: &GroupRoute, existing: &GroupRoute) -> Result<(), RegisterError> {
-    if new.term < existing.term {
-        return Err(RegisterError::OlderTerm {
-            term: new.term,
-            registered: existing.term,
-            leader_id: existing.leader_id,
-        });
+    let &GroupRoute { term, leader_id, revision, .. } = existing;
+    if new.term < term {
+        Err(RegisterError::OlderTerm { term: new.term, registered: term, leader_id })
+    } else if new.term > term.saturating_add(TERM_STEP_MAX) {
+        let text = format!("term {} is implausibly far ahead of term {term}", new.term);
+        Err(RegisterError::Malformed(text))
+    } else if new.term == term && new.leader_id != leader_id {
+        Err(RegisterError::OtherLeader { term, leader_id })
+    } else if new.term == term && new.revision < revision {
+        Err(RegisterError::OlderRevision { revision: new.revision, registered: revision })
+    } else {
+        Ok(())
     }
-    if new.term > existing.term.saturating_add(TERM_STEP_MAX) {
-        let text = format!("term {} is implausibly far ahead of term {}", new.term, existing.term);
-        return Err(RegisterError::Malformed(text));
-    }
-    if new.term > existing.term {
-        return Ok(());
-    }
-    if new.leader_id != existing.leader_id {
-        return Err(RegisterError::OtherLeader {
-            term: existing.term,
-            leader_id: existing.leader_id,
-        });
-    }
-    if new.revision < existing.revision {
-        return Err(RegisterError::OlderRevision {
-            revision: new.revision,
-            registered: existing.revision,
-        });
-    }
-    Ok(())
 }
 
 fn check_members(route: &GroupRoute) -> Result<(), RegisterError> {
@@ -870,7 +825,7 @@ fn check_members(route: &GroupRoute) -> Result<(), RegisterError> {
             route.members.len()
         )));
     }
-    if !route.members.iter().any(|member| member.node_id == route.leader_id) {
+    if route.leader().is_none() {
         return Err(RegisterError::Malformed(format!(
             "the leader, node {}, is not among the members",
             route.leader_id

@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::service::LayerExt;
+use tonic::service::{LayerExt, Routes};
 use tower::util::MapResponseLayer;
 use tracing::{error, info, warn};
 
@@ -175,7 +175,7 @@ fn bind_error(address: &str, purpose: &'static str) -> impl FnOnce(io::Error) ->
 }
 
 /// Builds the gRPC services of the client port.
-async fn routes(table: SharedTable) -> Result<tonic::service::Routes, StartError> {
+async fn routes(table: SharedTable) -> Result<Routes, StartError> {
     let new_permit = permit_factory();
     let messaging = Messaging { table: table.clone(), forwarder: Forwarder::default() };
     let messaging = MessagingServiceServer::new(messaging)
@@ -198,16 +198,10 @@ async fn routes(table: SharedTable) -> Result<tonic::service::Routes, StartError
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?
         .max_decoding_message_size(INTROSPECTION_BYTES_MAX);
-    let mut routes = tonic::service::Routes::builder();
-    routes.add_service(messaging).add_service(registry).add_service(health).add_service(reflection);
-    Ok(routes.routes())
+    Ok(Routes::new(messaging).add_service(registry).add_service(health).add_service(reflection))
 }
 
-async fn serve_clients(
-    listener: Listener,
-    routes: tonic::service::Routes,
-    stop: CancellationToken,
-) {
+async fn serve_clients(listener: Listener, routes: Routes, stop: CancellationToken) {
     let (interval, timeout) = KEEPALIVE;
     let served = tonic::transport::Server::builder()
         .max_concurrent_streams(STREAMS_MAX)
@@ -224,11 +218,7 @@ async fn serve_clients(
 
 async fn expire(table: SharedTable, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(EXPIRE_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = ticks.tick() => {}
-        }
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         for group in table.write(|table, now| table.expire(now)) {
             warn!(group, "route expired; the group's leader stopped sending heartbeats");
         }

@@ -129,7 +129,7 @@ mod tests {
         use raftmq::append_response::Result as Answer;
         let response = |index| {
             let log_id = Some(raftmq::LogId { term: 1, index });
-            let flushed = raftmq::Flushed { log_id, partial: false };
+            let flushed = raftmq::Flushed { log_id };
             raftmq::AppendResponse { result: Some(Answer::Flushed(flushed)), crc32c: 0 }
         };
         let valid = response(7768).with_checksum();

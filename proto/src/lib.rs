@@ -16,7 +16,7 @@
 //! broker logic.
 
 pub mod checksum;
-mod codec;
+pub mod codec;
 pub mod ids;
 pub mod limits;
 pub mod names;

@@ -7,7 +7,6 @@
 //! limited separately.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::LazyLock;
 
 use prost::Message;
@@ -170,21 +169,14 @@ const ENTRY_LIMITS: &[(&str, usize, Code)] = &[
 ];
 
 /// The error for a request that was rejected before it reached a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct RejectedRequest {
     /// The status code in the client API.
     pub code: Code,
     /// The error message. For an exceeded limit, it names the field and the limit.
     pub message: String,
 }
-
-impl fmt::Display for RejectedRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for RejectedRequest {}
 
 /// The limits of a protobuf message's fields, indexed by field number.
 pub(crate) struct MessageLimits(Vec<Option<FieldLimits>>);

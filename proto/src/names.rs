@@ -75,16 +75,18 @@ const SYSTEM_TOPICS: [&str; 9] = [
 ];
 
 /// The error for an invalid name. Its message is suitable for showing to the client.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The name is empty or contains only whitespace.
+    #[error("the {kind} name is blank")]
     Blank {
-        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
     },
     /// The name is too long.
+    #[error("the {kind} name has {len} characters; at most {len_max} are allowed")]
     TooLong {
-        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
         /// The length of the name in characters.
         len: usize,
@@ -92,50 +94,28 @@ pub enum NameError {
         len_max: usize,
     },
     /// The name contains a character outside `%|a-zA-Z0-9_-`.
+    #[error("the {kind} name contains {found:?}; only a-z, A-Z, 0-9 and % | - _ are allowed")]
     Character {
-        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
         /// The first invalid character.
         found: char,
     },
     /// The name is reserved for a system topic or system group.
+    #[error("the {kind} name {name} is reserved for the system; choose another name")]
     System {
-        /// The kind of name: `validate_topic`, `consumer group` or `validate_user`.
+        /// The kind of name: `topic`, `consumer group` or `user`.
         kind: &'static str,
         /// The rejected name.
         name: String,
     },
     /// The name has a prefix that only the broker may use, such as the dead-letter prefix.
+    #[error("the topic name prefix {prefix} is reserved for the broker; choose another name")]
     Reserved {
         /// The reserved prefix.
         prefix: &'static str,
     },
 }
-
-impl std::fmt::Display for NameError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            NameError::Blank { kind } => write!(f, "the {kind} name is blank"),
-            NameError::TooLong { kind, len, len_max } => {
-                write!(f, "the {kind} name has {len} characters; at most {len_max} are allowed")
-            }
-            NameError::Character { kind, found } => write!(
-                f,
-                "the {kind} name contains {found:?}; \
-                 only a-z, A-Z, 0-9 and % | - _ are allowed"
-            ),
-            NameError::System { kind, name } => {
-                write!(f, "the {kind} name {name} is reserved for the system; choose another name")
-            }
-            NameError::Reserved { prefix } => write!(
-                f,
-                "the topic name prefix {prefix} is reserved for the broker; choose another name"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for NameError {}
 
 /// Validates the name of a topic that a client reads, writes or requests a route for. Dead-letter
 /// and retry topics are accepted.

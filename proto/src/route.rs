@@ -161,7 +161,7 @@ pub fn message_queues(
     resource: &Resource,
     shape: Shape,
 ) -> impl Iterator<Item = MessageQueue> {
-    let mut members = leader_first(route);
+    let mut members = route.members_leader_first();
     let reachable = members.iter().filter(|member| !member.is_silent).count();
     // Before the client refreshes the route, an unreachable node may return and another node may
     // stop.
@@ -216,14 +216,12 @@ pub fn assignments(
     let mut members: Vec<&RouteMember> = route.members.iter().collect();
     members.sort_by_key(|member| member.node_id);
     let has_all = shape.has_all_addresses(has_message_groups(topic));
-    members
-        .into_iter()
-        .map(|member| {
-            let endpoints = member_endpoints(route, member, shape, has_all);
-            let queue = message_queue(member, endpoints, topic, resource, ANY_QUEUE);
-            Assignment { message_queue: Some(queue) }
-        })
-        .collect()
+    let assign = |member| {
+        let endpoints = member_endpoints(route, member, shape, has_all);
+        let queue = message_queue(member, endpoints, topic, resource, ANY_QUEUE);
+        Assignment { message_queue: Some(queue) }
+    };
+    members.into_iter().map(assign).collect()
 }
 
 /// Returns the broker group part of a gRPC broker name, which has the form `<group>-<node id>`.
@@ -255,10 +253,18 @@ fn has_message_groups(topic: &RouteTopic) -> bool {
     topic.message_types.contains(&i32::from(MessageType::Fifo))
 }
 
-fn leader_first(route: &GroupRoute) -> Vec<&RouteMember> {
-    let mut members: Vec<&RouteMember> = route.members.iter().collect();
-    members.sort_by_key(|member| (member.node_id != route.leader_id, member.node_id));
-    members
+impl GroupRoute {
+    /// Returns the leader, or `None` if it is not among the members.
+    pub fn leader(&self) -> Option<&RouteMember> {
+        self.members.iter().find(|member| member.node_id == self.leader_id)
+    }
+
+    /// Returns the leader followed by the other members in the order of their node IDs.
+    pub fn members_leader_first(&self) -> Vec<&RouteMember> {
+        let mut members: Vec<&RouteMember> = self.members.iter().collect();
+        members.sort_by_key(|member| (member.node_id != self.leader_id, member.node_id));
+        members
+    }
 }
 
 /// Returns the address of `member`. If `has_all` is set, the addresses of the other nodes follow,
@@ -301,12 +307,8 @@ fn message_queue(
         topic: Some(resource.clone()),
         id,
         permission: Permission::ReadWrite.into(),
-        broker: Some(Broker {
-            name: member.broker_name.clone(),
-            // ID 0 marks a writable (master) broker. Clients ignore brokers with any other ID.
-            id: 0,
-            endpoints,
-        }),
+        // ID 0 marks a writable (master) broker. Clients ignore brokers with any other ID.
+        broker: Some(Broker { name: member.broker_name.clone(), id: 0, endpoints }),
         accept_message_types: topic.message_types.clone(),
     }
 }

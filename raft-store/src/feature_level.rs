@@ -7,12 +7,8 @@
 
 use crate::types::{Membership, Node, NodeId};
 
-/// Returns the group's feature level, or `None` if the membership is empty.
-pub(crate) fn group_level(membership: &Membership) -> Option<u32> {
-    lowest(membership).map(|node| node.feature_level)
-}
-
-fn lowest(membership: &Membership) -> Option<&Node> {
+/// Returns the member that determines the group's feature level.
+pub(crate) fn lowest(membership: &Membership) -> Option<&Node> {
     membership.nodes().map(|(_, node)| node).min_by_key(|node| node.feature_level)
 }
 
@@ -47,6 +43,8 @@ mod tests {
                 (1..).zip(levels.map(|level| node(level, &format!("0.{level}.1")))).collect();
             Membership::new(vec![BTreeSet::from([1, 2])], nodes).expect("valid membership")
         };
+        let group_level =
+            |membership: &Membership| lowest(membership).map(|node| node.feature_level);
         assert_eq!(group_level(&Membership::default()), None);
         // Node 3 is a learner, and its level counts too.
         assert_eq!(group_level(&group([3, 3, 2])), Some(2));

@@ -1,7 +1,7 @@
 //! The Raft-replicated commit log of one broker group, built on openraft.
 //!
 //! ```text
-//!   RaftHandle::propose --> openraft --> log_store --> commit_log (segments, group commit)
+//!   Member::propose --> openraft --> log_store --> commit_log (segments, group commit)
 //!                               |  \
 //!                               |   network --> the other nodes
 //!                               v
@@ -75,8 +75,8 @@ pub use commit_log::FlushMode;
 pub use config::RaftConfig;
 pub use log_index::LogIndex;
 pub use node::{
-    AddNodeProgress, ChangeError, FatalError, Leadership, MemberInfo, ProposeError, RaftGroup,
-    RaftHandle, RecordLocation, StartError,
+    AddNodeProgress, ChangeError, FatalError, Leadership, Member, MemberInfo, ProposeError,
+    RaftGroup, RaftHandle, RecordLocation, StartError,
 };
 pub use start_clock::clock_ahead_ms;
 pub use types::{Body, Node, NodeId, Reply, TypeConfig};

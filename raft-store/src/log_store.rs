@@ -16,8 +16,7 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use crate::commit_log::CommitLog;
 use crate::segments::{FetchError, Segments, Sources};
 use crate::snapshot::Incoming;
-use crate::types;
-use crate::types::{Body, Entry, LogId, TypeConfig, Vote};
+use crate::types::{self, Body, Entry, LogId, TypeConfig, Vote};
 
 /// The byte budget of one `AppendEntries` request, well below the peer message size limit.
 const REPLICATION_BYTES_MAX: usize = 1 << 20;
@@ -33,7 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct LogStore {
     log: CommitLog,
     incoming: Option<Incoming>,
-    segments: Option<Arc<Segments>>,
+    /// The source of the entries that the local files lack.
+    pub(crate) segments: Option<Arc<Segments>>,
     /// The index of an entry that could not be read for a follower, or `u64::MAX`. The follower's
     /// connection resets it and fails the replication stream.
     pub(crate) unreadable_index: Arc<AtomicU64>,
@@ -46,19 +46,14 @@ impl LogStore {
         Self { log, incoming, segments: None, unreadable_index: Arc::new(u64::MAX.into()) }
     }
 
-    /// Obtains the entries that the local files lack from `segments`.
-    pub(crate) fn backed_by(self, segments: Arc<Segments>) -> Self {
-        Self { segments: Some(segments), ..self }
-    }
-
     /// Makes one attempt to read entries. Returns none if `start` was purged or truncated.
     async fn try_entries(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         let frames = match &self.segments {
             _ if start < self.log.first_unpurged_index() => Vec::new(),
-            Some(segments) => segments
-                .fetch(start..end, bytes_max, Sources::All)
-                .await
-                .map_err(io::Error::other)?,
+            Some(segments) => {
+                let fetched = segments.fetch(start..end, bytes_max, Sources::All).await;
+                fetched.map_err(io::Error::other)?
+            }
             // The log of openraft's conformance suite does not begin at index 0.
             None => {
                 self.log.fetch_range(start.max(self.log.log_start_index()), end, bytes_max).await?
@@ -85,11 +80,10 @@ impl LogStore {
         let first = self.log.first_unpurged_index();
         let Some(last) = self.log.last().filter(|last| last.index >= first) else { return true };
         let found = self.try_get_log_entries(first..=first).await.unwrap_or_default();
-        let Some(first) = found.first().map(|entry| entry.log_id).filter(|id| id.index == first)
-        else {
+        let Some(entry) = found.first().filter(|entry| entry.log_id.index == first) else {
             return false;
         };
-        self.get_key_log_ids(first..=types::from_position(last)).await.is_ok()
+        self.get_key_log_ids(entry.log_id..=types::from_position(last)).await.is_ok()
     }
 }
 
@@ -118,7 +112,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 /// commands of 64 entries can take 1 GiB.
 fn without_commands(mut entry: Entry) -> Entry {
     if let EntryPayload::Normal(body) = &mut entry.payload {
-        *body = Body::new(Bytes::new());
+        *body = Body::new(Bytes::new(), false);
     }
     entry
 }

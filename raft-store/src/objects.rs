@@ -1,7 +1,6 @@
 //! Write-once objects in a local directory or a cloud bucket, used by backups and tiered storage.
 
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,9 +9,7 @@ use std::time::Duration;
 #[cfg(feature = "object-store")]
 use futures::TryStreamExt as _;
 #[cfg(feature = "object-store")]
-use object_store::ObjectStore as BucketClient;
-#[cfg(feature = "object-store")]
-use object_store::ObjectStoreExt as _;
+use object_store::{ObjectStore as BucketClient, ObjectStoreExt as _};
 use raftmq_env::fs::File;
 use raftmq_env::{fs, time};
 use raftmq_proto::raftmq as wire;
@@ -32,6 +29,7 @@ const PART_BYTES: usize = 5 << 20;
 const PREALLOCATED_BYTES_MAX: u64 = 64 << 20;
 
 /// A directory or bucket that stores objects. With a directory, calls may block on disk I/O.
+/// Its methods return the errors of the file system or bucket.
 pub struct ObjectStore {
     location: String,
     backend: Backend,
@@ -91,10 +89,7 @@ impl ObjectStore {
         }
     }
 
-    /// Reads the object `name`.
-    ///
-    /// # Errors
-    /// Fails if the object does not exist or cannot be read.
+    /// Reads the object `name`, which must exist.
     pub async fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         match &self.backend {
             Backend::Directory(root) => {
@@ -119,9 +114,6 @@ impl ObjectStore {
     }
 
     /// Writes the object `name` atomically and durably.
-    ///
-    /// # Errors
-    /// Returns the error of the file system or bucket.
     pub async fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         match &self.backend {
             Backend::Directory(root) => {
@@ -157,9 +149,6 @@ impl ObjectStore {
     }
 
     /// Deletes the object `name` if it exists.
-    ///
-    /// # Errors
-    /// Returns the error of the file system or bucket.
     pub async fn delete(&self, name: &str) -> io::Result<()> {
         match &self.backend {
             Backend::Directory(root) => remove_file_if_exists(&root.join(name)),
@@ -211,9 +200,6 @@ impl ObjectStore {
     }
 
     /// Lists the names at the top level of the store, without descending into folders.
-    ///
-    /// # Errors
-    /// Returns the error of the file system or bucket.
     pub async fn names(&self) -> io::Result<Vec<String>> {
         match &self.backend {
             Backend::Directory(root) => names_in(root),
@@ -284,11 +270,8 @@ fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
         file.sync_all()?;
         fs::rename(&part, path)
     };
-    if let Err(error) = write() {
-        // Free the space, because a full disk may have caused the failure.
-        let _removed = fs::remove_file(&part);
-        return Err(error);
-    }
+    // Free the space after a failure, because a full disk may have caused it.
+    write().inspect_err(|_| drop(fs::remove_file(&part)))?;
     File::open(directory)?.sync_all()
 }
 

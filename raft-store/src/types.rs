@@ -54,13 +54,8 @@ pub struct Body {
 
 impl Body {
     /// Creates the body of a new entry.
-    pub(crate) fn new(commands: Bytes) -> Self {
-        Self { commands, seals: false, frame: None }
-    }
-
-    /// Sets whether the entry seals (ends) its segment. Valid only before the entry is appended.
-    pub(crate) fn sealing(self, seals: bool) -> Self {
-        Self { seals, ..self }
+    pub(crate) fn new(commands: Bytes, seals: bool) -> Self {
+        Self { commands, seals, frame: None }
     }
 }
 
@@ -93,18 +88,6 @@ pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
     is_same_endpoint(recorded, current)
         && recorded.feature_level == current.feature_level
         && recorded.epoch >= current.epoch
-}
-
-impl From<wire::LogId> for LogPosition {
-    fn from(id: wire::LogId) -> Self {
-        Self { term: id.term, index: id.index }
-    }
-}
-
-impl From<LogPosition> for wire::LogId {
-    fn from(position: LogPosition) -> Self {
-        Self { term: position.term, index: position.index }
-    }
 }
 
 pub(crate) fn log_id(term: u64, index: u64) -> LogId {
@@ -167,12 +150,14 @@ pub(crate) fn membership_to_wire(membership: &Membership) -> wire::Membership {
     wire::Membership { configs, nodes }
 }
 
+pub(crate) fn nodes_from_wire(nodes: Vec<Node>) -> BTreeMap<NodeId, Node> {
+    nodes.into_iter().map(|node| (node.node_id, Node { node_id: 0, ..node })).collect()
+}
+
 pub(crate) fn membership_from_wire(membership: wire::Membership) -> io::Result<Membership> {
     let configs: Vec<BTreeSet<u64>> =
         membership.configs.into_iter().map(|set| set.node_ids.into_iter().collect()).collect();
-    let nodes =
-        membership.nodes.into_iter().map(|node| (node.node_id, Node { node_id: 0, ..node }));
-    let nodes: BTreeMap<u64, Node> = nodes.collect();
+    let nodes = nodes_from_wire(membership.nodes);
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -181,7 +166,7 @@ pub(crate) fn membership_from_wire(membership: wire::Membership) -> io::Result<M
 
 pub(crate) fn stored_membership_to_wire(stored: &StoredMembership) -> wire::StoredMembership {
     wire::StoredMembership {
-        log_id: stored.log_id().as_ref().map(log_id_to_wire),
+        log_id: stored.log_id().as_ref().map(position),
         membership: Some(membership_to_wire(stored.membership())),
     }
 }
@@ -190,15 +175,7 @@ pub(crate) fn stored_membership_from_wire(
     stored: wire::StoredMembership,
 ) -> io::Result<StoredMembership> {
     let membership = membership_from_wire(stored.membership.unwrap_or_default())?;
-    Ok(StoredMembership::new(stored.log_id.map(log_id_from_wire), membership))
-}
-
-pub(crate) fn log_id_to_wire(id: &LogId) -> wire::LogId {
-    wire::LogId { term: id.leader_id.term, index: id.index }
-}
-
-pub(crate) fn log_id_from_wire(id: wire::LogId) -> LogId {
-    log_id(id.term, id.index)
+    Ok(StoredMembership::new(stored.log_id.map(from_position), membership))
 }
 
 pub(crate) fn vote_to_wire(vote: &Vote) -> wire::Vote {

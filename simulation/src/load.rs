@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use parking_lot::Mutex;
+use raftmq_broker::simulation::telemetry_stream;
 use raftmq_env::{draw, time, trace};
 use raftmq_proto::raftmq::{CreateTopic, MessageType};
 use raftmq_proto::v2;
+use raftmq_proto::v2::messaging_service_server::MessagingService as _;
 use raftmq_proto::v2::receive_message_response::Content;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
@@ -188,7 +190,10 @@ impl Load {
             let (load, request) =
                 (self.clone(), request(CHECKER_CLIENT_ID, settings.clone(), REQUEST_TIMEOUT));
             tokio::spawn(process.run(async move {
-                let Ok(response) = broker.client().telemetry(request).await else { return };
+                let request = request.map(telemetry_stream);
+                let Ok(response) = broker.client().telemetry(request).await else {
+                    return;
+                };
                 let mut commands = response.into_inner();
                 while let Some(Ok(received)) = commands.next().await {
                     if let Some(Command::RecoverOrphanedTransactionCommand(check)) =

@@ -461,7 +461,7 @@ async fn read_backup(raft: RaftHandle) -> anyhow::Result<Backup> {
             snapshot_id: source.snapshot_id.clone(),
             name: file.name.clone(),
         };
-        let chunks = raft.read_backup_file(&request)?.map_ok(|chunk| chunk.data.to_vec());
+        let chunks = raft.read_snapshot_file(&request)?.map_ok(|chunk| chunk.data.to_vec());
         files.push(chunks.try_concat().await?);
         // Read slowly, so that the snapshot stays in use while retention runs.
         tokio::time::sleep(draw().micros(0, 300_000)).await;

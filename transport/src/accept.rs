@@ -128,7 +128,7 @@ impl Listener {
             role: self.role,
             protocol,
             slots: self.slots,
-            limits: self.limits,
+            handshake_timeout: self.limits.handshake_timeout,
             metrics: PortMetrics::new(self.name),
             remoting: self.remoting,
             ready,
@@ -160,7 +160,7 @@ struct Acceptor {
     role: Option<Role>,
     protocol: Protocol,
     slots: Arc<ConnectionSlots>,
-    limits: Limits,
+    handshake_timeout: Duration,
     metrics: PortMetrics,
     remoting: Option<mpsc::Sender<Connection>>,
     ready: mpsc::Sender<Connection>,
@@ -184,7 +184,7 @@ impl Acceptor {
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
                     self.metrics.record_accept_error();
-                    let pause = backoff.next().min(self.limits.accept_backoff_max);
+                    let pause = backoff.next();
                     warn!(%error, port = self.metrics.port, ?pause, "failed to accept connections");
                     tokio::select! {
                         () = self.ready.closed() => return,
@@ -198,15 +198,13 @@ impl Acceptor {
     /// Acquires a slot and spawns the handshake task. Closes the connection if the port is full and
     /// no connection can be evicted.
     async fn admit(self: &Arc<Self>, tcp: TcpStream, peer: SocketAddr) {
-        let slot = match self.slots.try_acquire(peer) {
-            Some(slot) => slot,
-            None => {
-                self.metrics.record_rejection(RejectReason::TooManyConnections);
-                match self.slots.acquire_by_eviction(peer).await {
-                    Some(slot) => slot,
-                    None => return debug!(%peer, "connection rejected: connection limit reached"),
-                }
-            }
+        let mut slot = self.slots.try_acquire(peer);
+        if slot.is_none() {
+            self.metrics.record_rejection(RejectReason::TooManyConnections);
+            slot = self.slots.acquire_by_eviction(peer).await;
+        }
+        let Some(slot) = slot else {
+            return debug!(%peer, "connection rejected: connection limit reached");
         };
         // The slots bound the number of these tasks, and the handshake timeout bounds their
         // duration.
@@ -220,17 +218,16 @@ impl Acceptor {
         peer: SocketAddr,
         mut slot: ConnectionSlot,
     ) {
-        let Self { protocol, metrics, ready, .. } = &*self;
+        let Self { protocol, handshake_timeout, metrics, ready, .. } = &*self;
         // Responses are small and latency-sensitive, so Nagle's algorithm must not delay them.
         let Ok(()) = tcp.set_nodelay(true) else { return };
         let Ok(mut local_address) = tcp.local_addr() else { return };
         local_address.set_ip(local_address.ip().to_canonical());
-        let handshake_timeout = self.limits.handshake_timeout;
         let handshake = handshake(tcp, *protocol, self.tls.clone(), self.role);
         let result = tokio::select! {
             () = ready.closed() => return,
             () = slot.wait_for_eviction() => return,
-            result = tokio::time::timeout(handshake_timeout, handshake) => result,
+            result = tokio::time::timeout(*handshake_timeout, handshake) => result,
         };
         let negotiated = match result {
             Ok(Ok(negotiated)) => negotiated,

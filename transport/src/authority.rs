@@ -89,7 +89,7 @@ impl Authority {
     }
 
     /// Issues a client certificate for a person or program that runs admin commands.
-    /// `issue_operator` becomes the common name.
+    /// `name` becomes the common name.
     ///
     /// # Errors
     /// Returns [`TlsError::Generate`] if the system's random number generator fails.

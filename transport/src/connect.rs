@@ -4,7 +4,6 @@
 //! During a rolling migration to TLS ([`crate::Plaintext::Everybody`]), a connection falls back to
 //! plaintext if TLS fails.
 
-use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -43,6 +42,13 @@ struct ClientTls {
     plaintext_fallback: bool,
 }
 
+/// The framing of a connection that does not use TLS.
+#[derive(Clone, Copy, PartialEq)]
+enum Framing {
+    Raw,
+    Crc,
+}
+
 /// A bidirectional byte stream that can be used as a trait object.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -64,13 +70,17 @@ pub(crate) fn use_tls(config: Arc<ClientConfig>, plaintext_fallback: bool) {
 /// Returns a gRPC channel that connects on first use and resolves the host name again on every
 /// reconnect.
 pub fn channel(endpoint: &Endpoint) -> Channel {
-    if TLS.read().is_some() { lazy_channel(endpoint, connect_tcp) } else { endpoint.connect_lazy() }
+    if TLS.read().is_some() {
+        lazy_channel(endpoint, Framing::Raw)
+    } else {
+        endpoint.connect_lazy()
+    }
 }
 
 /// Returns a lazily connected gRPC channel for forwarding client requests. Without TLS, it protects
 /// the data with CRC-32C checksums.
 pub fn crc_channel(endpoint: &Endpoint) -> Channel {
-    lazy_channel(endpoint, connect_crc)
+    lazy_channel(endpoint, Framing::Crc)
 }
 
 /// Opens a connection to `host:port` for a protocol other than gRPC.
@@ -78,35 +88,26 @@ pub fn crc_channel(endpoint: &Endpoint) -> Channel {
 /// # Errors
 /// Returns an error if the server is unreachable or its certificate was not issued by the CA.
 pub async fn stream(address: String) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin> {
-    connect(address, connect_tcp).await
+    connect(address, Framing::Raw).await
 }
 
-/// Returns a lazily connected channel that calls `connect_plaintext` to connect when TLS is not
-/// used.
-fn lazy_channel<S, F>(endpoint: &Endpoint, connect_plaintext: fn(String) -> F) -> Channel
-where
-    S: Stream + 'static,
-    F: Future<Output = io::Result<S>> + Send + 'static,
-{
+fn lazy_channel(endpoint: &Endpoint, framing: Framing) -> Channel {
     endpoint.connect_with_connector_lazy(service_fn(move |uri: Uri| async move {
         let address = uri.authority().map_or_else(String::new, ToString::to_string);
-        connect(address, connect_plaintext).await.map(TokioIo::new)
+        connect(address, framing).await.map(TokioIo::new)
     }))
 }
 
-async fn connect<S, F>(
-    address: String,
-    connect_plaintext: fn(String) -> F,
-) -> io::Result<Box<dyn Stream>>
-where
-    S: Stream + 'static,
-    F: Future<Output = io::Result<S>> + Send + 'static,
-{
-    let stream: Box<dyn Stream> = match try_connect_tls(&address).await {
-        Some(stream) => Box::new(stream?),
-        None => Box::new(connect_plaintext(address).await?),
-    };
-    Ok(stream)
+async fn connect(address: String, framing: Framing) -> io::Result<Box<dyn Stream>> {
+    if let Some(stream) = try_connect_tls(&address).await {
+        return Ok(Box::new(stream?));
+    }
+    let mut tcp = connect_tcp(address).await?;
+    if framing == Framing::Raw {
+        return Ok(Box::new(tcp));
+    }
+    tcp.write_all(CRC_MAGIC).await?;
+    Ok(Box::new(CrcStream::new(tcp)))
 }
 
 /// Connects with TLS. Returns `None` if the caller should connect in plaintext instead.
@@ -126,16 +127,6 @@ async fn try_connect_tls(address: &str) -> Option<io::Result<TlsStream<TcpStream
     }
 }
 
-/// Opens a CRC-protected connection to the [`crate::Listener`] at `host:port`.
-///
-/// # Errors
-/// Returns an error if connecting or sending the magic prefix fails.
-async fn connect_crc(address: String) -> io::Result<CrcStream<TcpStream>> {
-    let mut tcp = connect_tcp(address).await?;
-    tcp.write_all(CRC_MAGIC).await?;
-    Ok(CrcStream::new(tcp))
-}
-
 /// Opens a TCP connection to `host:port` with `TCP_NODELAY` set.
 pub(crate) async fn connect_tcp(address: String) -> io::Result<TcpStream> {
     let tcp = connect_any(lookup_host(address).await?).await?;
@@ -148,12 +139,10 @@ pub(crate) async fn connect_tcp(address: String) -> io::Result<TcpStream> {
 async fn connect_any(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let (mut attempts, mut last_error) = (JoinSet::new(), io::ErrorKind::AddrNotAvailable.into());
     loop {
-        match addresses.next() {
-            Some(address) => {
-                attempts.spawn(TcpStream::connect(address));
-            }
-            None if attempts.is_empty() => return Err(last_error),
-            None => (),
+        if let Some(address) = addresses.next() {
+            attempts.spawn(TcpStream::connect(address));
+        } else if attempts.is_empty() {
+            return Err(last_error);
         }
         let finished = tokio::time::timeout(CONNECTION_ATTEMPT_DELAY, attempts.join_next()).await;
         if let Ok(Some(attempt)) = finished {

@@ -20,10 +20,14 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
+use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tonic::body::Body;
+use tonic::codegen::http;
 
 use crate::limits::TRANSFER_TIMEOUT;
+use crate::response_body::hold_data_until_sent;
 use crate::tls::Role;
 
 /// The maximum number of cancelled requests on a connection, less one for each request that
@@ -108,9 +112,8 @@ impl ConnectionState {
     }
 }
 
-/// A response chunk that is tracked in `unread` until it has been sent or discarded.
+/// A guard that keeps a response chunk listed in `unread` until it has been sent or discarded.
 struct UnreadChunk {
-    data: Bytes,
     state: Arc<ConnectionState>,
     sequence: u64,
 }
@@ -284,13 +287,7 @@ impl RequestGuard {
         let mut unread = self.state.unread.lock();
         let sequence = unread.last_key_value().map_or(0, |(last, _)| last + 1);
         unread.insert(sequence, Instant::now());
-        Bytes::from_owner(UnreadChunk { data, state: self.state.clone(), sequence })
-    }
-}
-
-impl AsRef<[u8]> for UnreadChunk {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
+        hold_data_until_sent(data, UnreadChunk { state: self.state.clone(), sequence })
     }
 }
 
@@ -298,6 +295,25 @@ impl Drop for UnreadChunk {
     fn drop(&mut self) {
         self.state.unread.lock().remove(&self.sequence);
     }
+}
+
+/// Marks the request as complete when the end of the response body is reached. A client that does
+/// not read a chunk within the transfer timeout is disconnected.
+pub fn track_response(
+    response: http::Response<Body>,
+    mut request_guard: RequestGuard,
+) -> http::Response<Body> {
+    response.map(|body| {
+        if hyper::body::Body::is_end_stream(&body) {
+            request_guard.complete();
+        }
+        Body::new(body.map_frame(move |frame| {
+            if frame.is_trailers() {
+                request_guard.complete();
+            }
+            frame.map_data(|data| request_guard.track_chunk(data))
+        }))
+    })
 }
 
 impl Drop for RequestGuard {

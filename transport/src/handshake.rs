@@ -96,7 +96,7 @@ pub(crate) enum HandshakeError {
     #[error("TLS handshake failed: {0}")]
     Tls(#[source] io::Error),
     #[error("{0}")]
-    Io(#[source] io::Error),
+    Io(#[from] io::Error),
 }
 
 impl HandshakeError {
@@ -108,19 +108,19 @@ impl HandshakeError {
 
 /// Performs the TLS handshake if the client starts one, and reads just enough to detect the
 /// protocol. On an HTTP/1 port, no application data is read. On other ports, connections with a
-/// role lower than `role` are rejected.
+/// role lower than `required_role` are rejected.
 ///
 /// # Cancel safety
 /// This function is not cancel safe, because it consumes bytes. Dropping the future closes the
 /// connection.
 pub(crate) async fn handshake(
-    tcp: TcpStream,
+    mut tcp: TcpStream,
     protocol: Protocol,
     tls: Option<Certificates>,
     required_role: Option<Role>,
 ) -> Result<Negotiated, HandshakeError> {
     let mut first_byte = [0];
-    if tcp.peek(&mut first_byte).await.map_err(HandshakeError::Io)? == 0 {
+    if tcp.peek(&mut first_byte).await? == 0 {
         return Err(HandshakeError::ClosedWithoutData);
     }
     let trusts_all = tls.as_ref().is_none_or(Certificates::trusts_all);
@@ -158,7 +158,6 @@ pub(crate) async fn handshake(
         let detected = detect_protocol(&mut stream).await?;
         return Ok(negotiated(Transport::Crc(Box::new(stream)), detected, granted_role));
     }
-    let mut tcp = tcp;
     let detected = detect_protocol(&mut tcp).await?;
     Ok(negotiated(Transport::Plain(tcp), detected, granted_role))
 }
@@ -166,7 +165,7 @@ pub(crate) async fn handshake(
 /// Reads the magic prefix that a forwarding node sends, and wraps the socket in CRC framing.
 async fn accept_crc_stream(mut tcp: TcpStream) -> Result<CrcStream<TcpStream>, HandshakeError> {
     let mut magic = [0; CRC_MAGIC.len()];
-    tcp.read_exact(&mut magic).await.map_err(HandshakeError::Io)?;
+    tcp.read_exact(&mut magic).await?;
     if magic == *CRC_MAGIC { Ok(CrcStream::new(tcp)) } else { Err(HandshakeError::UnknownProtocol) }
 }
 
@@ -177,7 +176,7 @@ async fn detect_protocol(
     let mut received = [0; PREFACE.len()];
     let mut len = 0;
     while len < received.len() {
-        let read = stream.read(&mut received[len..]).await.map_err(HandshakeError::Io)?;
+        let read = stream.read(&mut received[len..]).await?;
         // A remoting frame starts with its big-endian length, whose first byte is zero below 16
         // MiB.
         if read > 0 && received[0] == 0 {

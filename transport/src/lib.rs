@@ -47,14 +47,14 @@ pub use accept::{Incoming, Listener};
 pub use authority::{Authority, IssuedCertificate};
 pub use connect::{NODE_NAME, channel, crc_channel, is_loopback, stream};
 pub use connection::Connection;
-pub use connection_slots::{ConnectionInfo, RequestGuard};
+pub use connection_slots::{ConnectionInfo, RequestGuard, track_response};
 pub use http::serve_http;
 pub use inspect::fetch_certificate_expiry;
 pub use limits::{ConnectionBudget, Limits, TRANSFER_TIMEOUT};
 pub use requests::{
     AdmissionError, BudgetedService, BytesByOwner, MemoryUsage, RequestBudget, RequestPermit,
 };
-pub use response_body::{hold_data_until_sent, hold_until_sent, track_response};
+pub use response_body::{hold_data_until_sent, hold_until_sent};
 pub use tls::{
     Certificates, Plaintext, Role, Tls, TlsError, earliest_certificate_expiry, init_operator_tls,
     reload,

@@ -21,17 +21,11 @@ pub struct Limits {
     /// The time a client has to complete the handshake and identify its protocol. Even an
     /// intercontinental client needs less than a second.
     pub handshake_timeout: Duration,
-    /// The maximum backoff after `accept` fails.
-    pub accept_backoff_max: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self {
-            connections_max: CLIENTS_MAX,
-            handshake_timeout: Duration::from_secs(10),
-            accept_backoff_max: Duration::from_secs(1),
-        }
+        Self { connections_max: CLIENTS_MAX, handshake_timeout: Duration::from_secs(10) }
     }
 }
 

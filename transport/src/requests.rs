@@ -223,8 +223,10 @@ where
         // `Telemetry` is the only client-facing RPC whose request is a stream.
         let is_streaming = request.uri().path().ends_with("/Telemetry");
         let reject = self.reject;
-        let mut request = request
-            .map(|body| Body::new(BudgetedBody::new(body, permit.clone(), reject, is_streaming)));
+        let mut request = request.map(|body| {
+            let permit = permit.clone();
+            Body::new(BudgetedBody { body, permit, reject, is_streaming, timer: None })
+        });
         request.extensions_mut().insert(permit.clone());
         let response = self.service.call(request);
         Box::pin(async move {
@@ -245,17 +247,6 @@ struct BudgetedBody {
     is_streaming: bool,
     /// The timer that runs while a message is incomplete.
     timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl BudgetedBody {
-    fn new(
-        body: Body,
-        permit: Arc<RequestPermit>,
-        reject: fn(AdmissionError) -> Status,
-        is_streaming: bool,
-    ) -> Self {
-        Self { body, permit, reject, is_streaming, timer: None }
-    }
 }
 
 impl hyper::body::Body for BudgetedBody {
@@ -354,8 +345,13 @@ mod tests {
             let idle_stream = tokio_stream::pending::<Result<Frame<Bytes>, Status>>();
             let permit = Arc::new(RequestBudget::new(MIB, MIB, 0).begin(None));
             let body = Body::new(StreamBody::new(idle_stream));
-            let mut budgeted =
-                BudgetedBody::new(body, permit, |_| Status::cancelled(""), is_streaming);
+            let mut budgeted = BudgetedBody {
+                body,
+                permit,
+                reject: |_| Status::cancelled(""),
+                is_streaming,
+                timer: None,
+            };
             let is_pending = poll_fn(|context| {
                 let frame = hyper::body::Body::poll_frame(Pin::new(&mut budgeted), context);
                 Poll::Ready(frame.is_pending())

@@ -10,11 +10,9 @@ use http_body_util::BodyExt;
 use tonic::body::Body;
 use tonic::codegen::http;
 
-use crate::connection_slots::RequestGuard;
-
 struct GuardedBytes<T> {
     data: Bytes,
-    _guard: Arc<T>,
+    _guard: T,
 }
 
 impl<T> AsRef<[u8]> for GuardedBytes<T> {
@@ -31,33 +29,13 @@ pub fn hold_until_sent<T: Send + Sync + 'static>(
     let Some(guard) = response.extensions_mut().remove::<Arc<T>>() else { return response };
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let guard = guard.clone();
-            frame.map_data(|data| hold_data_until_sent(data, guard))
+            frame.map_data(|data| hold_data_until_sent(data, guard.clone()))
         }))
     })
 }
 
 /// Attaches `guard` to `data` until the data has been sent or dropped. Use it for an in-memory
 /// body, whose length then remains known.
-pub fn hold_data_until_sent<T: Send + Sync + 'static>(data: Bytes, guard: Arc<T>) -> Bytes {
+pub fn hold_data_until_sent(data: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(GuardedBytes { data, _guard: guard })
-}
-
-/// Marks the request as complete when the end of the response body is reached. A client that does
-/// not read a chunk within the transfer timeout is disconnected.
-pub fn track_response(
-    response: http::Response<Body>,
-    mut request_guard: RequestGuard,
-) -> http::Response<Body> {
-    response.map(|body| {
-        if hyper::body::Body::is_end_stream(&body) {
-            request_guard.complete();
-        }
-        Body::new(body.map_frame(move |frame| {
-            if frame.is_trailers() {
-                request_guard.complete();
-            }
-            frame.map_data(|data| request_guard.track_chunk(data))
-        }))
-    })
 }

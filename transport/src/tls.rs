@@ -136,7 +136,7 @@ impl Tls {
                 TlsConfigs { files: Vec::new(), clients, mutual: None }
             }
             Tls::Files { certificate, key, ca } => {
-                TlsConfigs::new(certificate, key, ca.as_deref(), read_files(certificate, key, ca)?)?
+                TlsConfigs::new(certificate, key, ca, read_files(certificate, key, ca)?)?
             }
         };
         let default =
@@ -160,8 +160,7 @@ impl Tls {
     /// Returns a [`TlsError`] if a file cannot be read or its contents cannot be used.
     pub fn check(&self) -> Result<(), TlsError> {
         let Tls::Files { certificate, key, ca } = self else { return Ok(()) };
-        TlsConfigs::new(certificate, key, ca.as_deref(), read_files(certificate, key, ca)?)
-            .map(drop)
+        TlsConfigs::new(certificate, key, ca, read_files(certificate, key, ca)?).map(drop)
     }
 }
 
@@ -210,7 +209,7 @@ impl Certificates {
             if has_expired(&files[0]) && !has_expired(&current.files[0]) {
                 return Err(TlsError::Expired(certificate.clone()));
             }
-            TlsConfigs::new(certificate, key, ca.as_deref(), files).map(Some)
+            TlsConfigs::new(certificate, key, ca, files).map(Some)
         });
         match reloaded {
             Ok(None) => (),
@@ -371,19 +370,14 @@ impl TlsConfigs {
     fn new(
         certificate: &Path,
         key: &Path,
-        ca: Option<&Path>,
+        ca: &Option<PathBuf>,
         files: Vec<Vec<u8>>,
     ) -> Result<Self, TlsError> {
         let (chain, key) = chain_and_key(certificate, key, &files)?;
-        let clients = WebPkiClientVerifier::no_client_auth();
-        let clients = server_config(chain.clone(), &key, clients)?;
-        let mutual = match ca {
-            None => None,
-            Some(ca) => {
-                Some(MutualTls::new(certificate, chain, &key, root_certificates(ca, &files[2])?)?)
-            }
-        };
-        Ok(Self { files, clients, mutual })
+        let clients = server_config(chain.clone(), &key, WebPkiClientVerifier::no_client_auth())?;
+        let roots = ca.as_ref().map(|ca| root_certificates(ca, &files[2])).transpose()?;
+        let mutual = roots.map(|roots| MutualTls::new(certificate, chain, &key, roots));
+        Ok(Self { files, clients, mutual: mutual.transpose()? })
     }
 }
 

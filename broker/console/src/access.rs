@@ -22,7 +22,7 @@ use md5::{Digest, Md5};
 use raftmq_env::sync::Mutex;
 use raftmq_env::time::Instant;
 use raftmq_proto::signature::{Credentials, SignedRequest};
-use raftmq_transport::{ConnectionInfo as Connection, TRANSFER_TIMEOUT, is_loopback};
+use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, is_loopback};
 use serde::Deserialize;
 use serde_json::json;
 use tonic::Status;
@@ -106,10 +106,8 @@ pub(super) fn authenticate(
         return Err(Status::permission_denied("cross-site requests are not allowed"));
     }
     let request = RequestName::Method(permission);
-    let from = parts
-        .extensions
-        .get::<Connection>()
-        .map(|connection| connection.address.ip().to_canonical());
+    let connection = parts.extensions.get::<ConnectionInfo>();
+    let from = connection.map(|connection| connection.address.ip().to_canonical());
     let from = from.unwrap_or(AuthContext::default().from);
     if !node.config.require_auth {
         // Check the `Host` header to prevent DNS rebinding, where a foreign name resolves to this

@@ -23,7 +23,7 @@ use raftmq_proto::limits::BODY_BYTES_MAX;
 use raftmq_proto::raftmq::admin_server::AdminServer;
 use raftmq_proto::raftmq::console_server::ConsoleServer;
 use raftmq_proto::route::MISSING_HEADER;
-use raftmq_transport::{ConnectionInfo as Connection, TRANSFER_TIMEOUT, hold_until_sent};
+use raftmq_transport::{ConnectionInfo, TRANSFER_TIMEOUT, hold_until_sent};
 use serde_json::{Map, Value};
 use tonic::Status;
 use tonic::client::Grpc;
@@ -97,7 +97,8 @@ async fn handle_request(
         Ok(params) => params,
         Err(error) => return error_response(&Status::invalid_argument(error.body_text())),
     };
-    let connection = request.extensions().get::<Connection>().map(|connection| connection.address);
+    let connection =
+        request.extensions().get::<ConnectionInfo>().map(|connection| connection.address);
     let [host, address] = connection
         .map_or_else(Default::default, |socket| [socket.ip().to_string(), socket.to_string()]);
     let response_permit =
@@ -130,7 +131,7 @@ impl Route {
         if !response_permit.has_capacity() {
             return Err(to_status(&response_budget_exceeded()));
         }
-        let address = parts.extensions.get::<Connection>().map(|connection| connection.address);
+        let address = parts.extensions.get::<ConnectionInfo>().map(|connection| connection.address);
         let request_permit = node.memory.request_permit(address);
         let body =
             tokio::time::timeout(TRANSFER_TIMEOUT, self.read_body(body, &request_permit)).await;

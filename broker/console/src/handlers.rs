@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::error::to_status;
@@ -74,20 +73,17 @@ impl ConsoleHandler {
 
     fn request_context(&self, timeout: Duration) -> RequestContext {
         let client_id = format!("http@{}", self.access.from);
-        RequestContext {
-            response_permit: self.node().memory.response_permit(&client_id, &self.address),
-            client_id,
-            language: "OTHER".to_owned(),
-            namespace: String::new(),
-            address: self.address.clone(),
-            deadline: Instant::now() + timeout,
-            access: self.access.clone(),
-        }
+        let anonymous = RequestContext::new(self.node(), client_id, self.address.clone(), timeout);
+        RequestContext { language: "OTHER".to_owned(), access: self.access.clone(), ..anonymous }
     }
 
-    async fn listing(&self) -> Result<Arc<StatsSnapshot>, Status> {
-        let listing = self.console.stats.snapshot(self.node()).await;
-        listing.ok_or_else(shutting_down)
+    fn audit<T>(&self, details: &str, result: &Result<T, Status>) {
+        admin_api::audit_change(&self.access, details, result.as_ref().err().map(Status::message));
+    }
+
+    async fn snapshot(&self) -> Result<Arc<StatsSnapshot>, Status> {
+        let snapshot = self.console.stats.snapshot(self.node()).await;
+        snapshot.ok_or_else(shutting_down)
     }
 }
 
@@ -101,15 +97,15 @@ impl wire::console_server::Console for ConsoleHandler {
         let (node, service) = (self.node(), &self.console.service);
         let context = self.request_context(LEADER_TIMEOUT);
         let admin_service = AdminService::new(node.clone(), AdminOrigin::ThisNode);
-        let (cluster, traffic, send_ms, listing) = tokio::join!(
+        let (cluster, traffic, send_ms, snapshot) = tokio::join!(
             admin_service.cluster_status(Request::new(wire::ClusterStatusRequest {})),
             service.call(&context, &GetThroughput),
             service.call(&context, &GetSendLatency),
             self.console.stats.snapshot_or_stale(node),
         );
-        let (cluster, listing) = (cluster?.into_inner(), listing.ok_or_else(shutting_down)?);
+        let (cluster, snapshot) = (cluster?.into_inner(), snapshot.ok_or_else(shutting_down)?);
         let traffic = traffic.ok().map(|flows| flows.map(|flow| flow.per_second[0]));
-        let mut lagging: Vec<_> = listing.groups.iter().map(|row| &row.stats).collect();
+        let mut lagging: Vec<_> = snapshot.groups.iter().map(|row| &row.stats).collect();
         lagging.retain(|group| group.lag_ms > 0);
         lagging.sort_by_key(|group| Reverse(group.lag_ms));
         let (oldest_ms, topic_count, group_count) = {
@@ -131,7 +127,7 @@ impl wire::console_server::Console for ConsoleHandler {
             topic_count,
             group_count,
             lagging: lagging.into_iter().take(LAGGING_MAX).cloned().collect(),
-            dead_letter_count: self.console.stats.new_dead_letters(&listing),
+            dead_letter_count: self.console.stats.new_dead_letters(&snapshot),
             disk_full_after_ms: first_full.map(|(after_ms, _)| after_ms),
             disk_full_node_id: first_full.map_or(0, |(_, node_id)| node_id),
             cluster: Some(cluster),
@@ -160,10 +156,10 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageTopicsResponse> {
         self.authorize(Resources::default())?;
-        let (listing, request) = (self.listing().await?, request.into_inner());
+        let (snapshot, request) = (self.snapshot().await?, request.into_inner());
         let page = run_blocking(self.node(), move |_| {
             let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
-            let (topics, total_count) = stats::page(&listing.topics, &request, count, |topic| {
+            let (topics, total_count) = stats::page(&snapshot.topics, &request, count, |topic| {
                 (topic.name.as_str(), topic.message_count, topic.sent_per_second)
             });
             Ok(wire::PageTopicsResponse { topics, total_count })
@@ -176,10 +172,10 @@ impl wire::console_server::Console for ConsoleHandler {
         request: Request<wire::PageRequest>,
     ) -> AdminResult<wire::PageGroupsResponse> {
         self.authorize(Resources::default())?;
-        let (listing, request) = (self.listing().await?, request.into_inner());
+        let (snapshot, request) = (self.snapshot().await?, request.into_inner());
         let page = run_blocking(self.node(), move |_| {
             let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)?;
-            let (groups, total_count) = stats::page(&listing.groups, &request, count, |group| {
+            let (groups, total_count) = stats::page(&snapshot.groups, &request, count, |group| {
                 (group.name.as_str(), group.lag_count, group.received_per_second)
             });
             Ok(wire::PageGroupsResponse { groups, total_count })
@@ -269,11 +265,7 @@ impl wire::console_server::Console for ConsoleHandler {
         let recalled =
             self.console.service.call(&self.request_context(REQUEST_TIMEOUT), &recall).await;
         let recalled = recalled.map_err(|error| to_status(&error));
-        admin_api::audit_change(
-            &self.access,
-            &details,
-            recalled.as_ref().err().map(Status::message),
-        );
+        self.audit(&details, &recalled);
         Ok(Response::new(wire::RecallDelayedResponse { message_id: recalled? }))
     }
 
@@ -286,11 +278,7 @@ impl wire::console_server::Console for ConsoleHandler {
         if self.is_from_browser {
             let id = sent.as_ref().map_or("", |sent| sent.message_id.as_str());
             let details = format!("topic: {topic:.127}, message_id: {id}");
-            admin_api::audit_change(
-                &self.access,
-                &details,
-                sent.as_ref().err().map(Status::message),
-            );
+            self.audit(&details, &sent);
         }
         sent.map(Response::new)
     }

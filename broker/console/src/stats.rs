@@ -86,7 +86,7 @@ pub(super) struct StatsSnapshot {
     passed: PassedCounts,
 }
 
-/// The number of messages that the cursors have passed.
+/// The number of messages that each consumer group has moved past in each of its topics.
 type PassedCounts = HashMap<GroupTopic, u64>;
 
 /// The statistics of one topic or consumer group.
@@ -107,18 +107,20 @@ impl Stats {
             self.history.lock().leader_since_ms = if has_leader { now_ms() } else { 0 };
             loop {
                 tokio::select! {
-                                    changed = leadership.changed() => match changed {
-                                        Ok(()) => break,
-                                        // Raft has stopped, so the process is exiting.
-                                        Err(_) => return,
-                                    },
-                                    _ = minutes.tick() => if node.raft.status().not_ready.is_empty() {self.record_sample(node).await
+                    changed = leadership.changed() => match changed {
+                        Ok(()) => break,
+                        // Raft has stopped, so the process is exiting.
+                        Err(_) => return,
+                    },
+                    _ = minutes.tick() => (),
+                }
+                if node.raft.status().not_ready.is_empty() {
+                    self.record_sample(node).await;
                 } else {
-                // Do not sample while catching up: replayed entries would count as current
-                // traffic.
-                minutes.reset_after(Duration::from_secs(1))
-                },
-                                }
+                    // Do not sample while catching up: replayed entries would count as current
+                    // traffic.
+                    minutes.reset_after(Duration::from_secs(1));
+                }
             }
         }
     }
@@ -144,19 +146,13 @@ impl Stats {
     /// Returns a snapshot no older than [`SNAPSHOT_TTL`], or `None` if the node is shutting down.
     pub(super) async fn snapshot(&self, node: &Node) -> Option<Arc<StatsSnapshot>> {
         let mut latest = self.latest.clone().lock_owned().await;
-        if let Some(snapshot) =
-            latest.as_ref().filter(|snapshot| snapshot.taken_at.elapsed() < SNAPSHOT_TTL)
+        if let Some(snapshot) = &*latest
+            && snapshot.taken_at.elapsed() < SNAPSHOT_TTL
         {
             return Some(snapshot.clone());
         }
-        let baseline = {
-            let history = self.history.lock();
-            let old_enough = history
-                .snapshots
-                .iter()
-                .rfind(|snapshot| snapshot.taken_at.elapsed() >= RATE_WINDOW_MIN);
-            old_enough.cloned()
-        };
+        let is_old_enough = |old: &&Arc<StatsSnapshot>| old.taken_at.elapsed() >= RATE_WINDOW_MIN;
+        let baseline = self.history.lock().snapshots.iter().rfind(is_old_enough).cloned();
         let build = move |node: &Node| {
             let snapshot = Arc::new(StatsSnapshot::build(node, baseline.as_deref()));
             *latest = Some(snapshot.clone());
@@ -185,11 +181,8 @@ impl Stats {
 
     /// Returns the number of messages dead-lettered since the oldest sample.
     pub(super) fn new_dead_letters(&self, snapshot: &StatsSnapshot) -> u64 {
-        let history = self.history.lock();
-        history
-            .samples
-            .front()
-            .map_or(0, |oldest| snapshot.dead_letters.saturating_sub(oldest.dead_letters))
+        let oldest = self.history.lock().samples.front().map(|sample| sample.dead_letters);
+        oldest.map_or(0, |oldest| snapshot.dead_letters.saturating_sub(oldest))
     }
 
     /// Returns the message rates between consecutive samples, and between the last sample and

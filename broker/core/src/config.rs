@@ -320,11 +320,8 @@ impl Config {
 
     /// Returns the first remoting listen port, or 0 if none is configured.
     pub fn remoting_port(&self) -> u16 {
-        let port = self
-            .remoting_listen
-            .as_ref()
-            .and_then(|address| address.rsplit_once(':')?.1.parse().ok());
-        port.unwrap_or(0)
+        let address = self.remoting_listen.as_deref().unwrap_or_default();
+        address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(0)
     }
 
     /// Returns the first remoting port as advertised to clients.
@@ -372,19 +369,11 @@ impl Config {
         let has_user_auth = self.require_auth;
         let client_risk =
             "can send and receive messages, and delete topics and create super users with mqadmin";
+        let peer_risk = "is trusted as a peer node and has full access";
+        let admin_risk = "can run admin commands";
         let ports = [
-            (
-                "peer_listen",
-                &self.peer_listen,
-                has_peer_auth,
-                "is trusted as a peer node and has full access",
-            ),
-            (
-                "admin_listen",
-                &self.admin_listen,
-                has_peer_auth || has_user_auth,
-                "can run admin commands",
-            ),
+            ("peer_listen", &self.peer_listen, has_peer_auth, peer_risk),
+            ("admin_listen", &self.admin_listen, has_peer_auth || has_user_auth, admin_risk),
             ("client_listen", &self.client_listen, has_user_auth, client_risk),
         ];
         let remoting = self.remoting_listen.iter();

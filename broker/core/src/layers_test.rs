@@ -16,16 +16,46 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Returns the lines of a source file, excluding tests and comments.
-fn code(source: &str) -> impl Iterator<Item = &str> {
+/// Returns the text of a source file, excluding tests and comments.
+fn code(source: &str) -> String {
     let lines = source.split("mod tests {").next().unwrap_or_default().lines();
-    lines.filter(|line| !line.trim_start().starts_with("//"))
+    lines.filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the top-level modules that `source` references through `crate::` paths.
-fn used_modules(source: &str) -> impl Iterator<Item = &str> {
-    let names = code(source).flat_map(|line| line.split("crate::").skip(1));
-    names.filter_map(|name| name.split(|c: char| !c.is_alphanumeric() && c != '_').next())
+/// Returns the paths that `text` starts with: one path, or the items of a group such as
+/// `{a, b::{c, d}}`.
+fn leading_paths(text: &str) -> Vec<&str> {
+    let Some(group) = text.strip_prefix('{') else { return vec![text] };
+    let (mut items, mut start, mut depth) = (Vec::new(), 0, 0);
+    for (index, character) in group.char_indices() {
+        match character {
+            ',' | '}' if depth == 0 => {
+                items.push(group[start..index].trim());
+                if character == '}' {
+                    break;
+                }
+                start = index + 1;
+            }
+            '{' => depth += 1,
+            '}' => depth -= 1,
+            _ => (),
+        }
+    }
+    // A trailing comma leaves an empty item.
+    items.retain(|item| !item.is_empty());
+    items
+}
+
+/// Returns the top-level modules that `code` references through `crate::` paths.
+fn used_modules(code: &str) -> impl Iterator<Item = &str> {
+    let paths = code.split("crate::").skip(1).flat_map(leading_paths);
+    paths.filter_map(|path| path.split(|c: char| !c.is_alphanumeric() && c != '_').next())
+}
+
+#[test]
+fn each_module_of_a_grouped_import_is_found() {
+    let code = code("use crate::{\n a::{x, y},\n // z,\n b,\n};\nuse crate::c::{x, y};");
+    assert_eq!(used_modules(&code).collect::<Vec<_>>(), ["a", "b", "c"]);
 }
 
 #[test]
@@ -40,8 +70,8 @@ fn modules_depend_only_on_lower_layers() {
             continue;
         }
         assert!(position(module).is_some(), "module {module} is missing from the table in lib.rs");
-        let source = fs::read_to_string(&path).unwrap();
-        let above = used_modules(&source)
+        let code = code(&fs::read_to_string(&path).unwrap());
+        let above = used_modules(&code)
             .filter(|dependency| *dependency != module && position(dependency) <= position(module));
         violations.extend(above.map(|dependency| format!("{name} uses {dependency}")));
     }

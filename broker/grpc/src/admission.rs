@@ -14,7 +14,7 @@ use raftmq_proto::signature::SignedRequest;
 use raftmq_proto::v2::Code;
 use raftmq_proto::v2::messaging_service_server::MessagingServiceServer;
 use raftmq_transport::{
-    AdmissionError, BudgetedService, ConnectionInfo as Connection, hold_until_sent, track_response,
+    AdmissionError, BudgetedService, ConnectionInfo, hold_until_sent, track_response,
 };
 use tonic::Status;
 use tonic::body::Body;
@@ -52,7 +52,7 @@ impl AdmissionLayer {
     pub fn new(service: MessagingService) -> BudgetedService<Self> {
         let node = Arc::new(service.service.node.clone());
         let memory = node.memory.clone();
-        let reserve = move |connection: Option<&Connection>| {
+        let reserve = move |connection: Option<&ConnectionInfo>| {
             memory.request_permit(connection.map(|connection| connection.address))
         };
         let server = Server::new(service);
@@ -87,7 +87,7 @@ impl Service<http::Request<Body>> for AdmissionLayer {
             Some("SyncLiteSubscription") => &mut self.lite,
             _ => &mut self.others,
         };
-        let connection = request.extensions().get::<Connection>();
+        let connection = request.extensions().get::<ConnectionInfo>();
         // Authenticate before reading the body, so that requests without a valid signature are
         // cheap to reject.
         let signed = || SignedRequest::from_headers(request.headers());
@@ -102,11 +102,11 @@ impl Service<http::Request<Body>> for AdmissionLayer {
                     return Box::pin(std::future::ready(Ok(response)));
                 }
             };
-        // When the port is full, the listener evicts only connections that are not marked as kept.
+        // When the port is full, the listener evicts only connections that are not protected.
         if let Some(connection) = connection {
             connection.protect_connection();
         }
-        let call = connection.map(Connection::begin_request);
+        let call = connection.map(ConnectionInfo::begin_request);
         if access.user.is_some() {
             request.extensions_mut().insert(access);
         }

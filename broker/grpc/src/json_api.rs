@@ -67,6 +67,7 @@ pub async fn receive(
 
 /// Builds the message that a gRPC client would send.
 fn message(sent: wire::SendRequest) -> v2::Message {
+    // `api_types::timestamp` would cap a time beyond the year 9999, which must be rejected instead.
     let timestamp = |time_ms: u64| Timestamp {
         seconds: (time_ms / 1000) as i64,
         nanos: (time_ms % 1000 * 1_000_000) as i32,

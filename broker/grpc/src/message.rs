@@ -43,7 +43,6 @@ pub(super) fn from_client(
     let mut stored = wire::Message {
         topic,
         message_id: sent.message_id,
-        message_type: 0,
         body: message.body,
         body_encoding: encoding.into(),
         tag: sent.tag.filter(|tag| !tag.is_empty()),
@@ -53,7 +52,6 @@ pub(super) fn from_client(
         lite_topic: sent.lite_topic,
         priority,
         deliver_at_ms: sent.delivery_timestamp.map(to_ms_ceil),
-        deliver_after_ms: 0,
         check_after_ms: u64::try_from(check_after.as_millis()).unwrap_or(u64::MAX),
         born_ms: sent.born_timestamp.map(to_ms_floor),
         born_host: if sent.born_host.is_empty() {
@@ -63,8 +61,7 @@ pub(super) fn from_client(
         },
         store_host: node_address.to_owned(),
         trace_context: sent.trace_context,
-        retries: 0,
-        flag: 0,
+        ..Default::default()
     };
     stored.set_message_type(message_type(&stored, is_half));
     Ok(Record::new(stored))

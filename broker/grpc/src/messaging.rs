@@ -1,17 +1,17 @@
 //! The `MessagingService` of the gRPC client API (`GrpcMessagingApplication` in the RocketMQ
 //! proxy). Each method translates its request for the `Service` and encodes the result.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt, Stream};
+use futures::FutureExt;
 use raftmq_proto::limits::LABEL_BYTES_MAX;
 use raftmq_proto::raftmq::{GroupRoute, RouteTopic};
 use raftmq_proto::v2::{Code, QueryOffsetPolicy, TransactionResolution};
 use raftmq_proto::{header, names, route, v2};
-use raftmq_transport::ConnectionInfo as Connection;
+use raftmq_transport::ConnectionInfo;
 use tokio::time::Instant;
+use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -110,7 +110,7 @@ impl MessagingService {
         }
         let access = request.extensions().get::<AuthContext>().cloned().unwrap_or_default();
         node.clients.touch(client_id, access.user.as_deref())?;
-        let connection = request.extensions().get::<Connection>();
+        let connection = request.extensions().get::<ConnectionInfo>();
         let address =
             connection.map_or_else(String::new, |connection| connection.address.to_string());
         Ok(RequestContext {
@@ -205,16 +205,16 @@ impl MessagingService {
 
     async fn ack(
         &self,
-        caller: &RequestContext,
+        caller: RequestContext,
         request: v2::AckMessageRequest,
     ) -> Result<v2::AckMessageResponse, RequestError> {
         let handle = |entry: &v2::AckMessageEntry| entry.receipt_handle.clone();
         let ack = Ack {
-            topic: qualified_name(caller, request.topic.as_ref()),
-            group: qualified_name(caller, request.group.as_ref()),
+            topic: qualified_name(&caller, request.topic.as_ref()),
+            group: qualified_name(&caller, request.group.as_ref()),
             receipt_handles: request.entries.iter().map(handle).collect(),
         };
-        let outcomes = self.service.call(caller, &ack).await.map_err(map_delivery_error)?;
+        let outcomes = self.service.call(&caller, &ack).await.map_err(map_delivery_error)?;
         let entry = |(entry, outcome): (v2::AckMessageEntry, Result<(), RequestError>)| {
             let status = outcome.map_or_else(|error| codes::status(&error), |()| codes::ok());
             v2::AckMessageResultEntry {
@@ -266,8 +266,7 @@ impl MessagingService {
         // a name server may forward heartbeats from another host.
         self.service.node.clients.record_host(&caller.client_id, &caller.address);
         if !is_producer {
-            let subject = Resources::group(&group);
-            match self.service.ensure_exists(&caller, subject).await {
+            match self.service.ensure_exists(&caller, Resources::group(&group)).await {
                 // A missing group is reported when the client receives.
                 Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
                 Err(error) => return Err(error),
@@ -346,7 +345,6 @@ fn record_outcome(
 }
 
 type GrpcResult<T> = Result<Response<T>, Status>;
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl v2::messaging_service_server::MessagingService for MessagingService {
@@ -387,10 +385,8 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::HeartbeatRequest>,
     ) -> GrpcResult<v2::HeartbeatResponse> {
-        self.handle_unary("heartbeat", request, async |caller, request| {
-            self.heartbeat(caller, request).await
-        })
-        .await
+        self.handle_unary("heartbeat", request, |caller, request| self.heartbeat(caller, request))
+            .await
     }
 
     async fn send_message(
@@ -408,7 +404,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         .await
     }
 
-    type ReceiveMessageStream = ResponseStream<v2::ReceiveMessageResponse>;
+    type ReceiveMessageStream = BoxStream<v2::ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
@@ -449,10 +445,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::AckMessageRequest>,
     ) -> GrpcResult<v2::AckMessageResponse> {
-        self.handle_unary("ack_message", request, async |caller, request| {
-            self.ack(&caller, request).await
-        })
-        .await
+        self.handle_unary("ack_message", request, |caller, request| self.ack(caller, request)).await
     }
 
     async fn change_invisible_duration(
@@ -464,13 +457,12 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         let receipt_handle = request.get_ref().receipt_handle.clone();
         let response =
             self.handle_unary("change_invisible_duration", request, async |caller, request| {
+                let invisible =
+                    receive::invisible_duration(request.invisible_duration, Duration::ZERO)?;
                 let change = ChangeInvisible {
                     topic: qualified_name(&caller, request.topic.as_ref()),
                     group: qualified_name(&caller, request.group.as_ref()),
-                    invisible: receive::invisible_duration(
-                        request.invisible_duration,
-                        Duration::ZERO,
-                    )?,
+                    invisible,
                     suspend: request.suspend(),
                     receipt_handle: request.receipt_handle,
                 };
@@ -490,33 +482,30 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         &self,
         request: Request<v2::ForwardMessageToDeadLetterQueueRequest>,
     ) -> GrpcResult<v2::ForwardMessageToDeadLetterQueueResponse> {
-        self.handle_unary(
-            "forward_message_to_dead_letter_queue",
-            request,
-            async |caller, request| {
-                let forward = ForwardToDeadLetter {
-                    topic: qualified_name(&caller, request.topic.as_ref()),
-                    group: qualified_name(&caller, request.group.as_ref()),
-                    receipt_handle: request.receipt_handle,
-                };
-                let status =
-                    match self.service.call(&caller, &forward).await.map_err(map_delivery_error) {
-                        Ok(()) => codes::ok(),
-                        // Report success: clients retry this request until it succeeds, and some
-                        // block the rest of the received batch until then. If the message still
-                        // exists, it is redelivered automatically.
-                        Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
-                            v2::Status { message: error.to_string(), ..codes::ok() }
-                        }
-                        Err(error) => return Err(error),
-                    };
-                Ok(v2::ForwardMessageToDeadLetterQueueResponse { status: Some(status) })
-            },
-        )
+        let method = "forward_message_to_dead_letter_queue";
+        self.handle_unary(method, request, async |caller, request| {
+            let forward = ForwardToDeadLetter {
+                topic: qualified_name(&caller, request.topic.as_ref()),
+                group: qualified_name(&caller, request.group.as_ref()),
+                receipt_handle: request.receipt_handle,
+            };
+            let forwarded = self.service.call(&caller, &forward).await;
+            let status = match forwarded.map_err(map_delivery_error) {
+                Ok(()) => codes::ok(),
+                // Report success: clients retry this request until it succeeds, and some
+                // block the rest of the received batch until then. If the message still
+                // exists, it is redelivered automatically.
+                Err(error) if codes::code(&error) == Code::InvalidReceiptHandle => {
+                    v2::Status { message: error.to_string(), ..codes::ok() }
+                }
+                Err(error) => return Err(error),
+            };
+            Ok(v2::ForwardMessageToDeadLetterQueueResponse { status: Some(status) })
+        })
         .await
     }
 
-    type PullMessageStream = ResponseStream<v2::PullMessageResponse>;
+    type PullMessageStream = BoxStream<v2::PullMessageResponse>;
 
     async fn pull_message(
         &self,
@@ -623,7 +612,7 @@ impl v2::messaging_service_server::MessagingService for MessagingService {
         .await
     }
 
-    type TelemetryStream = ResponseStream<v2::TelemetryCommand>;
+    type TelemetryStream = BoxStream<v2::TelemetryCommand>;
 
     async fn telemetry(
         &self,

@@ -5,18 +5,19 @@
 //! notifications.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
 use prost::Message as _;
 use raftmq_proto::limits::{BODY_BYTES_MAX, LITE_TOPIC_BYTES_MAX};
+use raftmq_proto::v2::retry_policy::Strategy;
 use raftmq_proto::v2::settings::PubSub;
 use raftmq_proto::v2::telemetry_command::Command;
 use raftmq_proto::{CODE_TRAILER, names, raftmq as wire, v2};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use tonic::codegen::BoxStream;
 use tonic::{Request, Status, Streaming};
 
 use crate::codes;
@@ -39,8 +40,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 const NOTIFICATIONS_MAX: usize = 64;
 
 /// The stream of commands from the broker to a client.
-pub(super) type ResponseStream =
-    Pin<Box<dyn Stream<Item = Result<v2::TelemetryCommand, Status>> + Send>>;
+type ResponseStream = BoxStream<v2::TelemetryCommand>;
 
 /// Returns a stream that yields only an error status.
 pub(super) fn error_stream(error: &RequestError) -> ResponseStream {
@@ -195,7 +195,7 @@ impl Session {
                 );
                 publishing.max_body_size = BODY_BYTES_MAX as i32;
                 publishing.validate_message_type = true;
-                settings.backoff_policy = Some(send_policy(send_attempts(&self.caller.language)));
+                settings.backoff_policy = Some(send_policy(&self.caller.language));
                 (kind.unwrap_or(ClientKind::Producer), String::new())
             }
             Some(PubSub::Subscription(subscription)) => {
@@ -205,8 +205,7 @@ impl Session {
                 // Lite topics are always consumed in order.
                 subscription.fifo = Some(record.fifo || kind.is_lite());
                 subscription.receive_batch_size = Some(32);
-                subscription.long_polling_timeout =
-                    Some(prost_types::Duration { seconds: 20, nanos: 0 });
+                subscription.long_polling_timeout = Some(duration(20_000));
                 let lite_quota = state::lite_subscriptions_max(&record);
                 let lite_quota = i32::try_from(lite_quota).unwrap_or(i32::MAX);
                 subscription.lite_subscription_quota = Some(lite_quota);
@@ -230,8 +229,7 @@ impl Session {
         // Use a separate timeout, because the stream's deadline may be years away.
         let deadline = Instant::now() + SETTINGS_TIMEOUT;
         let caller = RequestContext { deadline, ..self.caller.clone() };
-        let subject = Resources::group(group);
-        self.service.ensure_exists(&caller, subject).await?;
+        self.service.ensure_exists(&caller, Resources::group(group)).await?;
         let state = self.service.node.state.read();
         state.group(group).cloned().ok_or_else(|| RequestError::GroupNotFound(group.to_owned()))
     }
@@ -277,13 +275,11 @@ fn send_attempts(language: &str) -> i32 {
     }
 }
 
-fn send_policy(max_attempts: i32) -> v2::RetryPolicy {
-    let strategy = v2::retry_policy::Strategy::ExponentialBackoff(v2::ExponentialBackoff {
-        initial: Some(prost_types::Duration { seconds: 0, nanos: 10_000_000 }),
-        max: Some(prost_types::Duration { seconds: 1, nanos: 0 }),
-        multiplier: 2.0,
-    });
-    v2::RetryPolicy { max_attempts, strategy: Some(strategy) }
+fn send_policy(language: &str) -> v2::RetryPolicy {
+    v2::RetryPolicy {
+        max_attempts: send_attempts(language),
+        strategy: Some(exponential(10, 1000, 2.0)),
+    }
 }
 
 /// Returns the backoff that the group's push consumers apply after a failed delivery attempt.
@@ -293,18 +289,19 @@ fn retry_policy(group: &wire::GroupRecord) -> v2::RetryPolicy {
         Some(backoff) if !backoff.delays_ms.is_empty() => {
             customized(backoff.delays_ms.iter().map(|delay_ms| *delay_ms as i64))
         }
-        Some(backoff) => v2::retry_policy::Strategy::ExponentialBackoff(v2::ExponentialBackoff {
-            initial: Some(duration(backoff.initial_ms as i64)),
-            max: Some(duration(backoff.max_ms as i64)),
-            multiplier: backoff.multiplier,
-        }),
+        Some(backoff) => exponential(backoff.initial_ms, backoff.max_ms, backoff.multiplier),
     };
     v2::RetryPolicy { max_attempts: group.max_attempts as i32, strategy: Some(strategy) }
 }
 
-fn customized(delays_ms: impl Iterator<Item = i64>) -> v2::retry_policy::Strategy {
+fn customized(delays_ms: impl Iterator<Item = i64>) -> Strategy {
     let next = delays_ms.map(duration).collect();
-    v2::retry_policy::Strategy::CustomizedBackoff(v2::CustomizedBackoff { next })
+    Strategy::CustomizedBackoff(v2::CustomizedBackoff { next })
+}
+
+fn exponential(initial_ms: u64, max_ms: u64, multiplier: f32) -> Strategy {
+    let (initial, max) = (Some(duration(initial_ms as i64)), Some(duration(max_ms as i64)));
+    Strategy::ExponentialBackoff(v2::ExponentialBackoff { initial, max, multiplier })
 }
 
 fn duration(ms: i64) -> prost_types::Duration {

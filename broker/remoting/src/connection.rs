@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use crate::codes::RemotingError;
 use crate::ordering::{RequestSequencer, Ticket};
 use crate::permissions::request_name;
+use crate::request::ClientRequest;
 use crate::session::{REQUEST_TIMEOUT, Session};
 use crate::{admin, codes, consume, members, pop, produce, route};
 use raftmq_core::admission::memory::{RequestPermit, ResponsePermit, response_budget_exceeded};
@@ -123,12 +124,8 @@ impl<'a> SendCoalescer<'a> {
         // Keep the merged request small, so that it does not queue behind large requests to the
         // leader.
         let fits = self.bytes + bytes <= STREAMED_BYTES_MAX;
-        if !fits
-            || self
-                .requests
-                .first()
-                .is_some_and(|first| !produce::has_same_user_and_topic(first, &request))
-        {
+        let is_compatible = |first| produce::has_same_user_and_topic(first, &request);
+        if !fits || !self.requests.first().is_none_or(is_compatible) {
             self.flush();
         }
         self.requests.push(request);
@@ -290,8 +287,8 @@ impl Session {
             };
             let Some(frame) = frame else { return Ok(()) };
             if !frame.is_response() && request_name(frame.code).lookup_permission().is_some() {
-                // When the port is full, the listener evicts only connections that are not marked
-                // as kept. With access control, the client must first identify itself in a signed
+                // When the port is full, the listener evicts only connections that are not
+                // protected. With access control, the client must first identify itself in a signed
                 // request.
                 if !self.service.node.config.require_auth || self.is_identified() {
                     connection_info.protect_connection();
@@ -547,61 +544,14 @@ impl Session {
         caller: &RequestContext,
         request: &Frame,
     ) -> Result<Frame, RemotingError> {
+        let request = &ClientRequest { session: self, caller, frame: request };
         match request.code {
             codes::SEND_MESSAGE | codes::SEND_MESSAGE_V2 | codes::SEND_BATCH_MESSAGE => {
-                produce::send(self, caller, request).await
+                produce::send(request).await
             }
             // Without boxing, the future of every send would be as large as the largest handler's
             // future.
-            _ => Box::pin(self.dispatch_other(caller, request)).await,
-        }
-    }
-
-    async fn dispatch_other(
-        &self,
-        caller: &RequestContext,
-        request: &Frame,
-    ) -> Result<Frame, RemotingError> {
-        match request.code {
-            codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => {
-                produce::reply(self, caller, request).await
-            }
-            codes::END_TRANSACTION => produce::end_transaction(self, caller, request).await,
-            codes::RECALL_MESSAGE => produce::recall(self, caller, request).await,
-            codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE => {
-                self.while_connected(Box::pin(consume::pull(self, caller, request))).await
-            }
-            codes::QUERY_ASSIGNMENT => pop::query_assignment(self, caller, request).await,
-            codes::POP_MESSAGE => {
-                self.while_connected(Box::pin(pop::receive(self, caller, request))).await
-            }
-            codes::ACK_MESSAGE => pop::ack(self, caller, request).await,
-            codes::CHANGE_MESSAGE_INVISIBLETIME => {
-                pop::change_invisible(self, caller, request).await
-            }
-            codes::CONSUMER_SEND_MSG_BACK => consume::send_back(self, caller, request).await,
-            codes::QUERY_CONSUMER_OFFSET => {
-                consume::query_consumer_offset(self, caller, request).await
-            }
-            codes::UPDATE_CONSUMER_OFFSET => consume::commit(self, caller, request).await,
-            codes::SEARCH_OFFSET_BY_TIMESTAMP | codes::GET_MAX_OFFSET | codes::GET_MIN_OFFSET => {
-                consume::query_offset(self, caller, request).await
-            }
-            codes::VIEW_MESSAGE_BY_ID => consume::view_message(self, caller, request).await,
-            codes::QUERY_MESSAGE => admin::find::query_messages(self, caller, request).await,
-            codes::GET_EARLIEST_MSG_STORETIME => {
-                admin::find::earliest_store_time(self, request).await
-            }
-            codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => {
-                consume::lock(self, caller, request).await
-            }
-            codes::HEART_BEAT => members::heartbeat(self, caller, request).await,
-            codes::UNREGISTER_CLIENT => members::unregister(self, caller, request).await,
-            codes::CHECK_CLIENT_CONFIG => members::check_config(request).await,
-            codes::GET_CONSUMER_LIST_BY_GROUP => members::list(self, caller, request).await,
-            codes::GET_ROUTEINFO_BY_TOPIC => route::topic_route(self, request),
-            codes::GET_BROKER_CLUSTER_INFO => route::cluster_info(self, request),
-            _ => admin::dispatch(self, caller, request).await,
+            _ => Box::pin(dispatch_other(request)).await,
         }
     }
 
@@ -617,6 +567,41 @@ impl Session {
         result.unwrap_or_else(|| {
             Err(RequestError::Unavailable("client disconnected".to_owned()).into())
         })
+    }
+}
+
+/// Dispatches any request other than a send.
+async fn dispatch_other(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    match request.code {
+        codes::SEND_REPLY_MESSAGE | codes::SEND_REPLY_MESSAGE_V2 => produce::reply(request).await,
+        codes::END_TRANSACTION => produce::end_transaction(request).await,
+        codes::RECALL_MESSAGE => produce::recall(request).await,
+        codes::PULL_MESSAGE | codes::LITE_PULL_MESSAGE => {
+            request.session.while_connected(Box::pin(consume::pull(request))).await
+        }
+        codes::QUERY_ASSIGNMENT => pop::query_assignment(request).await,
+        codes::POP_MESSAGE => {
+            request.session.while_connected(Box::pin(pop::receive(request))).await
+        }
+        codes::ACK_MESSAGE => pop::ack(request).await,
+        codes::CHANGE_MESSAGE_INVISIBLETIME => pop::change_invisible(request).await,
+        codes::CONSUMER_SEND_MSG_BACK => consume::send_back(request).await,
+        codes::QUERY_CONSUMER_OFFSET => consume::query_consumer_offset(request).await,
+        codes::UPDATE_CONSUMER_OFFSET => consume::commit(request).await,
+        codes::SEARCH_OFFSET_BY_TIMESTAMP | codes::GET_MAX_OFFSET | codes::GET_MIN_OFFSET => {
+            consume::query_offset(request).await
+        }
+        codes::VIEW_MESSAGE_BY_ID => consume::view_message(request).await,
+        codes::QUERY_MESSAGE => admin::find::query_messages(request).await,
+        codes::GET_EARLIEST_MSG_STORETIME => admin::find::earliest_store_time(request).await,
+        codes::LOCK_BATCH_MQ | codes::UNLOCK_BATCH_MQ => consume::lock(request).await,
+        codes::HEART_BEAT => members::heartbeat(request).await,
+        codes::UNREGISTER_CLIENT => members::unregister(request).await,
+        codes::CHECK_CLIENT_CONFIG => members::check_config(request).await,
+        codes::GET_CONSUMER_LIST_BY_GROUP => members::list(request).await,
+        codes::GET_ROUTEINFO_BY_TOPIC => route::topic_route(request),
+        codes::GET_BROKER_CLUSTER_INFO => route::cluster_info(request),
+        _ => admin::dispatch(request).await,
     }
 }
 

@@ -14,7 +14,7 @@ use raftmq_proto::names;
 use raftmq_proto::raftmq::FilterType;
 use raftmq_proto::remoting::route::parse_broker_name;
 use raftmq_proto::remoting::{Frame, record};
-use raftmq_proto::route::{BROKER_NAME_COUNT, RemotingQueue};
+use raftmq_proto::route::RemotingQueue;
 use raftmq_raft_store::LogIndex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,6 +22,7 @@ use serde_json::json;
 use crate::codes::{RemotingError, bad_request};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
+use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{codes, message};
 use raftmq_core::clients::TopicFilter;
@@ -43,7 +44,7 @@ const FLAG_SUBSCRIPTION: i64 = 4;
 /// The maximum long polling time. Clients time out 10 s after the polling time that they request.
 pub(super) const LONG_POLL_MAX: Duration = Duration::from_secs(20);
 /// The time that a pull or pop may take in addition to its long polling time.
-pub(super) const LONG_POLL_GRACE: Duration = Duration::from_secs(3);
+const LONG_POLL_GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 256;
 /// The body size in bytes above which no more messages are added to a response.
@@ -70,56 +71,32 @@ impl Session {
             )
         })
     }
-
-    /// Returns the queue that a request addresses.
-    pub(super) fn queue(&self, request: &Frame) -> Result<RemotingQueue, RemotingError> {
-        let id = parse_queue_id(request.field("queueId"))?;
-        Ok(RemotingQueue { broker_index: self.resolve_broker_index(request.field("bname"))?, id })
-    }
-}
-
-/// Parses a queue ID within a broker name.
-pub(super) fn parse_queue_id(text: &str) -> Result<u32, RemotingError> {
-    // The topic-wide queue ID, which counts the queues of all broker names, must fit in 32 bits.
-    let end = u32::MAX / BROKER_NAME_COUNT;
-    let id = text.parse::<u32>().ok().filter(|id| *id < end);
-    id.ok_or_else(|| {
-        bad_request(format!("the queue ID must be a number from 0 to {}, not {text:?}", end - 1))
-    })
 }
 
 /// Handles `PULL_MESSAGE` and `LITE_PULL_MESSAGE` (`PullMessageRequestHeader`).
-pub(super) async fn pull(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn pull(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let flags = request.int_field("sysFlag").unwrap_or(0);
-    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
-    let wait = number("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0).unwrap_or(0);
-    let wait = Duration::from_millis(wait).min(LONG_POLL_MAX);
-    let caller = RequestContext {
-        deadline: tokio::time::Instant::now() + wait + LONG_POLL_GRACE,
-        ..caller.clone()
-    };
-    let queue = session.queue(request)?;
-    let (topic, group) =
-        (request.field("topic").to_owned(), request.field("consumerGroup").to_owned());
+    let wait_ms =
+        request.unsigned_field("suspendTimeoutMillis").filter(|_| flags & FLAG_SUSPEND != 0);
+    let wait = Duration::from_millis(wait_ms.unwrap_or(0)).min(LONG_POLL_MAX);
+    let caller = long_poll_context(request.caller, wait);
+    let request = &ClientRequest { caller: &caller, ..*request };
+    let queue = request.queue()?;
     let mut offset = request.int_field("queueOffset").unwrap_or(0);
     if offset < 0 {
         // Orderly Java consumers before 5.0 pull with a negative offset if they failed to fetch the
         // committed offset.
-        offset = match group_offset(session, &caller, request).await {
+        offset = match group_offset(request).await {
             Ok(committed) => committed.get() as i64,
             Err(error) if error.code == codes::QUERY_NOT_FOUND => offset,
             Err(error) => return Err(error),
         };
     }
-    let subscription = group_filter(session, &caller, request, flags).await?;
+    let subscription = group_filter(request, flags).await?;
     let expression_bytes =
         subscription.as_ref().map_or(0, |subscription| subscription.expression.len());
     let _reservation =
-        session.service.node.memory.reserve_decoded(&caller.address, expression_bytes)?;
+        request.node().memory.reserve_decoded(&request.caller.address, expression_bytes)?;
     let pull = Pull {
         filter: match &subscription {
             Some(subscription) => {
@@ -132,27 +109,22 @@ pub(super) async fn pull(
             // Messages in a retry topic have already passed the consumer's filter.
             None => Filter::All,
         },
-        topic,
-        group,
+        topic: request.field("topic").to_owned(),
+        group: request.field("consumerGroup").to_owned(),
         queue_id: queue.queue_id().get().into(),
         offset,
-        count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
+        count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
         wait,
-        commit: number("commitOffset")
+        commit: request
+            .unsigned_field("commitOffset")
             .filter(|offset| flags & FLAG_COMMIT_OFFSET != 0 && *offset > 0)
             .map(QueueOffset),
-        commit_at: session
-            .service
-            .node
-            .raft
-            .applied()
-            .position
-            .map(|position| LogIndex(position.index)),
+        commit_at: request.node().raft.applied().position.map(|position| LogIndex(position.index)),
     };
     let filter_changed = async {
         match &subscription {
             Some(subscription) => {
-                let clients = &session.service.node.clients;
+                let clients = &request.node().clients;
                 clients.wait_for_filter_change(&pull.group, &pull.topic, subscription).await;
             }
             None => std::future::pending().await,
@@ -167,10 +139,10 @@ pub(super) async fn pull(
             let frame = request.response(codes::PULL_RETRY_IMMEDIATELY);
             return Ok(with_offsets(frame, offset, offset, offset));
         }
-        pulled = session.service.pull(&caller, &pull) => pulled,
+        pulled = request.session.service.pull(request.caller, &pull) => pulled,
     };
     match pulled {
-        Ok(pulled) => Ok(pull_response(session, request, &pull, pulled)),
+        Ok(pulled) => Ok(pull_response(request, &pull, pulled)),
         Err(RequestError::OffsetOutside { offset, min, max }) => {
             // If the queue starts at 0 and ends before the consumer's offset, it was recreated, so
             // restart at the beginning.
@@ -181,12 +153,16 @@ pub(super) async fn pull(
     }
 }
 
+/// Returns a copy of `caller` whose deadline allows long polling for `wait`.
+pub(super) fn long_poll_context(caller: &RequestContext, wait: Duration) -> RequestContext {
+    let deadline = tokio::time::Instant::now() + wait + LONG_POLL_GRACE;
+    RequestContext { deadline, ..caller.clone() }
+}
+
 /// Returns the group's filter for the topic, as reported in heartbeats. Returns `None` if the pull
 /// includes a filter or reads a retry topic.
 async fn group_filter(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
+    request: &ClientRequest<'_>,
     flags: i64,
 ) -> Result<Option<TopicFilter>, RemotingError> {
     let (topic, group) = (request.field("topic"), request.field("consumerGroup"));
@@ -195,11 +171,11 @@ async fn group_filter(
     }
     let version = request.int_field("subVersion").unwrap_or(0);
     let is_current = |filter: &TopicFilter| filter.version >= version;
-    if let Some(cached) = session.service.node.clients.filter(group, topic).filter(is_current) {
+    if let Some(cached) = request.node().clients.filter(group, topic).filter(is_current) {
         return Ok(Some(cached));
     }
     let query = GetGroupFilter { topic: topic.to_owned(), group: group.to_owned() };
-    let filter = session.service.call(caller, &query).await?.ok_or_else(|| {
+    let filter = request.call(&query).await?.ok_or_else(|| {
         let text = format!("no member of consumer group {group} has subscribed to topic {topic}");
         RemotingError::new(codes::SUBSCRIPTION_NOT_EXIST, text)
     })?;
@@ -223,7 +199,7 @@ pub(super) async fn parse_filter(is_sql: bool, expression: &str) -> Result<Filte
     Ok(Filter::parse(filter_type, expression).map_err(RequestError::from)?)
 }
 
-fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled) -> Frame {
+fn pull_response(request: &ClientRequest<'_>, pull: &Pull, pulled: Pulled) -> Frame {
     let Pulled { messages, mut next_offset, topic_id, min_offset, max_offset } = pulled;
     let bytes =
         messages.iter().map(|queued| queued.message.bytes().len() + RECORD_OVERHEAD_BYTES).sum();
@@ -235,7 +211,7 @@ fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled
             next_offset = queued.offset;
             break;
         }
-        encode(session, &pull.topic, topic_id, queued, &mut body);
+        to_record(request.session, &pull.topic, topic_id, queued).encode(&mut body);
     }
     let code = match messages.is_empty() {
         false => codes::SUCCESS,
@@ -245,17 +221,6 @@ fn pull_response(session: &Session, request: &Frame, pull: &Pull, pulled: Pulled
     };
     let frame = with_offsets(request.response(code), next_offset, min_offset, max_offset);
     frame.with_body(body)
-}
-
-/// Appends a message to a response body.
-pub(super) fn encode(
-    session: &Session,
-    topic: &str,
-    topic_id: TopicId,
-    queued: &QueuedMessage,
-    body: &mut Vec<u8>,
-) {
-    to_record(session, topic, topic_id, queued).encode(body);
 }
 
 /// Converts a queued message to a remoting record with its physical offset.
@@ -288,15 +253,9 @@ fn with_offsets(frame: Frame, next: QueueOffset, min: QueueOffset, max: QueueOff
 
 /// Handles `CONSUMER_SEND_MSG_BACK` (`ConsumerSendMsgBackRequestHeader`), which schedules a failed
 /// message for a retry.
-pub(super) async fn send_back(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn send_back(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let group = request.field("group").to_owned();
-    let position = request.int_field("offset").and_then(PhysicalOffset::decode);
-    let position =
-        position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
+    let position = decode_physical_offset(request.int_field("offset"))?;
     let send_back = SendBack {
         // For a message from the retry topic, clients send the original topic name instead.
         topic: if position.is_retry {
@@ -311,21 +270,19 @@ pub(super) async fn send_back(
         retries_max: request.int_field("maxReconsumeTimes").and_then(|max| u32::try_from(max).ok()),
     };
     // A topic that was deleted and recreated has different messages at the same offsets.
-    if !position.candidate_topics(&session.service.node).contains(&send_back.topic) {
+    if !position.candidate_topics(request.node()).contains(&send_back.topic) {
         return Err(RequestError::Unreadable(position.offset).into());
     }
-    session.service.call(caller, &send_back).await?;
+    request.call(&send_back).await?;
     Ok(request.response(codes::SUCCESS))
 }
 
 /// Handles `QUERY_CONSUMER_OFFSET` (`QueryConsumerOffsetRequestHeader`) and returns the group's
 /// committed offset in a queue.
 pub(super) async fn query_consumer_offset(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
+    request: &ClientRequest<'_>,
 ) -> Result<Frame, RemotingError> {
-    match group_offset(session, caller, request).await {
+    match group_offset(request).await {
         Ok(offset) => Ok(request.response(codes::SUCCESS).with("offset", offset)),
         Err(error) => offset_error_response(request, error),
     }
@@ -353,89 +310,73 @@ fn offset_error_response(request: &Frame, error: RemotingError) -> Result<Frame,
     }
 }
 
-async fn group_offset(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<QueueOffset, RemotingError> {
+async fn group_offset(request: &ClientRequest<'_>) -> Result<QueueOffset, RemotingError> {
     let get = GetOffset {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
-        queue_id: session.queue(request)?.queue_id().get().into(),
+        queue_id: request.queue()?.queue_id().get().into(),
         whole_if_younger: request.field("setZeroIfNotFound") != "false",
     };
-    Ok(session.service.call(caller, &get).await?)
+    Ok(request.call(&get).await?)
 }
 
 /// Handles `UPDATE_CONSUMER_OFFSET` (`UpdateConsumerOffsetRequestHeader`).
-pub(super) async fn commit(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn commit(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let commit = CommitOffset {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
-        queue_id: session.queue(request)?.queue_id().get().into(),
+        queue_id: request.queue()?.queue_id().get().into(),
         offset: request.int_field("commitOffset").unwrap_or(-1),
-        has_joined: session.has_joined(request.field("consumerGroup")),
+        has_joined: request.session.has_joined(request.field("consumerGroup")),
     };
-    session.service.call(caller, &commit).await?;
+    request.call(&commit).await?;
     Ok(request.response(codes::SUCCESS))
 }
 
 /// Handles `GET_MIN_OFFSET`, `GET_MAX_OFFSET` and `SEARCH_OFFSET_BY_TIMESTAMP`
 /// (`GetMinOffsetRequestHeader`, `GetMaxOffsetRequestHeader` and `SearchOffsetRequestHeader`).
-pub(super) async fn query_offset(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let time_ms = request.int_field("timestamp").and_then(|time_ms| u64::try_from(time_ms).ok());
+pub(super) async fn query_offset(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let query = QueryOffset {
         topic: request.field("topic").to_owned(),
-        queue_id: session.queue(request)?.queue_id().get().into(),
+        queue_id: request.queue()?.queue_id().get().into(),
         position: match request.code {
             codes::GET_MIN_OFFSET => Position::Begin,
             codes::GET_MAX_OFFSET => Position::End,
-            _ => Position::Time(time_ms.unwrap_or(0)),
+            _ => Position::Time(request.unsigned_field("timestamp").unwrap_or(0)),
         },
     };
-    let offset = session.service.call(caller, &query).await?;
+    let offset = request.call(&query).await?;
     Ok(request.response(codes::SUCCESS).with("offset", offset))
 }
 
 /// Handles `VIEW_MESSAGE_BY_ID` (`ViewMessageRequestHeader`).
-pub(super) async fn view_message(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let position = request.int_field("offset").and_then(PhysicalOffset::decode);
-    let body = read_by_physical_offset(session, caller, position, request.field("topic")).await?;
+pub(super) async fn view_message(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let body = read_by_physical_offset(request, request.int_field("offset")).await?;
     Ok(request.response(codes::SUCCESS).with_body(body))
 }
 
-/// Reads and encodes the message at a physical offset from this node's log. If `topic` is empty,
-/// all candidate topics are tried.
+fn decode_physical_offset(physical_offset: Option<i64>) -> Result<PhysicalOffset, RemotingError> {
+    let position = physical_offset.and_then(PhysicalOffset::decode);
+    position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))
+}
+
+/// Reads and encodes the message at a physical offset from this node's log. If the request names no
+/// topic, all candidate topics are tried.
 pub(super) async fn read_by_physical_offset(
-    session: &Session,
-    caller: &RequestContext,
-    position: Option<PhysicalOffset>,
-    topic: &str,
+    request: &ClientRequest<'_>,
+    physical_offset: Option<i64>,
 ) -> Result<Vec<u8>, RemotingError> {
-    let position =
-        position.ok_or_else(|| bad_request("the physical offset is missing or invalid"))?;
-    let topics = match topic {
-        "" => position.candidate_topics(&session.service.node),
+    let position = decode_physical_offset(physical_offset)?;
+    let topics = match request.field("topic") {
+        "" => position.candidate_topics(request.node()),
         topic => vec![topic.to_owned()],
     };
-    let node = &session.service.node;
-    for topic in
-        topics.into_iter().filter(|name| node.is_authorized(&caller.access, Resources::topic(name)))
-    {
+    let may_read = |topic: &String| {
+        request.node().is_authorized(&request.caller.access, Resources::topic(topic))
+    };
+    for topic in topics.into_iter().filter(may_read) {
         let mut body = Vec::new();
-        encode_at(session, &topic, (position.queue_id, position.offset), &mut body).await;
+        encode_at(request.session, &topic, (position.queue_id, position.offset), &mut body).await;
         if !body.is_empty() {
             return Ok(body);
         }
@@ -456,7 +397,7 @@ pub(super) async fn encode_at(
     let Some(entry) = node.index_entry(topic_id, queue_id, offset).await else { return };
     if let Ok(record) = node.read_one(&entry).await {
         let queued = QueuedMessage::new(record, queue_id, offset, &entry);
-        encode(session, topic, topic_id, &queued, body);
+        to_record(session, topic, topic_id, &queued).encode(body);
     }
 }
 
@@ -480,14 +421,10 @@ struct LockBatchBody {
 }
 
 /// Handles `LOCK_BATCH_MQ` and `UNLOCK_BATCH_MQ`, and returns a `LockBatchResponseBody`.
-pub(super) async fn lock(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn lock(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let lock: LockBatchBody = crate::parse_json(&request.body)?;
     let resolve_queue = |queue: &MessageQueue| {
-        let broker_index = session.resolve_broker_index(&queue.broker_name)?;
+        let broker_index = request.session.resolve_broker_index(&queue.broker_name)?;
         Ok((queue.topic.clone(), RemotingQueue { broker_index, id: queue.queue_id }.queue_id()))
     };
     let lock_queues = LockQueues {
@@ -496,7 +433,7 @@ pub(super) async fn lock(
         queues: lock.mq_set.iter().map(resolve_queue).collect::<Result<_, RemotingError>>()?,
         release: request.code == codes::UNLOCK_BATCH_MQ,
     };
-    let locked = session.service.call(caller, &lock_queues).await?;
+    let locked = request.call(&lock_queues).await?;
     let acquired = lock.mq_set.iter().zip(locked).filter(|(_, locked)| *locked);
     let acquired = acquired.map(|(queue, _)| queue).collect::<Vec<_>>();
     let body = json!({ "lockOKMQSet": acquired }).to_string();
@@ -512,6 +449,7 @@ pub(super) fn fuzz(body: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::request::parse_queue_id;
 
     /// The limit matters because every node stores the filters of pop consumers.
     #[tokio::test]

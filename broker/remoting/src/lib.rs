@@ -14,8 +14,8 @@
 //! # Structure
 //!
 //! `connection` reads requests, authenticates them and dispatches them to the handlers in
-//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler receives the connection's
-//! `Session`, and returns a response frame or a `RemotingError` with a RocketMQ response code.
+//! `produce`, `consume`, `pop`, `members`, `route` and `admin`. A handler receives a
+//! `ClientRequest`, and returns a response or a `RemotingError` with a RocketMQ response code.
 //!
 //! # Concurrency
 //!
@@ -35,6 +35,7 @@ mod permissions;
 mod physical_offset;
 mod pop;
 mod produce;
+mod request;
 mod route;
 mod session;
 

@@ -17,6 +17,7 @@ use crate::codes::{RemotingError, bad_request};
 use crate::consume::{SQL, parse_filter};
 use crate::message::ClientLocation;
 use crate::physical_offset::PhysicalOffset;
+use crate::request::ClientRequest;
 use crate::session::Session;
 use crate::{admin, codes, message};
 use raftmq_core::clients::notification::{ClientQuery, Notification};
@@ -172,18 +173,13 @@ impl ConsumerData {
 
 /// Handles `HEART_BEAT`, which clients send every 30 s. Missing consumer groups are created if
 /// automatic group creation is enabled.
-pub(super) async fn heartbeat(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn heartbeat(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let heartbeat: HeartbeatData = crate::parse_json(&request.body)?;
     validate(&heartbeat)?;
     let groups: BTreeMap<String, Member> =
         heartbeat.consumer_data_set.into_iter().map(ConsumerData::into_member).collect();
     for group in groups.keys() {
-        let subject = Resources::group(group);
-        match session.service.ensure_exists(caller, subject).await {
+        match request.session.service.ensure_exists(request.caller, Resources::group(group)).await {
             // A missing group is reported when the client pulls.
             Ok(()) | Err(RequestError::GroupNotFound(_)) => (),
             Err(error) => return Err(error.into()),
@@ -191,59 +187,53 @@ pub(super) async fn heartbeat(
     }
     let producer_groups =
         heartbeat.producer_data_set.into_iter().map(|producer| producer.group_name).collect();
-    groups.keys().for_each(|group| session.record_joined(group));
-    let profile = profile(session, request, groups, producer_groups);
-    register(session, caller, &heartbeat.client_id, language(request), profile)?;
+    groups.keys().for_each(|group| request.session.record_joined(group));
+    register(request, &heartbeat.client_id, groups, producer_groups)?;
     Ok(request.response(codes::SUCCESS))
 }
 
 /// Registers the sender of a request-reply message so that the reply can reach it. The message may
 /// precede the first heartbeat, which the Go client sends only after 30 s.
 pub(super) fn register_requester(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
+    request: &ClientRequest<'_>,
     client_id: &str,
     producer_group: &str,
 ) -> Result<(), RemotingError> {
     let has_valid_names =
         !client_id.is_empty() && is_safe_name(client_id) && is_safe_name(producer_group);
-    if session.is_identified() || !has_valid_names {
+    if request.session.is_identified() || !has_valid_names {
         return Ok(());
     }
-    let producer_groups = [producer_group.to_owned()].into();
-    let profile = profile(session, request, BTreeMap::new(), producer_groups);
-    register(session, caller, client_id, language(request), profile)
+    register(request, client_id, BTreeMap::new(), [producer_group.to_owned()].into())
 }
 
-/// Builds the profile of the client that sent `request`.
-fn profile(
-    session: &Session,
-    request: &Frame,
+/// Registers the client that sent `request`, and binds the connection to it.
+fn register(
+    request: &ClientRequest<'_>,
+    client_id: &str,
     groups: BTreeMap<String, Member>,
     producer_groups: BTreeSet<String>,
-) -> Profile {
-    Profile {
+) -> Result<(), RemotingError> {
+    let profile = Profile {
         kind: ClientKind::Classic,
         language: language(request).to_owned(),
-        address: session.peer_address.to_string(),
+        address: request.session.peer_address.to_string(),
         version: request.version,
         release: String::new(),
         groups,
         producer_groups,
         user: None,
-    }
+    };
+    let caller = context_with_identity(request, client_id);
+    Ok(request.session.service.heartbeat(&caller, profile, || request.session.identify(&caller))?)
 }
 
-fn register(
-    session: &Session,
-    caller: &RequestContext,
-    client_id: &str,
-    language: &str,
-    profile: Profile,
-) -> Result<(), RemotingError> {
-    let caller = session.context_with_identity(caller, client_id, language);
-    Ok(session.service.heartbeat(&caller, profile, || session.identify(&caller))?)
+/// Returns a copy of the request's context with the client ID and language that the request itself
+/// reports.
+fn context_with_identity(request: &ClientRequest<'_>, client_id: &str) -> RequestContext {
+    let response_permit = request.node().memory.response_permit(client_id, &request.caller.address);
+    let (client_id, language) = (client_id.to_owned(), language(request).to_owned());
+    RequestContext { client_id, language, response_permit, ..request.caller.clone() }
 }
 
 /// Returns whether a name is short and safe to display. Control characters could inject escape
@@ -276,8 +266,7 @@ fn validate(heartbeat: &HeartbeatData) -> Result<(), RemotingError> {
         }
         raftmq_core::service::validate_names(Resources::topic(&subscription.topic))?;
     }
-    let groups = heartbeat.producer_data_set.iter().map(|producer| producer.group_name.as_str());
-    if !groups.into_iter().all(is_safe_name) {
+    if !heartbeat.producer_data_set.iter().all(|producer| is_safe_name(&producer.group_name)) {
         return Err(bad_request(format!(
             "invalid producer group name: expected at most {LABEL_BYTES_MAX} bytes without \
              control characters"
@@ -295,22 +284,18 @@ fn language(request: &Frame) -> &'static str {
 
 /// Handles `UNREGISTER_CLIENT` (`UnregisterClientRequestHeader`), which removes one producer or
 /// consumer of a client.
-pub(super) async fn unregister(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let (clients, client_id) = (&session.service.node.clients, request.field("clientID"));
-    let user = caller.access.user.as_deref();
-    let is_owner = clients.is_owned_by(client_id, user, &caller.address)
-        && !session.has_other_client_id(client_id);
+pub(super) async fn unregister(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let (clients, client_id) = (&request.node().clients, request.field("clientID"));
+    let user = request.caller.access.user.as_deref();
+    let is_owner = clients.is_owned_by(client_id, user, &request.caller.address)
+        && !request.session.has_other_client_id(client_id);
     let registered = clients.profile(client_id).filter(|_| is_owner);
     if let Some(mut profile) = registered {
         profile.groups.remove(request.field("consumerGroup"));
         profile.producer_groups.remove(request.field("producerGroup"));
-        let caller = session.context_with_identity(caller, client_id, language(request));
-        session.service.register_client(&caller, profile)?;
-        session.identify(&caller);
+        let caller = context_with_identity(request, client_id);
+        request.session.service.register_client(&caller, profile)?;
+        request.session.identify(&caller);
     }
     Ok(request.response(codes::SUCCESS))
 }
@@ -318,13 +303,11 @@ pub(super) async fn unregister(
 /// Registers the client as a pop consumer of `group`, which excludes it from client-side
 /// rebalancing.
 pub(super) async fn register_pop_consumer(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
+    request: &ClientRequest<'_>,
     client_id: &str,
     group: &str,
 ) -> Result<(), RemotingError> {
-    let clients = &session.service.node.clients;
+    let clients = &request.node().clients;
     // The client requests an assignment for each of its topics, but one registration covers all of
     // them.
     if clients.client_uses_pop(client_id, group) {
@@ -349,8 +332,8 @@ pub(super) async fn register_pop_consumer(
     let member = profile.groups.entry(group.to_owned()).or_default();
     if !member.receives {
         member.receives = true;
-        let caller = session.context_with_identity(caller, client_id, language(request));
-        session.service.register_client_and_wait(&caller, profile).await?;
+        let caller = context_with_identity(request, client_id);
+        request.session.service.register_client_and_wait(&caller, profile).await?;
     }
     Ok(())
 }
@@ -372,13 +355,9 @@ pub(super) async fn check_config(request: &Frame) -> Result<Frame, RemotingError
 
 /// Handles `GET_CONSUMER_LIST_BY_GROUP` and returns the IDs of the clients that rebalance the
 /// group's queues (`GetConsumerListByGroupResponseBody`).
-pub(super) async fn list(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn list(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let members = ListMembers { group: request.field("consumerGroup").to_owned() };
-    let ids = session.service.call(caller, &members).await?;
+    let ids = request.call(&members).await?;
     if ids.is_empty() {
         // After a restart of all nodes, members are unknown for up to 30 s, until their next
         // heartbeat. An empty list would make the client release its queues, so return an error
@@ -415,6 +394,12 @@ pub(super) fn notification(session: &Session, notification: Notification) -> Opt
     }
 }
 
+/// Gives a message that is in no queue a placeholder position, so that it can be encoded.
+fn unqueued(message: Record, stored_ms: u64) -> QueuedMessage {
+    let (queue_id, offset) = (QueueId(0), QueueOffset(0));
+    QueuedMessage { message, queue_id, offset, stored_ms, is_dead_letter: false }
+}
+
 /// Builds a `CHECK_TRANSACTION_STATE` request (`CheckTransactionStateRequestHeader`) with the half
 /// message as its body.
 fn check_transaction(session: &Session, transaction_id: &str, message: Record) -> Frame {
@@ -422,13 +407,7 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
     // The producer echoes the physical offset, which only needs to identify the topic.
     let topic_id = session.service.node.topic_id(&topic).unwrap_or_default();
     let stored_ms = message.born_ms.unwrap_or(0);
-    let queued = QueuedMessage {
-        message,
-        queue_id: QueueId(0),
-        offset: QueueOffset(0),
-        stored_ms,
-        is_dead_letter: false,
-    };
+    let queued = unqueued(message, stored_ms);
     let physical_offset = PhysicalOffset::new(topic_id, QueueId(0), QueueOffset(0)).encode();
     let (mut half, mut body) =
         (crate::consume::to_record(session, &topic, topic_id, &queued), Vec::new());
@@ -453,13 +432,7 @@ fn check_transaction(session: &Session, transaction_id: &str, message: Record) -
 fn push_reply(session: &Session, reply: Record, sent_ms: u64) -> Frame {
     let (topic, born_ms) = (reply.topic.clone(), reply.born_ms.unwrap_or(sent_ms));
     let born_host = reply.born_host.clone();
-    let queued = QueuedMessage {
-        message: reply,
-        queue_id: QueueId(0),
-        offset: QueueOffset(0),
-        stored_ms: sent_ms,
-        is_dead_letter: false,
-    };
+    let queued = unqueued(reply, sent_ms);
     let location = ClientLocation {
         topic: &topic,
         queue_id: 0,

@@ -14,7 +14,7 @@ use raftmq_proto::raftmq::Encoding;
 use raftmq_proto::remoting::{properties, record};
 use raftmq_proto::{names, raftmq as wire};
 
-use raftmq_core::consume::{DELAY_LEVELS, QueuedMessage};
+use raftmq_core::consume::{QueuedMessage, delay_for_level};
 use raftmq_core::log::{Record, clock};
 use raftmq_core::produce::message;
 use raftmq_core::produce::message::{SHARDING_KEY, message_type};
@@ -80,24 +80,19 @@ pub(super) fn from_client(sent: IncomingMessage<'_>) -> Record {
     let mut message = wire::Message {
         topic,
         message_id: take("UNIQ_KEY").unwrap_or_else(|| sent.fallback_id.to_string()),
-        message_type: 0,
         body: sent.body,
         body_encoding: encoding(sent.system_flag).into(),
         tag: take("TAGS"),
         keys,
-        message_group: None,
-        lite_topic: None,
-        priority: None,
         deliver_at_ms,
         deliver_after_ms,
         check_after_ms: check_after_s.map_or(0, |seconds: u64| seconds.saturating_mul(1000)),
         born_ms: copy_born_ms.into_iter().chain(sent.born_ms).find(is_valid),
         born_host: sent.born_host.to_owned(),
         store_host: sent.store_host.to_owned(),
-        trace_context: None,
         retries: sent.retries,
         flag: sent.flag,
-        properties: Default::default(),
+        ..Default::default()
     };
     // The sharding key becomes the message group, which orders messages for gRPC consumers. In the
     // gRPC API, delayed and transactional messages cannot have one.
@@ -124,10 +119,7 @@ fn take_delivery_time(take: &mut impl FnMut(&str) -> Option<String>) -> Option<D
     let after_ms = number("TIMER_DELAY_MS");
     let after_s = number("TIMER_DELAY_SEC");
     let level = number("DELAY").filter(|level| *level > 0);
-    let after_level_ms = level.map(|level| {
-        let longest = DELAY_LEVELS.len() - 1;
-        DELAY_LEVELS[(level as usize - 1).min(longest)].as_millis() as u64
-    });
+    let after_level_ms = level.map(|level| delay_for_level(level as usize).as_millis() as u64);
     let after_ms =
         after_ms.or(after_s.map(|seconds| seconds.saturating_mul(1000))).or(after_level_ms);
     at_ms

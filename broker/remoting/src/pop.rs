@@ -19,18 +19,18 @@ use raftmq_proto::v2;
 use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
 use crate::codes::{RemotingError, bad_request};
-use crate::consume::{LONG_POLL_GRACE, LONG_POLL_MAX, SQL, parse_filter, to_record};
-use crate::session::Session;
+use crate::consume::{LONG_POLL_MAX, SQL, long_poll_context, parse_filter, to_record};
+use crate::request::ClientRequest;
 use crate::{codes, members, message};
+use raftmq_core::api_types::resource;
 use raftmq_core::consume::{Ack, ChangeInvisible, Delivered, Receive};
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::{RequestContext, Resources, handle};
+use raftmq_core::request::{Resources, handle};
 
 /// The maximum number of messages in one response.
 const MESSAGES_MAX: usize = 32;
@@ -58,19 +58,13 @@ struct QueryAssignmentBody {
 
 /// Handles `QUERY_ASSIGNMENT` and returns a `QueryAssignmentResponseBody` that assigns all queues
 /// of every broker name in pop mode.
-pub(super) async fn query_assignment(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn query_assignment(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let QueryAssignmentBody { topic, consumer_group, client_id } =
         crate::parse_json(&request.body)?;
-    session
-        .service
-        .node
-        .authorize(&caller.access, Resources::topic_and_group(&topic, &consumer_group))?;
-    members::register_pop_consumer(session, caller, request, &client_id, &consumer_group).await?;
-    let names = broker_names(session, &topic, &consumer_group).await;
+    let resources = Resources::topic_and_group(&topic, &consumer_group);
+    request.node().authorize(&request.caller.access, resources)?;
+    members::register_pop_consumer(request, &client_id, &consumer_group).await?;
+    let names = broker_names(request.node(), &topic, &consumer_group).await;
     let assignments = names.into_iter().map(|name| {
         let all = json!({ "topic": topic, "brokerName": name, "queueId": -1 });
         json!({ "messageQueue": all, "mode": "POP", "attachments": null })
@@ -81,8 +75,7 @@ pub(super) async fn query_assignment(
 
 /// Returns all broker names that serve the topic. Other broker groups are discovered through the
 /// name servers.
-async fn broker_names(session: &Session, topic: &str, consumer_group: &str) -> BTreeSet<String> {
-    let node = &session.service.node;
+async fn broker_names(node: &Node, topic: &str, consumer_group: &str) -> BTreeSet<String> {
     let mut broker_groups = BTreeSet::from([node.config.broker_group.clone()]);
     for name_server in &node.config.name_servers {
         let query = Box::pin(query_broker_groups(node, name_server, topic, consumer_group));
@@ -111,8 +104,7 @@ async fn query_broker_groups(
     let client = node.peers.name_server_channel(name_server).map(MessagingServiceClient::new);
     let mut client =
         client.ok_or_else(|| Status::invalid_argument("invalid name server address"))?;
-    let resource = |name: &str| Some(v2::Resource { name: name.to_owned(), ..Default::default() });
-    let (topic, group) = (resource(topic), resource(consumer_group));
+    let (topic, group) = (Some(resource(topic)), Some(resource(consumer_group)));
     let mut request = Request::new(v2::QueryAssignmentRequest { topic, group, endpoints: None });
     request.metadata_mut().insert("x-mq-client-id", MetadataValue::from_static("broker"));
     let v2::QueryAssignmentResponse { status, assignments } =
@@ -125,45 +117,40 @@ async fn query_broker_groups(
 }
 
 /// Handles `POP_MESSAGE` (`PopMessageRequestHeader`) with long polling.
-pub(super) async fn receive(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
-    let wait = Duration::from_millis(number("pollTime").unwrap_or(0)).min(LONG_POLL_MAX);
-    let invisible_ms =
-        number("invisibleTime").unwrap_or(INVISIBLE_DEFAULT_MS).min(INVISIBLE_MAX_MS);
+pub(super) async fn receive(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let wait =
+        Duration::from_millis(request.unsigned_field("pollTime").unwrap_or(0)).min(LONG_POLL_MAX);
+    let invisible_ms = request
+        .unsigned_field("invisibleTime")
+        .unwrap_or(INVISIBLE_DEFAULT_MS)
+        .min(INVISIBLE_MAX_MS);
     let receive = Receive {
         topic: request.field("topic").to_owned(),
         group: request.field("consumerGroup").to_owned(),
         filter: parse_filter(request.field("expType") == SQL, request.field("exp")).await?,
-        count: number("maxMsgNums").map_or(1, |count| (count as usize).clamp(1, MESSAGES_MAX)),
+        count: (request.unsigned_field("maxMsgNums").unwrap_or(1) as usize).clamp(1, MESSAGES_MAX),
         wait,
         invisible: Duration::from_millis(invisible_ms),
         renew: false,
         attempt_hash: 0,
         one_per_message_group: true,
     };
-    let clients = &session.service.node.clients;
-    let (client_id, group) = (&caller.client_id, &receive.group);
+    let clients = &request.node().clients;
+    let (client_id, group) = (&request.caller.client_id, &receive.group);
     if clients.is_member(client_id, group) && !clients.client_uses_pop(client_id, group) {
         // The client requested its assignment from another node, which may have failed before the
         // leader did. Register it as a pop consumer again.
-        members::register_pop_consumer(session, caller, request, client_id, group).await?;
+        members::register_pop_consumer(request, client_id, group).await?;
     }
-    let caller =
-        RequestContext { deadline: Instant::now() + wait + LONG_POLL_GRACE, ..caller.clone() };
-    let messages = session.service.call(&caller, &receive).await?;
+    let caller = long_poll_context(request.caller, wait);
+    let messages = request.session.service.call(&caller, &receive).await?;
     let (now_ms, mut body) = (clock::now_ms(), Vec::new());
-    let broker = broker_name(
-        &session.service.node.config.broker_group,
-        session.resolve_broker_index(request.field("bname")).unwrap_or(0),
-    );
+    let broker_index = request.broker_index().unwrap_or(0);
+    let broker = broker_name(&request.node().config.broker_group, broker_index);
     for Delivered { placed, receipt_handle, attempt } in &messages {
         let topic_id =
             handle::decode(receipt_handle).map_or(TopicId(0), |receipt| receipt.topic_id());
-        let mut record = to_record(session, &receive.topic, topic_id, placed);
+        let mut record = to_record(request.session, &receive.topic, topic_id, placed);
         let (queue_id, offset) = (record.queue_id, record.queue_offset);
         record.reconsume_times = attempt.saturating_sub(1).min(REPORTED_RETRIES_MAX) as i32;
         let info = format!(
@@ -196,15 +183,11 @@ fn with_pop_fields(frame: Frame, now_ms: u64, invisible_ms: u64) -> Frame {
 }
 
 /// Handles `ACK_MESSAGE` (`AckMessageRequestHeader`).
-pub(super) async fn ack(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let (topic, receipt_handle) = topic_and_receipt_handle(session, request)?;
+pub(super) async fn ack(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let (topic, receipt_handle) = topic_and_receipt_handle(request)?;
     let group = request.field("consumerGroup").to_owned();
     let ack = Ack { topic, group, receipt_handles: vec![receipt_handle] };
-    for outcome in session.service.call(caller, &ack).await? {
+    for outcome in request.call(&ack).await? {
         outcome?;
     }
     Ok(request.response(codes::SUCCESS))
@@ -212,14 +195,9 @@ pub(super) async fn ack(
 
 /// Handles `CHANGE_MESSAGE_INVISIBLETIME` (`ChangeInvisibleTimeRequestHeader`), with which a
 /// consumer schedules the redelivery of a failed message.
-pub(super) async fn change_invisible(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let (topic, receipt_handle) = topic_and_receipt_handle(session, request)?;
-    let invisible_ms = request.int_field("invisibleTime").and_then(|ms| u64::try_from(ms).ok());
-    let invisible_ms = invisible_ms.unwrap_or(0).min(INVISIBLE_MAX_MS);
+pub(super) async fn change_invisible(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let (topic, receipt_handle) = topic_and_receipt_handle(request)?;
+    let invisible_ms = request.unsigned_field("invisibleTime").unwrap_or(0).min(INVISIBLE_MAX_MS);
     let change = ChangeInvisible {
         topic,
         group: request.field("consumerGroup").to_owned(),
@@ -227,21 +205,20 @@ pub(super) async fn change_invisible(
         invisible: Duration::from_millis(invisible_ms),
         suspend: false,
     };
-    session.service.call(caller, &change).await?;
+    request.call(&change).await?;
     Ok(with_pop_fields(request.response(codes::SUCCESS), clock::now_ms(), invisible_ms))
 }
 
 /// Returns the topic and receipt handle of the delivery that a request refers to. The topic comes
 /// from the receipt, because clients send the message's original topic, which may differ.
 fn topic_and_receipt_handle(
-    session: &Session,
-    request: &Frame,
+    request: &ClientRequest<'_>,
 ) -> Result<(String, String), RemotingError> {
     let text = request.field("extraInfo").split(' ').nth(RECEIPT_HANDLE_INDEX).unwrap_or("");
     let receipt = handle::decode(text);
     let receipt =
         receipt.ok_or_else(|| bad_request("extraInfo contains no valid receipt handle"))?;
-    let state = session.service.node.state.read();
+    let state = request.node().state.read();
     let topic = state.topics.get(&receipt.topic_id()).map(|topic| topic.record.name.clone());
     Ok((topic.unwrap_or_else(|| request.field("topic").to_owned()), text.to_owned()))
 }

@@ -21,8 +21,9 @@ use raftmq_proto::signature::ACCESS_KEY;
 use crate::codes::{RemotingError, bad_request};
 use crate::permissions::request_name;
 use crate::physical_offset::PhysicalOffset;
+use crate::request::ClientRequest;
 use crate::session::Session;
-use crate::{codes, consume, members, message};
+use crate::{codes, members, message};
 use raftmq_core::admission::memory::{MESSAGE_OVERHEAD_BYTES, response_budget_exceeded};
 use raftmq_core::clients::notification::{Notification, Recipient};
 use raftmq_core::log::{Record, clock};
@@ -74,7 +75,7 @@ impl<'a> SendHeader<'a> {
     fn queue_id(&self) -> Result<u32, RemotingError> {
         match self.field("queueId", "e") {
             "" => Ok(0),
-            text => consume::parse_queue_id(text),
+            text => crate::request::parse_queue_id(text),
         }
     }
 
@@ -102,48 +103,40 @@ pub(super) fn overhead_bytes(request: &Frame) -> usize {
 }
 
 /// Handles `SEND_MESSAGE`, `SEND_MESSAGE_V2` and `SEND_BATCH_MESSAGE`.
-pub(super) async fn send(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn send(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
     let sent = if header.is_batch() { decode_batch(request)? } else { vec![header.message()] };
     // The response holds one ID per message, so a large batch needs response budget.
-    if sent.len() > SMALL_BATCH_MAX && !caller.response_permit.has_capacity() {
+    if sent.len() > SMALL_BATCH_MAX && !request.caller.response_permit.has_capacity() {
         return Err(response_budget_exceeded().into());
     }
-    let topic = destination_topic(session, &header);
+    let topic = destination_topic(request.session, &header);
     let is_dead_letter = topic.starts_with(names::DEAD_LETTER_PREFIX);
     let mut messages = sent
         .into_iter()
         .enumerate()
-        .map(|(index, message)| from_client(session, &header, message, index, is_dead_letter))
+        .map(|(index, message)| {
+            from_client(request.session, &header, message, index, is_dead_letter)
+        })
         .peekable();
     if let Some(client_id) = messages.peek().and_then(|first| first.properties.get(REPLY_TO_CLIENT))
     {
-        members::register_requester(
-            session,
-            caller,
-            request,
-            client_id,
-            header.field("producerGroup", "a"),
-        )?;
+        members::register_requester(request, client_id, header.field("producerGroup", "a"))?;
     }
-    let queue = queue(session, &header)?;
+    let queue = queue(request.session, &header)?;
     let queue_id = Some(queue.queue_id());
     let mut sends = iter::from_fn(|| {
         let messages = next_chunk(&mut messages);
         (!messages.is_empty()).then(|| SendMessages::new(topic.clone(), messages, queue_id))
     });
     let first = sends.next().ok_or(RequestError::from(InvalidMessage::NoMessage))?;
-    validate(session, caller, &first).await?;
-    let mut stored = session.service.call(caller, &first).await?;
+    validate(request.session, request.caller, &first).await?;
+    let mut stored = request.call(&first).await?;
     for send in sends {
-        validate(session, caller, &send).await?;
-        stored.extend(session.service.call(caller, &send).await?);
+        validate(request.session, request.caller, &send).await?;
+        stored.extend(request.call(&send).await?);
     }
-    Ok(send_response(session, request, first.messages.first(), queue, &stored))
+    Ok(send_response(request.session, request, first.messages.first(), queue, &stored))
 }
 
 /// Returns whether the request sends exactly one message.
@@ -231,12 +224,11 @@ async fn validate(
     caller: &RequestContext,
     send: &SendMessages,
 ) -> Result<(), RequestError> {
-    let mut others = send.messages.iter().filter(|message| message.topic != send.topic);
-    others.try_for_each(|message| {
+    for message in send.messages.iter().filter(|message| message.topic != send.topic) {
         let request = request_name(codes::PULL_MESSAGE);
         let access = AuthContext { request, ..caller.access.clone() };
-        session.service.node.authorize(&access, Resources::topic(&message.topic))
-    })?;
+        session.service.node.authorize(&access, Resources::topic(&message.topic))?;
+    }
     compression::check(&send.messages, caller.deadline).await
 }
 
@@ -283,7 +275,7 @@ fn from_client(
 /// Returns the queue that the client chose.
 fn queue(session: &Session, header: &SendHeader<'_>) -> Result<RemotingQueue, RemotingError> {
     let id = header.queue_id()?;
-    let broker = if header.is_v2 { header.field("", "n") } else { header.request.field("bname") };
+    let broker = header.field("bname", "n");
     // Any queue is acceptable, so an unknown broker name is not an error. Java clients retry an
     // asynchronous send unchanged on another broker, so it can name a broker of a different broker
     // group.
@@ -378,26 +370,18 @@ fn recall_handle(
 }
 
 /// Handles `RECALL_MESSAGE` (`RecallMessageRequestHeader`), which cancels a delayed message.
-pub(super) async fn recall(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn recall(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let topic = request.field("topic").to_owned();
     let handle = URL_SAFE.decode(request.field("recallHandle")).ok();
     let handle = handle.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
     let recall_handle = handle.rsplit(' ').next().unwrap_or("").to_owned();
-    let message_id = session.service.call(caller, &Recall { topic, recall_handle }).await?;
+    let message_id = request.call(&Recall { topic, recall_handle }).await?;
     Ok(request.response(codes::SUCCESS).with("msgId", message_id))
 }
 
 /// Handles `END_TRANSACTION` (`EndTransactionRequestHeader`), which clients send as a one-way
 /// request.
-pub(super) async fn end_transaction(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn end_transaction(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let commit = match request.int_field("commitOrRollback") {
         Some(COMMIT) => true,
         Some(ROLLBACK) => false,
@@ -408,7 +392,7 @@ pub(super) async fn end_transaction(
     // omit its namespace.
     let position = request.int_field("commitLogOffset").and_then(PhysicalOffset::decode);
     let mut topics =
-        position.map_or_else(Vec::new, |position| position.candidate_topics(&session.service.node));
+        position.map_or_else(Vec::new, |position| position.candidate_topics(request.node()));
     let topic = request.field("topic").to_owned();
     if !topic.is_empty() && !topics.contains(&topic) {
         topics.push(topic);
@@ -420,7 +404,7 @@ pub(super) async fn end_transaction(
     let mut outcome = Err(bad_request("the half message was not found in any topic"));
     for topic in topics {
         let end = EndTransaction { topic, transaction_id: transaction_id.to_owned(), commit };
-        match session.service.call(caller, &end).await {
+        match request.call(&end).await {
             Ok(()) => return Ok(request.response(codes::SUCCESS)),
             Err(error) => outcome = Err(error.into()),
         }
@@ -430,32 +414,22 @@ pub(super) async fn end_transaction(
 
 /// Handles `SEND_REPLY_MESSAGE` and `SEND_REPLY_MESSAGE_V2` by pushing the reply to the client that
 /// waits for it.
-pub(super) async fn reply(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
+pub(super) async fn reply(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     let header = SendHeader::new(request);
-    let reply = from_client(session, &header, header.message(), 0, false);
+    let reply = from_client(request.session, &header, header.message(), 0, false);
     // Replies bypass `Service::call`, so they must be authorized here.
-    session.service.node.authorize(&caller.access, Resources::topic(&reply.topic))?;
-    compression::check(std::slice::from_ref(&reply), caller.deadline).await?;
+    request.node().authorize(&request.caller.access, Resources::topic(&reply.topic))?;
+    compression::check(std::slice::from_ref(&reply), request.caller.deadline).await?;
     let client = reply.properties.get(REPLY_TO_CLIENT).cloned();
     let client = client.ok_or_else(|| bad_request("the reply has no REPLY_TO_CLIENT property"))?;
     let notification = Notification::Reply { reply: Box::new(reply), sent_ms: clock::now_ms() };
     let recipient = Recipient::Client(client.clone());
-    let delivered = session.service.node.notify(&recipient, &notification);
-    match tokio::time::timeout_at(caller.deadline, delivered).await {
-        Ok(true) => Ok(request
-            .response(codes::SUCCESS)
-            .with("msgId", "")
-            .with("queueId", 0)
-            .with("queueOffset", 0)),
-        Ok(false) => Err(RequestError::UnknownClient(client).into()),
-        Err(_) => {
-            Err(RequestError::Unavailable(format!("timed out locating client {client}")).into())
-        }
+    let delivered = request.node().notify(&recipient, &notification);
+    let timed_out = |_| RequestError::Unavailable(format!("timed out locating client {client}"));
+    if !tokio::time::timeout_at(request.caller.deadline, delivered).await.map_err(timed_out)? {
+        return Err(RequestError::UnknownClient(client).into());
     }
+    Ok(request.response(codes::SUCCESS).with("msgId", "").with("queueId", 0).with("queueOffset", 0))
 }
 
 #[cfg(test)]

@@ -5,13 +5,13 @@ use raftmq_proto::remoting::{Frame, route};
 
 use crate::codes;
 use crate::codes::RemotingError;
-use crate::session::Session;
+use crate::request::ClientRequest;
 use raftmq_core::request::RequestError;
 
 /// Handles `GET_ROUTEINFO_BY_TOPIC` and returns a `TopicRouteData`. A topic that would be created
 /// on first use is reported as if it already existed.
-pub(super) fn topic_route(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
-    let (node, topic) = (&session.service.node, request.field("topic"));
+pub(super) fn topic_route(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let (node, topic) = (request.node(), request.field("topic"));
     let existing = node.state.read().topic(topic).map(|topic| topic.record.queue_count);
     let is_auto_created = |topic: &str| {
         names::is_routable_before_creation(topic)
@@ -31,8 +31,8 @@ pub(super) fn topic_route(session: &Session, request: &Frame) -> Result<Frame, R
 }
 
 /// Handles `GET_BROKER_CLUSTER_INFO` and returns a `ClusterInfo` that lists only this broker group.
-pub(super) fn cluster_info(session: &Session, request: &Frame) -> Result<Frame, RemotingError> {
-    let broker_group = session.service.node.route_without_topics();
+pub(super) fn cluster_info(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let broker_group = request.node().route_without_topics();
     let body = route::cluster_info(&[&broker_group], request.accepts_standard_json());
     Ok(request.response(codes::SUCCESS).with_body(body))
 }

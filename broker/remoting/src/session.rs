@@ -99,7 +99,7 @@ impl Session {
             Some(identity) => (identity.id.clone(), identity.language.clone()),
             None => (address.clone(), "unknown".to_owned()),
         };
-        let permit = self.service.node.memory.response_permit(&client_id, &address);
+        let response_permit = self.service.node.memory.response_permit(&client_id, &address);
         let (namespace, access) = Default::default();
         RequestContext {
             client_id,
@@ -107,22 +107,9 @@ impl Session {
             namespace,
             address,
             deadline,
-            response_permit: permit,
+            response_permit,
             access,
         }
-    }
-
-    /// Returns a copy of the request context with the client ID and language that the request
-    /// itself reports.
-    pub(super) fn context_with_identity(
-        &self,
-        caller: &RequestContext,
-        id: &str,
-        language: &str,
-    ) -> RequestContext {
-        let permit = self.service.node.memory.response_permit(id, &caller.address);
-        let (client_id, language) = (id.to_owned(), language.to_owned());
-        RequestContext { client_id, language, response_permit: permit, ..caller.clone() }
     }
 
     /// Returns whether the client may send to `topic`, and therefore may see the topic's half

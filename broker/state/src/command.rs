@@ -409,8 +409,8 @@ fn encode_send(send: &Send) -> Bytes {
             Visibility::Immediate => (0, 0),
             Visibility::Delayed(due_ms) => (1, due_ms),
             Visibility::OnCommit(check_ms) => (2, check_ms),
-            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
-                (3 + u8::from(deletes), key_hash)
+            Visibility::Compacted { key_hash, is_tombstone } => {
+                (3 + u8::from(is_tombstone), key_hash)
             }
         };
         bytes.put_u64_le(time_ms);
@@ -516,35 +516,28 @@ pub fn decode_entry_filtered(
         let offset = body.len() - rest.len();
         let body = rest.split_to(length);
         if filter(kind) {
-            let metadata_version = decode_metadata_version(kind, &body)?;
-            let command = decode(kind, body, offset)?;
-            let command = match metadata_version {
-                Some(metadata_version) => Command::Versioned(Box::new(command), metadata_version),
-                None => command,
-            };
-            commands.push((ordinal as u64, command));
+            commands.push((ordinal as u64, decode_versioned(kind, body, offset)?));
         }
     }
     Ok((time_ms, commands))
 }
 
-/// Decodes the optional metadata version that follows a command that creates, updates or deletes a
-/// topic, consumer group or user.
-fn decode_metadata_version(
-    kind: u8,
-    body: &[u8],
-) -> Result<Option<wire::MetadataVersion>, DecodeError> {
-    if !matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38) {
-        return Ok(None);
+/// Decodes a command, together with the optional metadata version that follows a command that
+/// creates, updates or deletes a topic, consumer group or user.
+fn decode_versioned(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
+    if matches!(kind, 2..=5 | 22 | 23 | 29 | 30 | 38)
+        && let Some(version) = message::<wire::Versioned>(body.clone())?.times
+    {
+        return Ok(Command::Versioned(Box::new(decode(kind, body, offset)?), version));
     }
-    let suffix = wire::Versioned::decode(body).map_err(|error| DecodeError(error.to_string()))?;
-    Ok(suffix.times)
+    decode(kind, body, offset)
+}
+
+fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
+    M::decode(body).map_err(|error| DecodeError(error.to_string()))
 }
 
 fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> {
-    fn message<M: Message + Default>(body: Bytes) -> Result<M, DecodeError> {
-        M::decode(body).map_err(|error| DecodeError(error.to_string()))
-    }
     Ok(match kind {
         SEND => Command::Send(decode_send(body, offset)?),
         2 => Command::CreateTopic(message(body)?),
@@ -595,10 +588,9 @@ fn decode(kind: u8, body: Bytes, offset: usize) -> Result<Command, DecodeError> 
     })
 }
 
-fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
+fn decode_send(mut rest: Bytes, offset: usize) -> Result<Send, DecodeError> {
     let truncated = || DecodeError("truncated send command".to_owned());
-    let total = body.len();
-    let mut rest = body;
+    let total = rest.len();
     if rest.len() < 8 {
         return Err(truncated());
     }
@@ -649,10 +641,9 @@ fn decode_send(body: Bytes, offset: usize) -> Result<Send, DecodeError> {
     Ok(Send { topic_id, messages })
 }
 
-fn decode_relocate(body: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
+fn decode_relocate(mut rest: Bytes, offset: usize) -> Result<Relocate, DecodeError> {
     let truncated = || DecodeError("truncated relocate command".to_owned());
-    let total = body.len();
-    let mut rest = body;
+    let total = rest.len();
     if rest.len() < 4 {
         return Err(truncated());
     }

@@ -19,6 +19,7 @@
 //! This module is purely in-memory. `apply` validates commands and writes the state store, and the
 //! leader's dispatchers choose which consumer receives which message.
 
+use std::borrow::Borrow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range, RangeBounds};
@@ -169,18 +170,9 @@ impl LiteConsumerState {
     }
 
     fn unsubscribe(&mut self, client_id: &str, queue_id: QueueId) {
-        if let Some(subscribed) = self.members.get_mut(client_id) {
-            self.subscription_count -= usize::from(subscribed.remove(&queue_id));
-            if subscribed.is_empty() {
-                self.members.remove(client_id);
-            }
-        }
-        if let Some(subscribers) = self.subscribers.get_mut(&queue_id) {
-            subscribers.remove(client_id);
-            if subscribers.is_empty() {
-                self.subscribers.remove(&queue_id);
-            }
-        }
+        let was_subscribed = remove_from_index(&mut self.members, client_id, &queue_id);
+        self.subscription_count -= usize::from(was_subscribed);
+        remove_from_index(&mut self.subscribers, &queue_id, client_id);
     }
 }
 
@@ -199,7 +191,8 @@ pub struct QueueCursor {
     pub deadlines_by_filter: BTreeMap<u64, BTreeSet<(u64, QueueOffset)>>,
     /// The number of in-flight messages that were delivered more than once.
     pub retried_count: usize,
-    /// The offsets in `inflight`, by message group hash. Only FIFO consumer groups populate it.
+    /// The offsets in `inflight`, by nonzero message group hash. Only FIFO consumer groups populate
+    /// it.
     pub(crate) message_groups: BTreeMap<u64, BTreeSet<QueueOffset>>,
     /// The number of messages that are blocked behind the first deferred message of their message
     /// group. Their offsets are only in the state store.
@@ -243,20 +236,8 @@ impl QueueCursor {
         message_group_hash: u64,
         offset: QueueOffset,
     ) -> impl DoubleEndedIterator<Item = QueueOffset> + '_ {
-        let message_group =
-            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
+        let message_group = self.message_groups.get(&message_group_hash);
         message_group.into_iter().flat_map(move |offsets| offsets.range(..offset).copied())
-    }
-
-    /// Iterates over the in-flight and deferred offsets of a message group that follow `offset`.
-    fn after_in_message_group(
-        &self,
-        message_group_hash: u64,
-        offset: QueueOffset,
-    ) -> impl Iterator<Item = QueueOffset> + '_ {
-        let message_group =
-            self.message_groups.get(&message_group_hash).filter(|_| message_group_hash != 0);
-        message_group.into_iter().flat_map(move |offsets| offsets.range(offset + 1..).copied())
     }
 
     /// Adds a delivery and indexes it. There must be no delivery at `offset` yet.
@@ -280,14 +261,9 @@ impl QueueCursor {
         self.retried_count -= usize::from(delivery.attempt() > 1);
         if let Some(record) = delivery.inflight() {
             let position = (record.visible_at_ms, offset);
-            remove_position(&mut self.deadlines_by_filter, &record.filter_hash, position);
+            remove_from_index(&mut self.deadlines_by_filter, &record.filter_hash, &position);
         }
-        if let Some(offsets) = self.message_groups.get_mut(&delivery.message_group_hash()) {
-            offsets.remove(&offset);
-            if offsets.is_empty() {
-                self.message_groups.remove(&delivery.message_group_hash());
-            }
-        }
+        remove_from_index(&mut self.message_groups, &delivery.message_group_hash(), &offset);
         Some(delivery)
     }
 }
@@ -319,19 +295,13 @@ impl ConsumerState {
 
     /// Returns the cursor of a queue, or `None` if the group has not started to consume it.
     pub fn cursor(&self, queue_id: QueueId) -> Option<&QueueCursor> {
-        if is_lite(queue_id) {
-            self.lite.cursors.get(&queue_id)
-        } else {
-            self.queues.get(&queue_id)
-        }
+        let queues = if is_lite(queue_id) { &self.lite.cursors } else { &self.queues };
+        queues.get(&queue_id)
     }
 
     pub(crate) fn cursor_mut(&mut self, queue_id: QueueId) -> Option<&mut QueueCursor> {
-        if is_lite(queue_id) {
-            self.lite.cursors.get_mut(&queue_id)
-        } else {
-            self.queues.get_mut(&queue_id)
-        }
+        let queues = if is_lite(queue_id) { &mut self.lite.cursors } else { &mut self.queues };
+        queues.get_mut(&queue_id)
     }
 
     /// Iterates over the cursors, including lite topic cursors, in queue ID order, starting at
@@ -408,7 +378,7 @@ impl ConsumerState {
         if inflight.is_owned() {
             self.owned.remove(&position);
         } else {
-            remove_position(&mut self.unowned, &inflight.counted_attempts(), position);
+            remove_from_index(&mut self.unowned, &inflight.counted_attempts(), &position);
         }
     }
 
@@ -490,10 +460,8 @@ impl ConsumerState {
                 self.by_owner.entry(owner.clone()).or_default().insert((queue_id, offset));
             }
             if record.attempt_hash != 0 {
-                self.by_attempt_id
-                    .entry(record.attempt_hash)
-                    .or_default()
-                    .insert((queue_id, offset));
+                let positions = self.by_attempt_id.entry(record.attempt_hash).or_default();
+                positions.insert((queue_id, offset));
             }
         }
         let (is_deferred, message_group_hash) =
@@ -501,7 +469,8 @@ impl ConsumerState {
         let cursor = self.cursor_or_insert(queue_id);
         cursor.put(offset, delivery);
         let is_first = cursor.before_in_message_group(message_group_hash, offset).next().is_none();
-        let after = cursor.after_in_message_group(message_group_hash, offset).next();
+        let message_group = cursor.message_groups.get(&message_group_hash);
+        let after = message_group.and_then(|offsets| offsets.range(offset + 1..).next().copied());
         if is_deferred && is_first {
             self.ready.insert((queue_id, offset));
         }
@@ -539,24 +508,25 @@ impl ConsumerState {
         };
         self.unschedule(queue_id, offset, record);
         if let Some(owner) = record.client_id() {
-            remove_position(&mut self.by_owner, owner, (queue_id, offset));
+            remove_from_index(&mut self.by_owner, owner, &(queue_id, offset));
         }
-        remove_position(&mut self.by_attempt_id, &record.attempt_hash, (queue_id, offset));
+        remove_from_index(&mut self.by_attempt_id, &record.attempt_hash, &(queue_id, offset));
     }
 }
 
-fn remove_position<K, Q, P>(index: &mut BTreeMap<K, BTreeSet<P>>, key: &Q, position: P)
-where
-    K: Ord + std::borrow::Borrow<Q>,
-    Q: Ord + ?Sized,
-    P: Ord,
-{
-    if let Some(positions) = index.get_mut(key) {
-        positions.remove(&position);
-        if positions.is_empty() {
-            index.remove(key);
-        }
+/// Removes `value` from the set under `key`, and drops the set if it becomes empty. Returns whether
+/// the value was present.
+fn remove_from_index<K: Ord + ?Sized, V: Ord + ?Sized>(
+    index: &mut BTreeMap<impl Ord + Borrow<K>, BTreeSet<impl Ord + Borrow<V>>>,
+    key: &K,
+    value: &V,
+) -> bool {
+    let Some(values) = index.get_mut(key) else { return false };
+    let was_present = values.remove(value);
+    if values.is_empty() {
+        index.remove(key);
     }
+    was_present
 }
 
 /// The consumer states of all (consumer group, topic) pairs, indexed by topic, group, deadline and
@@ -692,7 +662,7 @@ impl ConsumerStates {
     pub fn remove(&mut self, ids: GroupTopic) -> Option<ConsumerState> {
         let consumer_state = self.take(ids)?;
         for client_id in consumer_state.clients() {
-            remove_from_client_index(&mut self.by_client, client_id, ids);
+            remove_from_index(&mut self.by_client, client_id, &ids);
         }
         Some(consumer_state)
     }
@@ -794,7 +764,7 @@ impl ConsumerStates {
     pub fn sweep(&mut self, count: usize) {
         let remaining = self.stale_clients.len().saturating_sub(count);
         for (client_id, ids) in self.stale_clients.drain(remaining..) {
-            remove_from_client_index(&mut self.by_client, &client_id, ids);
+            remove_from_index(&mut self.by_client, &client_id, &ids);
         }
         for _ in 0..count {
             let Some((queue, cursors)) = self.stale_cursors.first_key_value() else { return };
@@ -921,23 +891,10 @@ impl ConsumerStates {
             if consumer_state.has_client(&client_id) {
                 self.by_client.entry(client_id).or_default().insert(ids);
             } else {
-                remove_from_client_index(&mut self.by_client, &client_id, ids);
+                remove_from_index(&mut self.by_client, &client_id, &ids);
             }
         }
         Some(result)
-    }
-}
-
-fn remove_from_client_index(
-    by_client: &mut BTreeMap<Arc<str>, BTreeSet<GroupTopic>>,
-    client_id: &str,
-    ids: GroupTopic,
-) {
-    if let Some(pairs) = by_client.get_mut(client_id) {
-        pairs.remove(&ids);
-        if pairs.is_empty() {
-            by_client.remove(client_id);
-        }
     }
 }
 

@@ -62,16 +62,8 @@ mod tests {
 
     #[test]
     fn cache_serves_the_newest_entries_of_contiguous_queues() {
-        let entry = |offset| IndexEntry {
-            log_index: LogIndex(offset),
-            offset: 0,
-            length: 1,
-            tag_hash: 0,
-            message_group_hash: 0,
-            stored_ms: 0,
-            dead_letter: false,
-            requeued_index: None,
-        };
+        let entry =
+            |offset| IndexEntry { log_index: LogIndex(offset), length: 1, ..Default::default() };
         let (mut state, mut cache) = (State::default(), TailIndexCache::default());
         let count = ENTRIES_MAX as u64 + 2;
         state.insert_topic(wire::TopicRecord { id: 1, queue_count: 1, ..Default::default() });

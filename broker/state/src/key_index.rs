@@ -115,11 +115,7 @@ pub fn requeued_from(
     let prefix = keys::log_index_key(table::REQUEUED, log_index);
     let mut positions = Vec::new();
     store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
-        positions.push((
-            keys::topic_id_at(key, 9),
-            keys::queue_id_at(key, 13),
-            keys::offset_at(key, 17),
-        ));
+        positions.push(keys::requeued_position(key));
         true
     });
     positions

@@ -45,6 +45,7 @@
 //! do not change when the record is relocated (copied to the tail of the log). In table 7, a queue
 //! offset of `u64::MAX` means that the message is not enqueued yet.
 
+use bytes::Buf;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq::Timer;
 use raftmq_proto::raftmq::metadata_entry::Kind;
@@ -89,7 +90,7 @@ pub(super) const BUCKET_MS: u64 = 3_600_000;
 /// The encoding is big-endian: log index (8 bytes), offset in the entry body (4), length (4), tag
 /// hash (8), store time (8) and flags (4). Flag 1 marks a dead letter. Flag 2 appends the message
 /// group hash (8), and flag 4 appends `requeued_index` (8), in that order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IndexEntry {
     /// The index of the log entry that contains the record.
     pub log_index: LogIndex,
@@ -226,11 +227,16 @@ pub(super) fn key(table: u8, numbers: impl KeyPart) -> Vec<u8> {
     key
 }
 
+/// Builds a key like [`key`] and appends `suffix`.
+fn key_with_suffix(table: u8, numbers: impl KeyPart, suffix: &[u8]) -> Vec<u8> {
+    let mut key = key(table, numbers);
+    key.extend_from_slice(suffix);
+    key
+}
+
 /// Builds a key like [`key`] and appends a queue offset.
 pub(super) fn offset_key(table: u8, numbers: impl KeyPart, offset: QueueOffset) -> Vec<u8> {
-    let mut key = key(table, numbers);
-    key.extend_from_slice(&offset.get().to_be_bytes());
-    key
+    key_with_suffix(table, numbers, &offset.get().to_be_bytes())
 }
 
 /// Returns the key of a message that is blocked behind a deferred message of its message group.
@@ -260,18 +266,19 @@ pub(super) fn metadata_version_key((kind, name): &(Kind, String)) -> Vec<u8> {
     [&[table::METADATA_VERSION, *kind as u8][..], name.as_bytes()].concat()
 }
 
+/// Returns the number of the hour bucket that contains `time_ms`.
+fn bucket(time_ms: u64) -> u32 {
+    (time_ms / BUCKET_MS) as u32
+}
+
 /// Returns the key of a message ID that was stored at `time_ms`.
 pub(super) fn message_id_key(time_ms: u64, topic_id: TopicId, message_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::MESSAGE_ID, ((time_ms / BUCKET_MS) as u32, topic_id));
-    key.extend_from_slice(message_id);
-    key
+    key_with_suffix(table::MESSAGE_ID, (bucket(time_ms), topic_id), message_id)
 }
 
 /// Returns the prefix of all key index rows for `key_hash` in the hour that contains `time_ms`.
 pub(super) fn key_index_prefix(time_ms: u64, topic_id: TopicId, key_hash: u64) -> Vec<u8> {
-    let mut key = key(table::KEY_INDEX, ((time_ms / BUCKET_MS) as u32, topic_id));
-    key.extend_from_slice(&key_hash.to_be_bytes());
-    key
+    key_with_suffix(table::KEY_INDEX, (bucket(time_ms), topic_id), &key_hash.to_be_bytes())
 }
 
 /// Returns the key index row that maps `key_hash` to a message enqueued at `time_ms`.
@@ -293,9 +300,7 @@ pub(super) fn transaction_outcome_key(
     topic_id: TopicId,
     transaction_id: &[u8],
 ) -> Vec<u8> {
-    let mut key = key(table::TRANSACTION_OUTCOME, ((time_ms / BUCKET_MS) as u32, topic_id));
-    key.extend_from_slice(transaction_id);
-    key
+    key_with_suffix(table::TRANSACTION_OUTCOME, (bucket(time_ms), topic_id), transaction_id)
 }
 
 /// Returns the key of a client's subscription to a lite topic.
@@ -304,16 +309,12 @@ pub(super) fn lite_subscription_key(
     queue_id: QueueId,
     client_id: &str,
 ) -> Vec<u8> {
-    let mut key = key(table::LITE_SUBSCRIPTION, (ids, queue_id));
-    key.extend_from_slice(client_id.as_bytes());
-    key
+    key_with_suffix(table::LITE_SUBSCRIPTION, (ids, queue_id), client_id.as_bytes())
 }
 
 /// Returns the key of a transaction's half message.
 pub(super) fn half_message_key(topic_id: TopicId, transaction_id: &[u8]) -> Vec<u8> {
-    let mut key = key(table::HALF_MESSAGE, topic_id);
-    key.extend_from_slice(transaction_id);
-    key
+    key_with_suffix(table::HALF_MESSAGE, topic_id, transaction_id)
 }
 
 /// Returns the key under which a compacted topic tracks the latest message for a message key.
@@ -344,7 +345,7 @@ pub(super) fn timer_by_log_key(entry: &IndexEntry, timer: &Timer) -> Vec<u8> {
 
 /// Returns the key that marks a delayed message as recalled.
 pub(super) fn recalled_key(timer: &Timer) -> Vec<u8> {
-    let mut key = key(table::RECALLED, (timer.due_ms / BUCKET_MS) as u32);
+    let mut key = key(table::RECALLED, bucket(timer.due_ms));
     put_timer(&mut key, timer);
     key
 }
@@ -357,11 +358,15 @@ pub(super) fn requeued_key(
     queue_id: QueueId,
     offset: QueueOffset,
 ) -> Vec<u8> {
-    let mut key = vec![table::REQUEUED];
-    key.extend_from_slice(&log_index.get().to_be_bytes());
+    let mut key = log_index_key(table::REQUEUED, log_index);
     (topic_id, queue_id).append_to(&mut key);
     key.extend_from_slice(&offset.get().to_be_bytes());
     key
+}
+
+/// Extracts the topic ID, queue ID and offset from a key built by `requeued_key`.
+pub(super) fn requeued_position(key: &[u8]) -> (TopicId, QueueId, QueueOffset) {
+    (topic_id_at(key, 9), queue_id_at(key, 13), offset_at(key, 17))
 }
 
 /// Returns the smallest key for `log_index` in a table whose keys start with a log index.
@@ -396,15 +401,11 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn u32_at(bytes: &[u8], start: usize) -> u32 {
-    let mut value = [0; 4];
-    value.copy_from_slice(&bytes[start..start + 4]);
-    u32::from_be_bytes(value)
+    (&bytes[start..]).get_u32()
 }
 
 pub(super) fn u64_at(bytes: &[u8], start: usize) -> u64 {
-    let mut value = [0; 8];
-    value.copy_from_slice(&bytes[start..start + 8]);
-    u64::from_be_bytes(value)
+    (&bytes[start..]).get_u64()
 }
 
 /// Reads the topic ID at byte `start`.

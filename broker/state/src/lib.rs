@@ -100,7 +100,7 @@ const REQUEUED_SCAN_MAX: usize = 1000;
 const SEQUENTIAL_READ_MAX: usize = 16;
 
 /// The in-memory part of the replicated state.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct State {
     /// The topics by ID, excluding deleted ones.
     pub topics: BTreeMap<TopicId, Topic>,
@@ -136,7 +136,7 @@ pub struct State {
     pub index_cache: TailIndexCache,
     next_topic_id: TopicId,
     next_group_id: GroupId,
-    /// The most recently assigned lite topic queue ID, across all parent topics.
+    /// The most recently assigned lite topic queue ID across all parent topics, or 0 if none.
     last_lite_id: QueueId,
     /// The leader's timestamp in the last applied entry, as Unix time in milliseconds. Never
     /// decreases.
@@ -302,7 +302,7 @@ impl Queue {
     /// empty.
     pub fn count_from(&self, offset: QueueOffset) -> u64 {
         let count = self.max.distance_from(offset);
-        self.compacted.map_or(count, |newest| newest.count.min(count))
+        self.compacted.map_or(count, |stats| stats.count.min(count))
     }
 }
 
@@ -324,41 +324,6 @@ impl QueueHead {
     }
 }
 
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            topics: BTreeMap::new(),
-            topic_ids: BTreeMap::new(),
-            deleted_topics: BTreeMap::new(),
-            expiring: BTreeSet::new(),
-            overdue: BTreeSet::new(),
-            compacted: BTreeSet::new(),
-            groups: BTreeMap::new(),
-            group_ids: BTreeMap::new(),
-            acl: Arc::default(),
-            catalog: MetadataCatalog::default(),
-            cluster_id: 0,
-            is_draining: false,
-            consumer_states: ConsumerStates::default(),
-            queues_by_age: BTreeSet::new(),
-            index_cache: TailIndexCache::default(),
-            next_topic_id: TopicId(0),
-            next_group_id: GroupId(0),
-            last_lite_id: QueueId(FIRST_LITE_QUEUE_ID.get() - 1),
-            time_ms: 0,
-            messages_in: MessageCounter::default(),
-            messages_out: MessageCounter::default(),
-            revision: 0,
-            trimmed_before: LogIndex(0),
-            next_due_ms: u64::MAX,
-            backup: wire::RecordBackup::default(),
-            lost_messages: 0,
-            purged_lite_parents: Vec::new(),
-            pending_drops: Vec::new(),
-        }
-    }
-}
-
 impl State {
     /// Returns the topic with this name.
     pub fn topic(&self, name: &str) -> Option<&Topic> {
@@ -370,6 +335,14 @@ impl State {
         self.groups.get(self.group_ids.get(name)?)
     }
 
+    fn queue(&self, topic_id: TopicId, queue_id: QueueId) -> Option<&Queue> {
+        self.topics.get(&topic_id)?.queue(queue_id)
+    }
+
+    fn cursor(&self, ids: GroupTopic, queue_id: QueueId) -> Option<&QueueCursor> {
+        self.consumer_states.get(&ids)?.cursor(queue_id)
+    }
+
     /// Returns the counters of sent and delivered messages, in that order, as of `now_ms`.
     pub fn totals(&self, now_ms: u64) -> [MessageCounter; 2] {
         [self.messages_in, self.messages_out].map(|total| total.advanced(self.time_ms, now_ms))
@@ -377,8 +350,7 @@ impl State {
 
     /// Returns the delivery that `receipt` refers to, without checking that its nonce is current.
     pub fn delivery(&self, receipt: &wire::Receipt) -> Option<&Delivery> {
-        let consumer_state = self.consumer_states.get(&receipt.ids())?;
-        consumer_state.delivery(receipt.queue_id(), receipt.offset())
+        self.cursor(receipt.ids(), receipt.queue_id())?.inflight.get(&receipt.offset())
     }
 
     /// Returns the backlog of a topic, summed over its consumer groups. If no group consumes the
@@ -419,8 +391,7 @@ impl State {
     /// Returns a lower bound on the time at which the oldest message was enqueued, or 0 if unknown.
     pub fn oldest_message_ms(&self) -> u64 {
         let (_, topic_id, queue_id) = self.queues_by_age.first().copied().unwrap_or_default();
-        let queue = self.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
-        queue.map_or(0, |queue| queue.head.stored_ms)
+        self.queue(topic_id, queue_id).map_or(0, |queue| queue.head.stored_ms)
     }
 
     /// Returns the most recently deleted topic that satisfies `predicate`.
@@ -439,10 +410,7 @@ impl State {
 
     /// Returns a mutable reference to the topic with this ID, even if it is deleted but restorable.
     fn topic_including_deleted_mut(&mut self, topic_id: TopicId) -> Option<&mut Topic> {
-        match self.topics.get_mut(&topic_id) {
-            Some(topic) => Some(topic),
-            None => self.deleted_topics.get_mut(&topic_id),
-        }
+        self.topics.get_mut(&topic_id).or_else(|| self.deleted_topics.get_mut(&topic_id))
     }
 
     /// Moves a topic to `deleted_topics`, which hides it from clients and from retention. The
@@ -498,9 +466,9 @@ impl State {
     fn set_retention(&mut self, topic_id: TopicId, retention_ms: u64) {
         let queues = self.topics.get(&topic_id).map_or_else(Vec::new, |topic| topic.queues.clone());
         // The keys in `expiring` depend on the retention period, so remove them before changing it.
-        QueueId::all()
-            .zip(&queues)
-            .for_each(|(queue_id, _)| self.set_queue_head(topic_id, queue_id, None));
+        for queue_id in QueueId::all().take(queues.len()) {
+            self.set_queue_head(topic_id, queue_id, None);
+        }
         if let Some(topic) = self.topics.get_mut(&topic_id) {
             Arc::make_mut(&mut topic.record).retention_ms = retention_ms;
         }
@@ -533,12 +501,14 @@ impl State {
 
     /// Loads the in-memory state from the state store.
     pub fn load(store: &StateStore) -> Self {
-        let mut state =
-            Self { next_topic_id: TopicId(1), next_group_id: GroupId(1), ..Self::default() };
+        let mut state = Self {
+            next_topic_id: TopicId(1),
+            next_group_id: GroupId(1),
+            next_due_ms: u64::MAX,
+            ..Self::default()
+        };
         state.load_counters(store);
-        scan(store, table::TOPIC, |_, value| {
-            state.insert_topic(decode(value));
-        });
+        scan(store, table::TOPIC, |_, value| state.insert_topic(decode(value)));
         scan(store, table::LITE, |key, value| {
             let TopicQueue { topic: topic_id, queue: queue_id } = keys::topic_queue(key);
             let record: wire::LiteTopicRecord = decode(value);
@@ -551,11 +521,9 @@ impl State {
             state.group_ids.insert(record.name.clone(), record.id());
             state.groups.insert(record.id(), record);
         });
-        let mut acl = AccessControl::default();
         scan(store, table::USER, |_, value| {
-            acl.put(decode(value));
+            Arc::make_mut(&mut state.acl).put(decode(value));
         });
-        state.acl = Arc::new(acl);
         state.load_catalog(store);
         scan(store, table::MOVED_TOPIC, |key, value| {
             if let Some(topic) = state.topics.get_mut(&keys::topic_id_at(key, 1)) {
@@ -581,9 +549,8 @@ impl State {
             state.put_delivery(ids, queue_id, offset, record.into());
         });
         scan(store, table::SUBSCRIPTIONS, |key, value| {
-            let ids = keys::group_topic(key);
             let record: wire::SubscriptionRecord = decode(value);
-            state.consumer_state(ids).subscriptions = record.subscriptions;
+            state.consumer_state(keys::group_topic(key)).subscriptions = record.subscriptions;
         });
         scan(store, table::LOCK, |key, value| {
             let ids = keys::group_topic(key);
@@ -628,10 +595,9 @@ impl State {
         if let Some(value) = store.get(&[table::COUNTERS, 3]) {
             self.backup = decode(&value);
         }
-        self.lost_messages =
-            store.get(&[table::COUNTERS, 5]).map_or(0, |value| keys::u64_at(&value, 0));
-        self.cluster_id =
-            store.get(&[table::COUNTERS, 6]).map_or(0, |value| keys::u64_at(&value, 0));
+        let number = |key: &[u8]| store.get(key).map_or(0, |value| keys::u64_at(&value, 0));
+        self.lost_messages = number(&[table::COUNTERS, 5]);
+        self.cluster_id = number(&[table::COUNTERS, 6]);
         self.is_draining = store.get(&[table::COUNTERS, 4]).is_some_and(|value| value == [1]);
     }
 
@@ -843,11 +809,10 @@ pub fn first_index_entry(
 ) -> Option<(QueueOffset, IndexEntry)> {
     // Try a point lookup first: it usually succeeds, and a scan must seek in every file of the
     // store.
-    let key = keys::offset_key(table::INDEX, (topic_id, queue_id), from);
     if from < to
-        && let Some(value) = store.get(&key)
+        && let Some(entry) = index_entry(store, topic_id, queue_id, from)
     {
-        return Some((from, IndexEntry::decode(&value)));
+        return Some((from, entry));
     }
     let mut first = None;
     index_entries(store, topic_id, queue_id, from, to, |offset, entry| {
@@ -965,17 +930,6 @@ pub(crate) struct RequeuedEntry {
     pub enqueued_index: LogIndex,
 }
 
-impl RequeuedEntry {
-    fn decode(key: &[u8], value: &[u8]) -> Self {
-        Self {
-            log_index: keys::log_index_at(key, 1),
-            topic_id: keys::topic_id_at(key, 9),
-            queue_id: keys::queue_id_at(key, 13),
-            enqueued_index: keys::log_index_at(value, 0),
-        }
-    }
-}
-
 /// Calls `visit` for each requeued index entry whose record precedes `log_index`, until it returns
 /// `false`. Some entries may be stale; see [`State::is_trimmed`].
 pub(crate) fn requeued_before(
@@ -984,8 +938,12 @@ pub(crate) fn requeued_before(
     mut visit: impl FnMut(&[u8], RequeuedEntry) -> bool,
 ) {
     let end = keys::log_index_key(table::REQUEUED, log_index);
-    store
-        .scan(&[table::REQUEUED], &end, |key, value| visit(key, RequeuedEntry::decode(key, value)));
+    store.scan(&[table::REQUEUED], &end, |key, value| {
+        let (topic_id, queue_id, _) = keys::requeued_position(key);
+        let (log_index, enqueued_index) =
+            (keys::log_index_at(key, 1), keys::log_index_at(value, 0));
+        visit(key, RequeuedEntry { topic_id, queue_id, log_index, enqueued_index })
+    });
 }
 
 /// Returns up to `count` records of the data losses that an operator accepted at or after
@@ -1007,8 +965,6 @@ fn scan(store: &StateStore, table: u8, mut visit: impl FnMut(&[u8], &[u8])) {
 }
 
 fn decode<M: Message + Default>(value: &[u8]) -> M {
-    match M::decode(value) {
-        Ok(message) => message,
-        Err(error) => panic!("failed to decode a state store record: {error}"),
-    }
+    M::decode(value)
+        .unwrap_or_else(|error| panic!("failed to decode a state store record: {error}"))
 }

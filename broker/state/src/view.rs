@@ -143,25 +143,14 @@ impl View<'_> {
         topic.lite.iter_from(QueueId(0)).map(view).collect()
     }
 
-    fn queue(
-        &self,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        Queue { min, max, .. }: Queue,
-    ) -> QueueView {
+    fn queue(&self, topic_id: TopicId, queue_id: QueueId, queue: Queue) -> QueueView {
         let mut messages = Vec::new();
-        crate::index_entries(
-            self.store,
-            topic_id,
-            queue_id,
-            QueueOffset(0),
-            QueueOffset::MAX,
-            |offset, entry| {
-                messages.push((offset, entry));
-                true
-            },
-        );
-        QueueView { min, max, messages }
+        let (from, to) = (QueueOffset(0), QueueOffset::MAX);
+        crate::index_entries(self.store, topic_id, queue_id, from, to, |offset, entry| {
+            messages.push((offset, entry));
+            true
+        });
+        QueueView { min: queue.min, max: queue.max, messages }
     }
 
     /// Returns the state of each consumer group in each topic that it consumes, ordered by (group
@@ -206,16 +195,19 @@ impl View<'_> {
         queues: &BTreeMap<QueueId, crate::QueueCursor>,
     ) -> Vec<(QueueId, QueueCursorView)> {
         let view = |(queue_id, cursor): (&QueueId, &crate::QueueCursor)| {
-            let mut view = QueueCursorView::from_cursor(cursor);
+            let deliveries = cursor.inflight.iter();
+            let mut inflight: Vec<_> =
+                deliveries.map(|(offset, delivery)| (*offset, delivery.to_record())).collect();
             let prefix = keys::key(table::BLOCKED, (ids, *queue_id));
             self.store.scan(&prefix, &keys::prefix_end(&prefix), |key, _| {
                 let message_group_hash = keys::u64_at(key, 13);
                 let record = wire::InflightRecord { message_group_hash, ..Default::default() };
-                view.inflight.push((keys::blocked_key_offset(key), record));
+                inflight.push((keys::blocked_key_offset(key), record));
                 true
             });
-            view.inflight.sort_unstable_by_key(|(offset, _)| *offset);
-            (*queue_id, view)
+            inflight.sort_unstable_by_key(|(offset, _)| *offset);
+            let (next_offset, commit_offset) = (cursor.next_offset, cursor.commit_offset());
+            (*queue_id, QueueCursorView { next_offset, commit_offset, inflight })
         };
         queues.iter().map(view).collect()
     }
@@ -224,8 +216,7 @@ impl View<'_> {
     pub fn timers(&self) -> Vec<(wire::Timer, wire::TimerRecord, IndexEntry)> {
         let mut timers = Vec::new();
         crate::scan(self.store, table::TIMER, |key, value| {
-            let record: wire::TimerRecord = crate::decode(value);
-            let entry = IndexEntry::decode(&record.entry);
+            let (record, entry) = crate::decode_timer_record(value);
             timers.push((keys::timer_at(key, 1), record, entry));
         });
         timers
@@ -251,19 +242,5 @@ impl View<'_> {
             true
         });
         timers
-    }
-}
-
-impl QueueCursorView {
-    fn from_cursor(cursor: &crate::QueueCursor) -> Self {
-        Self {
-            next_offset: cursor.next_offset,
-            commit_offset: cursor.commit_offset(),
-            inflight: cursor
-                .inflight
-                .iter()
-                .map(|(offset, delivery)| (*offset, delivery.to_record()))
-                .collect(),
-        }
     }
 }

@@ -54,7 +54,7 @@ pub(super) fn chains<'a>(
         operations.iter().filter(|operation| operation.outcome() != Outcome::Fail).copied()
     {
         match operation.action() {
-            Action::Receive { group, topic, deliveries, invisible_ms, attempt_id } => {
+            Action::Receive { group, topic, deliveries, invisible_ms, attempt_id, .. } => {
                 let Some(end) = operation.end else { continue };
                 for delivery in deliveries {
                     let chain = chains.entry((group, topic, &delivery.value)).or_default();

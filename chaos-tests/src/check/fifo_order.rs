@@ -9,7 +9,8 @@
 //!
 //! **Progress.** A message is *eligible* once its send is acknowledged and its predecessors are
 //! consumed. It must then be delivered promptly. Only time with a pending receive counts as
-//! waiting, so busy consumers do not cause violations.
+//! waiting, so busy consumers do not cause violations. A receive that returns as many messages as
+//! it requested does not count either, because it had no room for another message.
 //!
 //! A lite topic is treated as a message group with a dedicated queue. Its messages are not eligible
 //! until a client subscribes, and a blocked lite topic must not block others in the same parent
@@ -33,9 +34,6 @@ const BLOCKED_NS_MIN: u64 = 4_000_000_000;
 const RECEIVE_NS_MAX: u64 = 10_000_000_000;
 /// The time that a consumer needs to retry a receive whose response was lost.
 const RECEIVE_RETRY_NS: u64 = 1_000_000_000;
-/// The smallest number of messages that can be a full batch. FIFO workloads request at least this
-/// many.
-const FULL_BATCH_MIN: usize = 4;
 /// The maximum time that an eligible message may wait. It is shorter than any invisible time that
 /// the workloads use. A typical wait is 100 ms.
 const ELIGIBLE_WAIT_MS_MAX: u64 = 6000;
@@ -266,12 +264,7 @@ fn check_wait_times(
     let receives = || view.receives.iter().filter(|receive| receive.group == group);
     let lost = receives().filter(|receive| receive.operation.outcome() == Outcome::Unknown);
     let lost: Vec<(u64, u64)> = lost.map(lost_response_interval).collect();
-    // A full batch shows that the consumers have a backlog, not that the broker withholds a
-    // message.
-    let full_batch =
-        receives().map(|receive| receive.deliveries.len()).fold(FULL_BATCH_MIN, usize::max);
-    let polling =
-        PollingIntervals::new(receives().filter(|receive| receive.deliveries.len() < full_batch));
+    let polling = PollingIntervals::new(receives().filter(|receive| !is_full_batch(receive)));
     let blocked = blocked_intervals(view, group, sequences, positions);
     let subscribed = subscription_times(view, group);
     let max_ns = ELIGIBLE_WAIT_MS_MAX * 1_000_000;
@@ -335,6 +328,13 @@ fn check_wait_times(
         }
     }
     eligible_while_blocked
+}
+
+/// Returns whether a receive returned as many messages as it requested. This shows that the
+/// consumers have a backlog, not that the broker withholds a message. A batch whose requested size
+/// is unknown is never full.
+fn is_full_batch(receive: &ReceiveOp<'_>) -> bool {
+    receive.batch_size.is_some_and(|size| receive.deliveries.len() >= size as usize)
 }
 
 /// The sorted, disjoint intervals during which at least one successful receive was pending.
@@ -467,7 +467,7 @@ mod tests {
     use super::super::Verdict;
     use super::super::fixture::History;
     use super::Checker::FifoOrder;
-    use crate::history::Phase;
+    use crate::history::{Action, Phase};
 
     /// Returns a history with three messages of message group `x` and one of `y`, all in one queue.
     fn sent() -> History {
@@ -587,6 +587,30 @@ mod tests {
         let text = "message group y, group g: y2 waited 12901 ms after becoming eligible, limit \
                     6000 ms, while message group x was blocked";
         assert_eq!(finding.violations[0].text, text);
+    }
+
+    #[test]
+    fn short_batch_withholds_a_message_but_full_batch_does_not() {
+        // A receive is pending for 10 s and returns four messages, but not the eligible `y1`.
+        let violations = |requested: Option<u32>| {
+            let mut history = sent();
+            history.sent_fifo("x", "x4").stored("n1", 0, 4, "x4");
+            history.at(1_000).receive_begins(7, "g").at(11_000);
+            history.receive_ends(7, "g", &[("x1", 1), ("x2", 1), ("x3", 1), ("x4", 1)], 10_000);
+            history.received("g", &[("y1", 1)], 10_000);
+            for event in &mut history.events {
+                if let Action::Receive { batch_size, .. } = &mut event.action {
+                    *batch_size = requested;
+                }
+            }
+            history.violation_texts(FifoOrder)
+        };
+        assert_eq!(violations(Some(4)), [""; 0]);
+        // The batch is short, although it is the largest one in the history.
+        let withheld = "message group y, group g: y1 waited 10001 ms after becoming eligible, \
+                        limit 6000 ms";
+        assert!(violations(Some(5)).iter().any(|text| text == withheld));
+        assert_eq!(violations(None), violations(Some(5)));
     }
 
     #[test]

@@ -468,6 +468,7 @@ fn receive(group: &str, deliveries: Vec<Delivery>, invisible_ms: u64) -> Action 
         topic: "t".into(),
         deliveries,
         invisible_ms,
+        batch_size: None,
         attempt_id: None,
     }
 }

@@ -61,6 +61,8 @@ pub(crate) struct ReceiveOp<'a> {
     pub group: &'a str,
     pub topic: &'a str,
     pub deliveries: &'a [Delivery],
+    /// The maximum number of messages that the consumer requested, if known.
+    pub batch_size: Option<u32>,
     pub attempt_id: Option<&'a str>,
     pub operation: Operation<'a>,
 }
@@ -164,9 +166,15 @@ impl<'a> HistoryView<'a> {
                 kind,
                 operation,
             }),
-            Action::Receive { group, topic, deliveries, attempt_id, .. } => {
-                let attempt_id = attempt_id.as_deref();
-                self.receives.push(ReceiveOp { group, topic, deliveries, attempt_id, operation });
+            Action::Receive { group, topic, deliveries, batch_size, attempt_id, .. } => {
+                self.receives.push(ReceiveOp {
+                    group,
+                    topic,
+                    deliveries,
+                    batch_size: *batch_size,
+                    attempt_id: attempt_id.as_deref(),
+                    operation,
+                });
             }
             Action::Admin { kind, name, verb, existed } => {
                 self.admins.push(AdminOp { kind, name, verb, existed: *existed, operation });

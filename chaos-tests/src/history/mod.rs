@@ -95,6 +95,9 @@ pub enum Action {
         /// if unknown.
         #[serde(default)]
         invisible_ms: u64,
+        /// The maximum number of messages that the consumer requested, if known.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        batch_size: Option<u32>,
         /// An ID shared by a receive and its retries, which may return the same deliveries.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         attempt_id: Option<String>,

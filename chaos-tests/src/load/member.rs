@@ -138,6 +138,7 @@ impl Member {
                 _ => Vec::new(),
             },
             invisible_ms: INVISIBLE_DURATION.as_millis() as u64,
+            batch_size: Some(count_max),
             attempt_id: Some(attempt_id.clone()),
         });
         let Ok(messages) = recorded.await else {

@@ -13,7 +13,7 @@ use raftmq_raft_store::commit_log::format::Frame;
 use tonic::{Status, Streaming};
 
 use super::manifest;
-use super::manifest::{LogPart, Manifest, SnapshotFile};
+use super::manifest::{LogPart, Manifest, SnapshotFile, aborted};
 use super::meter::TransferMeter;
 use super::store::BackupStore;
 use crate::exit::{Exit, Failure};
@@ -33,9 +33,8 @@ pub async fn create(
     let begun_ms = parse::now_ms();
     // The node retains the snapshot and the log after it while this stream is open.
     let (node, mut guard) = begin(admin).await?;
-    let source = guard.message().await.map_err(interrupted)?;
-    let source =
-        source.ok_or_else(|| interrupted(Status::unavailable("the node offered no snapshot")))?;
+    let source = guard.message().await.map_err(stream_error)?;
+    let source = source.ok_or_else(|| interrupted("the node offered no snapshot"))?;
     let snapshot_bytes: u64 = source.files.iter().map(|file| file.size_bytes).sum();
     let needed = (!skip_tiered).then_some(source.needed_first_index);
     let first_index = source.message_first_index.min(needed.unwrap_or(u64::MAX));
@@ -81,8 +80,7 @@ pub async fn create(
     let request = NoteBackupRequest { begun_ms };
     // Record the backup on the source node, because other addresses in `--admin` may belong to
     // another broker group.
-    let recorded = transfer.node.call(request, AdminClient::note_backup).await;
-    if let Err(error) = recorded {
+    if let Err(error) = transfer.node.call(request, AdminClient::note_backup).await {
         tracing::warn!(%error, "backup complete, but failed to update raftmq_backup_age_seconds");
     }
     Ok(manifest)
@@ -94,12 +92,11 @@ async fn begin(admin: &Admin) -> Result<(Admin, Streaming<BackupSource>), Failur
     for at_leader in [false, true] {
         causes.clear();
         for address in admin.addresses() {
-            let node = Admin::new(vec![address.clone()]).with_timeout(REQUEST_TIMEOUT);
-            let node = admin
-                .broker_group()
-                .map_or(node.clone(), |broker_group| node.for_broker_group(broker_group));
-            let request = BeginBackupRequest { at_leader };
-            match node.call(request, AdminClient::begin_backup).await {
+            let mut node = Admin::new(vec![address.clone()]).with_timeout(REQUEST_TIMEOUT);
+            if let Some(broker_group) = admin.broker_group() {
+                node = node.for_broker_group(broker_group);
+            }
+            match node.call(BeginBackupRequest { at_leader }, AdminClient::begin_backup).await {
                 Ok(source) => return Ok((node, source)),
                 Err(AdminError::Unreachable(cause)) => causes.extend(cause),
                 Err(AdminError::Unavailable(cause)) => {
@@ -134,17 +131,15 @@ impl Transfer<'_> {
             };
             let read = self.node.call(request, AdminClient::read_backup_file);
             let (mut chunks, mut bytes) = (read.await?, Vec::new());
-            while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
+            while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
                 if chunk.crc32c != crc32c::crc32c(&chunk.data) {
-                    return Err(interrupted(Status::data_loss(
-                        "checksum mismatch in a snapshot chunk",
-                    )));
+                    return Err(interrupted("checksum mismatch in a snapshot chunk"));
                 }
                 self.meter.advance_throttled(chunk.data.len()).await;
                 bytes.extend_from_slice(&chunk.data);
             }
             if bytes.len() as u64 != file.size_bytes {
-                return Err(interrupted(Status::data_loss(format!("{} is truncated", file.name))));
+                return Err(interrupted(&format!("{} is truncated", file.name)));
             }
             let content = self.meter.watch(self.store, self.store.put(&bytes)).await?;
             files.push(SnapshotFile { name: file.name.clone(), content });
@@ -164,10 +159,9 @@ impl Transfer<'_> {
             first_index = restart_index;
         }
         if parts.is_empty() {
-            Err(interrupted(Status::unavailable("the node has no log entries")))
-        } else {
-            Ok(parts)
+            return Err(interrupted("the node has no log entries"));
         }
+        Ok(parts)
     }
 
     /// Makes one attempt to copy the log. Returns `Some(index)` if the copy must restart from that
@@ -183,8 +177,9 @@ impl Transfer<'_> {
             ReadLogRequest { first_index: next, next_index: u64::MAX, ..Default::default() };
         let read = self.node.call(request, AdminClient::read_backup_log);
         let (mut chunks, mut is_behind) = (read.await?, previous.is_some());
-        let mut builder = LogPartBuilder::after(previous.as_ref());
-        while let Some(chunk) = chunks.message().await.map_err(interrupted)? {
+        let mut builder =
+            LogPartBuilder { frames: Vec::new(), part: previous.clone().unwrap_or_default() };
+        while let Some(chunk) = chunks.message().await.map_err(stream_error)? {
             is_behind = false;
             self.meter.advance_throttled(chunk.frames.len()).await;
             if chunk.first_index > next {
@@ -203,8 +198,7 @@ impl Transfer<'_> {
                     None => builder.add(&frame, &raw),
                 }
                 if builder.frames.len() >= PART_BYTES {
-                    let stored = builder.store(self.store);
-                    parts.push(self.meter.watch(self.store, stored).await?);
+                    parts.push(self.meter.watch(self.store, builder.store(self.store)).await?);
                 }
             }
         }
@@ -214,8 +208,7 @@ impl Transfer<'_> {
                 .hint("retry once the node has caught up: `raftmq cluster status`"));
         }
         if !builder.frames.is_empty() {
-            let stored = builder.store(self.store);
-            parts.push(self.meter.watch(self.store, stored).await?);
+            parts.push(self.meter.watch(self.store, builder.store(self.store)).await?);
         }
         Ok(None)
     }
@@ -228,10 +221,6 @@ struct LogPartBuilder {
 }
 
 impl LogPartBuilder {
-    fn after(previous: Option<&LogPart>) -> Self {
-        Self { frames: Vec::new(), part: previous.cloned().unwrap_or_default() }
-    }
-
     fn add(&mut self, frame: &Frame, raw: &[u8]) {
         if self.frames.is_empty() {
             self.part.first_index = frame.index;
@@ -250,7 +239,10 @@ impl LogPartBuilder {
     }
 }
 
-fn interrupted(status: Status) -> Failure {
-    let text = format!("the backup was interrupted: {}", status.message());
-    Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
+fn interrupted(cause: &str) -> Failure {
+    aborted(format!("the backup was interrupted: {cause}"))
+}
+
+fn stream_error(status: Status) -> Failure {
+    interrupted(status.message())
 }

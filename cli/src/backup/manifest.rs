@@ -110,9 +110,7 @@ impl Manifest {
     /// different nodes.
     pub async fn write(&self, store: &BackupStore) -> Result<(), Failure> {
         if let Some(text) = self.gap() {
-            return Err(
-                Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
-            );
+            return Err(aborted(text));
         }
         if self.snapshot_index() > Some(self.last().last_index) {
             let text = "the log ends before the snapshot; they may come from different nodes";
@@ -125,9 +123,7 @@ impl Manifest {
             if !store.still_has(content).await? {
                 let text =
                     "files of this backup have disappeared: was the directory moved or unmounted?";
-                return Err(
-                    Failure::new(Exit::Unavailable, text).hint("no backup was created; try again")
-                );
+                return Err(aborted(text));
             }
         }
         let manifest = Self { manifest_md5: NO_MD5.to_owned(), ..self.clone() };
@@ -156,12 +152,16 @@ impl Manifest {
             serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
         let expected = &manifest.manifest_md5;
         let unsealed = String::from_utf8_lossy(&text).replacen(expected, NO_MD5, 1);
-        if md5(unsealed.as_bytes()) == *expected {
-            Ok(manifest)
-        } else {
-            Err(corrupt("checksum mismatch in the manifest".to_owned()))
+        if md5(unsealed.as_bytes()) != *expected {
+            return Err(corrupt("checksum mismatch in the manifest".to_owned()));
         }
+        Ok(manifest)
     }
+}
+
+/// Returns the failure of a backup that ended before its manifest was written.
+pub(super) fn aborted(cause: impl std::fmt::Display) -> Failure {
+    Failure::new(Exit::Unavailable, cause).hint("no backup was created; try again")
 }
 
 /// Returns all backups, oldest first.
@@ -203,16 +203,12 @@ pub async fn list_for_restore(
 ) -> Result<Vec<Manifest>, Failure> {
     let mut all = all(store).await?;
     let is_selected = |manifest: &Manifest| name.is_none_or(|name| manifest.name() == name);
-    let missing = || {
+    let Some(selected) = all.iter().rfind(|manifest| is_selected(manifest)) else {
         let text = name.map(|name| format!("there is no backup {name}"));
-        Failure::new(Exit::NotFound, text.as_deref().unwrap_or("there are no backups"))
+        let text = text.as_deref().unwrap_or("there are no backups");
+        return Err(Failure::new(Exit::NotFound, text));
     };
-    let broker_group_id = all
-        .iter()
-        .rfind(|manifest| is_selected(manifest))
-        .ok_or_else(missing)?
-        .broker_group_id
-        .clone();
+    let broker_group_id = selected.broker_group_id.clone();
     let is_other = |manifest: &Manifest| manifest.broker_group_id != broker_group_id;
     if name.is_none() && all.iter().any(is_other) {
         let failure = Failure::usage("this location has backups of more than one group");

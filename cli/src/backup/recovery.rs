@@ -129,28 +129,21 @@ pub struct LossView {
 impl From<&LossRecord> for LossView {
     fn from(record: &LossRecord) -> Self {
         let LossRecord { topic, lite_topic, queue_id, first_offset, count, .. } = record.clone();
-        Self {
-            topic,
-            lite_topic: Some(lite_topic).filter(|name| !name.is_empty()),
-            queue_id,
-            first_offset,
-            count,
-        }
+        let lite_topic = Some(lite_topic).filter(|name| !name.is_empty());
+        Self { topic, lite_topic, queue_id, first_offset, count }
     }
 }
 
-pub fn losses_table(losses: &[LossView]) -> Table {
-    let mut table = Table::new(["TOPIC", "QUEUE", "OFFSETS", ">LOST MESSAGES"]);
-    for loss in losses {
-        let offsets = match (loss.first_offset, loss.count) {
+pub fn losses_table(losses: &[LossView]) -> Table<'_, LossView> {
+    Table::new(losses)
+        .column("TOPIC", |loss| &loss.topic)
+        .column("QUEUE", |loss| loss.lite_topic.clone().unwrap_or(loss.queue_id.to_string()))
+        .column("OFFSETS", |loss| match (loss.first_offset, loss.count) {
             (None, _) => "none yet (delayed or half)".to_owned(),
             (Some(first), 1) => first.to_string(),
             (Some(first), count) => format!("{first}-{}", first + count - 1),
-        };
-        let queue = loss.lite_topic.clone().unwrap_or_else(|| loss.queue_id.to_string());
-        table.row([loss.topic.clone(), queue, offsets, loss.count.to_string()]);
-    }
-    table
+        })
+        .column(">LOST MESSAGES", |loss| loss.count)
 }
 
 /// The data that is missing from every source of a recovery.

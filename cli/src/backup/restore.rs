@@ -85,18 +85,15 @@ impl RestorePlan {
         meter: &mut TransferMeter,
     ) -> Result<(), Failure> {
         meter.set_total(self.bytes());
-        for (base, file) in
-            self.base.iter().flat_map(|base| base.snapshot.iter().map(move |file| (base, file)))
-        {
-            let bytes = meter.watch(store, store.get(&file.content)).await?;
-            meter.advance_throttled(bytes.len()).await;
-            target.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
+        if let Some(base) = &self.base {
+            for file in &base.snapshot {
+                let bytes = meter.watch(store, store.get(&file.content)).await?;
+                meter.advance_throttled(bytes.len()).await;
+                target.add_snapshot_file(&base.snapshot_id, &file.name, &bytes)?;
+            }
         }
-        let parts = self
-            .log
-            .iter()
-            .map(|part| (part.first_index..part.last_index + 1, part.content.name()));
-        recovery.add_backup(store.objects(), parts.collect());
+        let source = |part: &LogPart| (part.first_index..part.last_index + 1, part.content.name());
+        recovery.add_backup(store.objects(), self.log.iter().map(source).collect());
         Ok(())
     }
 
@@ -166,7 +163,8 @@ impl RestorePlan {
     ) -> Result<Report, Failure> {
         self.add_to(&mut recovery, store, target, &mut meter).await?;
         recovery.until_ms = Some(self.until_ms);
-        recovery.is_self_contained = self.has_tiered();
+        // The log is self-contained unless it omits the entries that are in tiered storage.
+        recovery.is_self_contained = self.base.as_ref().is_none_or(|base| base.with_tiered);
         recovery.bytes_per_second = meter.bytes_per_second;
         recovery::run(recovery, target, meter.output, self.bytes()).await
     }
@@ -184,11 +182,6 @@ impl RestorePlan {
             }
         }
         Failure::failed(format!("{cause}\n{}", MissingView::from(report).text().trim_end()))
-    }
-
-    /// Returns whether the backup's log includes the entries that were moved to tiered storage.
-    fn has_tiered(&self) -> bool {
-        self.base.as_ref().is_none_or(|base| base.with_tiered)
     }
 
     /// Rejects a restore point before the first log entry.

@@ -70,7 +70,8 @@ impl BackupStore {
 
     /// Reads the manifest of the backup `name`.
     pub async fn manifest(&self, name: &str) -> Result<Vec<u8>, Failure> {
-        self.read(&format!("{name}{MANIFEST_SUFFIX}")).await
+        let name = format!("{name}{MANIFEST_SUFFIX}");
+        self.0.read(&name).await.map_err(|error| self.failed("read", &name, &error))
     }
 
     /// Commits the backup `name` by writing its manifest, and deletes partial files left by killed
@@ -157,14 +158,8 @@ impl BackupStore {
     }
 
     async fn exists(&self, name: &str, bytes: u64) -> Result<bool, Failure> {
-        self.0
-            .exists_with_size(name, bytes)
-            .await
-            .map_err(|error| self.failed("check", name, &error))
-    }
-
-    async fn read(&self, name: &str) -> Result<Vec<u8>, Failure> {
-        self.0.read(name).await.map_err(|error| self.failed("read", name, &error))
+        let exists = self.0.exists_with_size(name, bytes).await;
+        exists.map_err(|error| self.failed("check", name, &error))
     }
 
     async fn write(&self, name: &str, bytes: &[u8]) -> Result<(), Failure> {

@@ -57,6 +57,7 @@ struct Echo {
     next_offset: AtomicI64,
 }
 
+type RpcResult<T> = Result<Response<T>, tonic::Status>;
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
 
 impl Echo {
@@ -97,7 +98,7 @@ fn complete_settings(mut settings: Settings) -> Settings {
     settings
 }
 
-fn unsupported<T>() -> Result<T, tonic::Status> {
+fn unsupported<T>() -> RpcResult<T> {
     Err(tonic::Status::unimplemented("the echo server stores nothing; use a broker"))
 }
 
@@ -106,7 +107,7 @@ impl MessagingService for Echo {
     async fn query_route(
         &self,
         request: Request<QueryRouteRequest>,
-    ) -> Result<Response<QueryRouteResponse>, tonic::Status> {
+    ) -> RpcResult<QueryRouteResponse> {
         let resource = request.into_inner().topic.unwrap_or_default();
         let topic =
             RouteTopic { queue_count: QUEUE_COUNT, ..route::auto_created_topic(&resource.name) };
@@ -119,23 +120,20 @@ impl MessagingService for Echo {
     async fn send_message(
         &self,
         request: Request<SendMessageRequest>,
-    ) -> Result<Response<SendMessageResponse>, tonic::Status> {
+    ) -> RpcResult<SendMessageResponse> {
         let messages = request.into_inner().messages;
         let entries = messages.iter().map(|message| self.send_result(message)).collect();
         Ok(Response::new(SendMessageResponse { status: ok(), entries }))
     }
 
-    async fn heartbeat(
-        &self,
-        _request: Request<HeartbeatRequest>,
-    ) -> Result<Response<HeartbeatResponse>, tonic::Status> {
+    async fn heartbeat(&self, _: Request<HeartbeatRequest>) -> RpcResult<HeartbeatResponse> {
         Ok(Response::new(HeartbeatResponse { status: ok() }))
     }
 
     async fn notify_client_termination(
         &self,
-        _request: Request<NotifyClientTerminationRequest>,
-    ) -> Result<Response<NotifyClientTerminationResponse>, tonic::Status> {
+        _: Request<NotifyClientTerminationRequest>,
+    ) -> RpcResult<NotifyClientTerminationResponse> {
         Ok(Response::new(NotifyClientTerminationResponse { status: ok() }))
     }
 
@@ -144,7 +142,7 @@ impl MessagingService for Echo {
     async fn telemetry(
         &self,
         request: Request<Streaming<TelemetryCommand>>,
-    ) -> Result<Response<Self::TelemetryStream>, tonic::Status> {
+    ) -> RpcResult<Self::TelemetryStream> {
         let responses = request.into_inner().filter_map(async |command| match command {
             Ok(TelemetryCommand { command: Some(Command::Settings(settings)), .. }) => {
                 let command = Some(Command::Settings(complete_settings(settings)));
@@ -160,8 +158,8 @@ impl MessagingService for Echo {
 
     async fn receive_message(
         &self,
-        _request: Request<ReceiveMessageRequest>,
-    ) -> Result<Response<Self::ReceiveMessageStream>, tonic::Status> {
+        _: Request<ReceiveMessageRequest>,
+    ) -> RpcResult<Self::ReceiveMessageStream> {
         unsupported()
     }
 
@@ -169,78 +167,69 @@ impl MessagingService for Echo {
 
     async fn pull_message(
         &self,
-        _request: Request<PullMessageRequest>,
-    ) -> Result<Response<Self::PullMessageStream>, tonic::Status> {
+        _: Request<PullMessageRequest>,
+    ) -> RpcResult<Self::PullMessageStream> {
         unsupported()
     }
 
     async fn query_assignment(
         &self,
-        _request: Request<QueryAssignmentRequest>,
-    ) -> Result<Response<QueryAssignmentResponse>, tonic::Status> {
+        _: Request<QueryAssignmentRequest>,
+    ) -> RpcResult<QueryAssignmentResponse> {
         unsupported()
     }
 
-    async fn ack_message(
-        &self,
-        _request: Request<AckMessageRequest>,
-    ) -> Result<Response<AckMessageResponse>, tonic::Status> {
+    async fn ack_message(&self, _: Request<AckMessageRequest>) -> RpcResult<AckMessageResponse> {
         unsupported()
     }
 
     async fn forward_message_to_dead_letter_queue(
         &self,
-        _request: Request<ForwardMessageToDeadLetterQueueRequest>,
-    ) -> Result<Response<ForwardMessageToDeadLetterQueueResponse>, tonic::Status> {
+        _: Request<ForwardMessageToDeadLetterQueueRequest>,
+    ) -> RpcResult<ForwardMessageToDeadLetterQueueResponse> {
         unsupported()
     }
 
     async fn update_offset(
         &self,
-        _request: Request<UpdateOffsetRequest>,
-    ) -> Result<Response<UpdateOffsetResponse>, tonic::Status> {
+        _: Request<UpdateOffsetRequest>,
+    ) -> RpcResult<UpdateOffsetResponse> {
         unsupported()
     }
 
-    async fn get_offset(
-        &self,
-        _request: Request<GetOffsetRequest>,
-    ) -> Result<Response<GetOffsetResponse>, tonic::Status> {
+    async fn get_offset(&self, _: Request<GetOffsetRequest>) -> RpcResult<GetOffsetResponse> {
         unsupported()
     }
 
-    async fn query_offset(
-        &self,
-        _request: Request<QueryOffsetRequest>,
-    ) -> Result<Response<QueryOffsetResponse>, tonic::Status> {
+    async fn query_offset(&self, _: Request<QueryOffsetRequest>) -> RpcResult<QueryOffsetResponse> {
         unsupported()
     }
 
     async fn end_transaction(
         &self,
-        _request: Request<EndTransactionRequest>,
-    ) -> Result<Response<EndTransactionResponse>, tonic::Status> {
+        _: Request<EndTransactionRequest>,
+    ) -> RpcResult<EndTransactionResponse> {
         unsupported()
     }
 
     async fn change_invisible_duration(
         &self,
-        _request: Request<ChangeInvisibleDurationRequest>,
-    ) -> Result<Response<ChangeInvisibleDurationResponse>, tonic::Status> {
+        _: Request<ChangeInvisibleDurationRequest>,
+    ) -> RpcResult<ChangeInvisibleDurationResponse> {
         unsupported()
     }
 
     async fn recall_message(
         &self,
-        _request: Request<RecallMessageRequest>,
-    ) -> Result<Response<RecallMessageResponse>, tonic::Status> {
+        _: Request<RecallMessageRequest>,
+    ) -> RpcResult<RecallMessageResponse> {
         unsupported()
     }
 
     async fn sync_lite_subscription(
         &self,
-        _request: Request<SyncLiteSubscriptionRequest>,
-    ) -> Result<Response<SyncLiteSubscriptionResponse>, tonic::Status> {
+        _: Request<SyncLiteSubscriptionRequest>,
+    ) -> RpcResult<SyncLiteSubscriptionResponse> {
         unsupported()
     }
 }

@@ -9,7 +9,6 @@
 //! second, which avoids coordinated omission.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -109,7 +108,7 @@ impl LoadPlan {
         let measure_from = start + self.warmup;
         let end = measure_from + self.duration;
         let pacer = Arc::new(Pacer::start(self.requests_per_s, start, end));
-        let recorder = Arc::new(Recorder::new(measure_from));
+        let recorder = Arc::new(Recorder { measure_from, shards: Default::default() });
         let spawn_worker = |worker| {
             let (pacer, recorder) = (Arc::clone(&pacer), Arc::clone(&recorder));
             let operation = operation.clone();
@@ -128,10 +127,7 @@ impl LoadPlan {
             cpu_time().saturating_sub(before)
         };
         let (cpu, _) = tokio::join!(cpu, join_all(workers));
-        let mut measured = recorder.sum();
-        measured.not_started = pacer.not_started();
-        measured.cpu = cpu;
-        measured
+        LoadStats { not_started: pacer.not_started(), cpu, ..recorder.sum() }
     }
 }
 
@@ -211,38 +207,17 @@ impl Schedule {
 
 struct Recorder {
     measure_from: Instant,
-    shards: Vec<Mutex<Shard>>,
-}
-
-struct Shard {
-    requests: u64,
-    messages: u64,
-    errors: BTreeMap<&'static str, u64>,
-    latencies: Histogram<u64>,
-    last_response_at: Option<Instant>,
+    shards: [Mutex<LoadStats>; SHARDS],
 }
 
 impl Recorder {
-    fn new(measure_from: Instant) -> Self {
-        let shard = || {
-            Mutex::new(Shard {
-                requests: 0,
-                messages: 0,
-                errors: BTreeMap::new(),
-                latencies: histogram(),
-                last_response_at: None,
-            })
-        };
-        Self { measure_from, shards: (0..SHARDS).map(|_| shard()).collect() }
-    }
-
     fn record(&self, worker: usize, intended: Instant, result: Result<u64, &'static str>) {
         if intended < self.measure_from {
             return;
         }
         let now = Instant::now();
         let mut shard = self.shards[worker % SHARDS].lock();
-        shard.last_response_at = Some(now);
+        shard.elapsed = now.saturating_duration_since(self.measure_from);
         match result {
             Ok(messages) => {
                 shard.requests += 1;
@@ -262,11 +237,9 @@ impl Recorder {
             for (cause, count) in &shard.errors {
                 *sum.errors.entry(cause).or_default() += count;
             }
-            merge(&mut sum.latencies, &shard.latencies);
-            let elapsed = shard
-                .last_response_at
-                .map(|last| last.saturating_duration_since(self.measure_from));
-            sum.elapsed = sum.elapsed.max(elapsed.unwrap_or_default());
+            // This cannot fail, because all histograms have the same bounds.
+            let _in_range = sum.latencies.add(&shard.latencies);
+            sum.elapsed = sum.elapsed.max(shard.elapsed);
         }
         sum
     }
@@ -289,11 +262,6 @@ pub fn histogram() -> Histogram<u64> {
 pub fn record(histogram: &mut Histogram<u64>, latency: Duration) {
     let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
     histogram.saturating_record(us.max(1));
-}
-
-/// Adds the samples of `from` to `into`. This cannot fail, because both have the same bounds.
-pub fn merge(into: &mut Histogram<u64>, from: &Histogram<u64>) {
-    let _in_range = into.add(from);
 }
 
 /// Returns the CPU time that this process has used in user and kernel mode.

@@ -20,7 +20,7 @@ use crate::output::OutputArgs;
 /// An invisible duration long enough to prevent redeliveries during the benchmark.
 const INVISIBLE_DURATION: Duration = Duration::from_secs(600);
 
-#[derive(Args)]
+#[derive(Args, Serialize)]
 pub struct ReceiveArgs {
     /// Topic to receive from
     #[arg(long, default_value = "bench")]
@@ -47,17 +47,15 @@ pub struct ReceiveArgs {
 
     /// Maximum duration in seconds; the benchmark stops earlier if the topic is drained
     #[arg(long, default_value_t = 10.0)]
+    #[serde(skip)]
     seconds: f64,
 }
 
 #[derive(Serialize)]
 struct Report<'a> {
     bench: &'static str,
-    topic: &'a str,
-    group: &'a str,
-    concurrency: u32,
-    connections: u32,
-    batch: u32,
+    #[serde(flatten)]
+    args: &'a ReceiveArgs,
     /// Whether the benchmark stopped because the topic was drained.
     drained: bool,
     #[serde(flatten)]
@@ -108,11 +106,7 @@ pub async fn run(
     stats.receives.cpu = cpu;
     let report = Report {
         bench: "receive",
-        topic: &args.topic,
-        group: &args.group,
-        concurrency: args.concurrency,
-        connections: args.connections,
-        batch: args.batch,
+        args: &args,
         drained: drain.drained.load(Ordering::Relaxed),
         throughput: Throughput::new(&stats.receives, stats.body_bytes),
         latency: Percentiles::from(&stats.receives.latencies),

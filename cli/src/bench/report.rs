@@ -59,16 +59,10 @@ impl From<&Histogram<u64>> for Percentiles {
 impl Percentiles {
     /// Formats the main percentiles, such as `p50 1.2 ms, p90 ...`.
     pub fn text(&self) -> String {
-        let part =
-            |name: &str, us: u64| format!("{name} {}", output::duration(Duration::from_micros(us)));
-        [
-            part("p50", self.p50_us),
-            part("p90", self.p90_us),
-            part("p99", self.p99_us),
-            part("p99.9", self.p999_us),
-            part("max", self.max_us),
-        ]
-        .join(", ")
+        let [p50, p90, p99, p999, max] =
+            [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us]
+                .map(|us| output::duration(Duration::from_micros(us)));
+        format!("p50 {p50}, p90 {p90}, p99 {p99}, p99.9 {p999}, max {max}")
     }
 }
 
@@ -92,16 +86,11 @@ impl Throughput {
     }
 
     pub fn text(&self) -> String {
+        let Self { messages_per_s, requests_per_s, mib_per_s, elapsed_s, .. } = self;
         let mut text = format!(
-            "{:.0} messages/s, {:.0} requests/s, {:.1} MiB/s in {:.1} s\n  \
-             {} messages, {} errors, {:.1} s of client CPU time\n",
-            self.messages_per_s,
-            self.requests_per_s,
-            self.mib_per_s,
-            self.elapsed_s,
-            self.messages,
-            self.errors,
-            self.cpu_s
+            "{messages_per_s:.0} messages/s, {requests_per_s:.0} requests/s, {mib_per_s:.1} MiB/s \
+             in {elapsed_s:.1} s\n  {} messages, {} errors, {:.1} s of client CPU time\n",
+            self.messages, self.errors, self.cpu_s
         );
         for (cause, count) in &self.errors_by_cause {
             text.push_str(&format!("  {count} requests failed: {cause}\n"));

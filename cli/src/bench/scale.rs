@@ -139,7 +139,7 @@ pub struct ScaleArgs {
     seconds: f64,
 
     /// HTTP address of the loaded broker, used to read its metrics
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8082")]
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8084")]
     http: String,
 
     #[command(flatten)]
@@ -205,21 +205,19 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     raise_limit(1);
-    let baseline = EndpointArgs { endpoint: args.alone.clone() };
-    let admin = args.admin.admin();
     // On Linux, the nice value is per thread. A failure only makes the measured ratios worse.
     let lower_priority = || _ = rustix::process::setpriority_process(None, 19);
-    let threads =
-        runtime::Builder::new_multi_thread().enable_all().on_thread_start(lower_priority).build();
-    let threads = threads.map_err(Failure::failed)?;
-    let (endpoint, background) = (endpoint.clone(), threads.handle().clone());
+    let threads = runtime::Builder::new_multi_thread()
+        .enable_all()
+        .on_thread_start(lower_priority)
+        .build()?;
     let scale = Scale {
+        endpoint: endpoint.clone(),
+        baseline: EndpointArgs { endpoint: args.alone.clone() },
+        admin: args.admin.admin(),
         args,
-        endpoint,
-        baseline,
-        admin,
         output,
-        background,
+        background: threads.handle().clone(),
         background_ops: Arc::default(),
     };
     let measured = scale.measure_all().await;
@@ -330,10 +328,8 @@ impl Scale {
         let name = value.and_then(|value| value.get_help().map(ToString::to_string));
         let name = name.unwrap_or_default();
         let ratio = |value: fn(&SendStats) -> f64| {
-            median(
-                iter::zip(&sends, &baseline)
-                    .map(|(sends, baseline)| value(sends) / value(baseline)),
-            )
+            let rounds = iter::zip(&sends, &baseline);
+            median(rounds.map(|(sends, baseline)| value(sends) / value(baseline)))
         };
         let row = Row {
             beside: if count == 0 { name } else { format!("{count} {name}") },
@@ -389,10 +385,8 @@ impl Scale {
             BackgroundLoad::Consumers => {
                 self.create_topics(TOPICS).await?;
                 self.create_groups(GROUPS).await?;
-                let waiting = self
-                    .measure_memory("long-polling consumer", count, self.start_long_polling(count))
-                    .await?;
-                stop(waiting).await;
+                let waiting = self.start_long_polling(count);
+                stop(self.measure_memory("long-polling consumer", count, waiting).await?).await;
             }
             BackgroundLoad::Topics => {
                 self.measure_memory("topic", count, self.create_topics(count)).await?
@@ -487,11 +481,8 @@ impl Scale {
                 waiting
             }
             BackgroundLoad::CatchUp => {
-                let consumers = self.consumers("scale-backlog").await?;
-                consumers
-                    .into_iter()
-                    .map(|consumer| spawn(catch_up(consumer, self.background_ops.clone())))
-                    .collect()
+                let start = |consumer| spawn(catch_up(consumer, self.background_ops.clone()));
+                self.consumers("scale-backlog").await?.into_iter().map(start).collect()
             }
             BackgroundLoad::SlowReader => {
                 let address = format!("http://{}", self.endpoint.endpoints().swap_remove(0));
@@ -757,9 +748,8 @@ async fn metrics(address: &str) -> String {
 
 async fn snapshots(admin: Admin) {
     loop {
-        let request = TriggerSnapshotRequest {};
         // Ignore errors, because a snapshot may already be in progress.
-        let _ = admin.call(request, AdminClient::trigger_snapshot).await;
+        let _ = admin.call(TriggerSnapshotRequest {}, AdminClient::trigger_snapshot).await;
         sleep(Duration::from_millis(100)).await;
     }
 }

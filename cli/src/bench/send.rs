@@ -44,25 +44,20 @@ pub struct SendArgs {
 #[derive(Clone, Copy)]
 pub struct DeliveryWindow {
     from: SystemTime,
-    spread_seconds: f64,
+    spread: Duration,
 }
 
 impl DeliveryWindow {
     fn sample(self) -> SystemTime {
-        self.from + Duration::from_secs_f64(self.spread_seconds * rand::random::<f64>())
+        self.from + self.spread.mul_f64(rand::random())
     }
 }
 
 #[derive(Serialize)]
 struct Report<'a> {
     bench: &'static str,
-    topic: &'a str,
-    body_bytes: u32,
-    concurrency: u32,
-    connections: u32,
-    messages_per_request: u32,
-    /// The target rate in messages per second, or 0 for a closed loop.
-    rate: f64,
+    #[serde(flatten)]
+    load: &'a LoadArgs,
     #[serde(flatten)]
     throughput: Throughput,
     #[serde(flatten)]
@@ -74,14 +69,12 @@ pub async fn run(
     endpoint: &EndpointArgs,
     output: OutputArgs,
 ) -> Result<(), Failure> {
-    let spread_seconds =
-        duration_from_seconds("--due-spread-seconds", args.due_spread_seconds)?.as_secs_f64();
-    let due_in = args
-        .due_in_seconds
-        .map(|seconds| duration_from_seconds("--due-in-seconds", seconds))
-        .transpose()?;
-    let due =
-        due_in.map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread_seconds });
+    let spread = duration_from_seconds("--due-spread-seconds", args.due_spread_seconds)?;
+    let due_in =
+        args.due_in_seconds.map(|seconds| duration_from_seconds("--due-in-seconds", seconds));
+    let due = due_in
+        .transpose()?
+        .map(|due_in| DeliveryWindow { from: SystemTime::now() + due_in, spread });
     let (is_remoting, message_groups, args) = (args.classic, args.message_groups, args.load);
     let measured = if is_remoting {
         remoting_load(&args, endpoint).await?
@@ -90,12 +83,7 @@ pub async fn run(
     };
     let report = Report {
         bench: "send",
-        topic: &args.topic,
-        body_bytes: args.body_bytes,
-        concurrency: args.concurrency,
-        connections: args.connections,
-        messages_per_request: args.messages_per_request,
-        rate: args.rate,
+        load: &args,
         throughput: Throughput::new(&measured, measured.messages * u64::from(args.body_bytes)),
         latency: Percentiles::from(&measured.latencies),
     };

@@ -28,11 +28,12 @@ use crate::output::OutputArgs;
 /// wait indefinitely for a full disk to get free space.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Args)]
+#[derive(Args, Serialize)]
 pub struct StoreArgs {
     /// Directory on the disk to measure; the log is written to a temporary subdirectory and then
     /// removed
     #[arg(long, default_value = ".")]
+    #[serde(skip)]
     dir: PathBuf,
 
     /// Size of each message body
@@ -52,15 +53,15 @@ pub struct StoreArgs {
 
     /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10.0)]
+    #[serde(skip)]
     seconds: f64,
 }
 
 #[derive(Serialize)]
-struct Report {
+struct Report<'a> {
     bench: &'static str,
-    body_bytes: u32,
-    messages_per_entry: u32,
-    concurrency: u32,
+    #[serde(flatten)]
+    args: &'a StoreArgs,
     #[serde(flatten)]
     throughput: Throughput,
     /// The latency of an entry from proposal to apply.
@@ -107,7 +108,7 @@ pub async fn run(args: StoreArgs, output: OutputArgs) -> Result<(), Failure> {
     })
 }
 
-async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure> {
+async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report<'_>, Failure> {
     let plan = LoadPlan::new(args.concurrency, 0.0, 1.0, args.seconds)?;
     let config = RaftConfig {
         cluster: "bench".to_owned(),
@@ -139,8 +140,7 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
     let raft = started.map_err(Failure::failed)?;
     let mut leadership = raft.leadership();
     let elected = leadership.wait_for(|state| matches!(state, Leadership::Local { .. }));
-    let is_leader = matches!(tokio::time::timeout(STALL_TIMEOUT, elected).await, Ok(Ok(_)));
-    if !is_leader {
+    if !matches!(tokio::time::timeout(STALL_TIMEOUT, elected).await, Ok(Ok(_))) {
         return Err(Failure::failed("the only node did not become leader"));
     }
 
@@ -156,9 +156,7 @@ async fn measure(args: &StoreArgs, directory: PathBuf) -> Result<Report, Failure
     let measured = measured.map_err(stuck)?;
     Ok(Report {
         bench: "store",
-        body_bytes: args.body_bytes,
-        messages_per_entry: args.messages_per_entry,
-        concurrency: args.concurrency,
+        args,
         throughput: Throughput::new(&measured, measured.messages * u64::from(args.body_bytes)),
         latency: Percentiles::from(&measured.latencies),
     })

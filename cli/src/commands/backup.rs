@@ -131,7 +131,7 @@ pub async fn run(args: BackupArgs) -> Result<(), Failure> {
         BackupCommand::List { location } => {
             let backups = manifest::all(&BackupStore::open(&location.place)?).await?;
             let backups: Vec<_> = backups.into_iter().map(BackupView::from).collect();
-            output.print(&backups, |backups| text(backups))
+            output.print(&backups[..], text)
         }
         BackupCommand::Verify { location, selection, scratch, tier_to } => {
             let store = BackupStore::open(&location.place)?;
@@ -261,15 +261,11 @@ impl VerifiedView {
 }
 
 fn text(backups: &[BackupView]) -> String {
-    let mut table = Table::new(["NAME", "GROUP ID", "LAST WRITTEN", ">LAST ENTRY", ">SIZE"]);
-    for backup in backups {
-        table.row([
-            backup.name.clone(),
-            backup.broker_group_id.clone(),
-            backup.last_written.clone(),
-            backup.last_index.to_string(),
-            output::bytes(backup.bytes),
-        ]);
-    }
-    table.text_or("there are no backups")
+    Table::new(backups)
+        .column("NAME", |backup| &backup.name)
+        .column("GROUP ID", |backup| &backup.broker_group_id)
+        .column("LAST WRITTEN", |backup| &backup.last_written)
+        .column(">LAST ENTRY", |backup| backup.last_index)
+        .column(">SIZE", |backup| output::bytes(backup.bytes))
+        .text_or("there are no backups")
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use raftmq_client::Delivery;
 use serde::Serialize;
 
 /// The body of a message, with its tag, keys and properties.
@@ -25,6 +26,11 @@ impl ContentView {
     ) -> Self {
         let properties = properties.into_iter().collect();
         Self { body: BodyView::new(body), tag, keys, properties }
+    }
+
+    pub fn from_delivery(delivery: &Delivery) -> Self {
+        let Delivery { body, tag, keys, properties, .. } = delivery;
+        Self::new(body, tag.clone(), keys.clone(), properties.clone())
     }
 
     pub fn labels(&self) -> Vec<String> {

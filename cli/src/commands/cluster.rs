@@ -8,7 +8,7 @@ mod recover;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
@@ -20,14 +20,14 @@ use raftmq_proto::{names, route};
 use serde::Serialize;
 use serde_json::json;
 
-use super::AdminArgs;
+use super::AdminCommand;
 use crate::exit::{Exit, Failure};
 use crate::output::{OutputArgs, Table};
 use crate::progress::Progress;
 use crate::status::{has_quorum, leader, status_of_all_groups, statuses};
 use crate::{output, parse};
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq cluster status                   show leaders, replication lag and problems
   raftmq cluster transfer-leader --to 2   before maintenance on the leader's machine
@@ -48,20 +48,8 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(4);
 /// example during an election or a restart.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Show cluster status, and add, remove, replace or drain nodes.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct ClusterArgs {
-    #[command(subcommand)]
-    command: ClusterCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum ClusterCommand {
+pub enum ClusterCommand {
     /// Show every node of every broker group, and any metadata that a broker group is missing
     Status,
     /// Transfer leadership of a broker group to another node
@@ -143,7 +131,7 @@ enum ClusterCommand {
     AcceptLoss(losses::AcceptLossArgs),
 }
 
-pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<ClusterCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         ClusterCommand::Status => {
@@ -158,8 +146,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
                 from_node_id: from.unwrap_or_default(),
                 is_stopping: false,
             };
-            let transferred = admin.call(request, AdminClient::transfer_leader).await?;
-            let leader_id = transferred.leader_id;
+            let leader_id = admin.call(request, AdminClient::transfer_leader).await?.leader_id;
             output.print(&json!({ "leader_id": leader_id }), |_| format!("node {leader_id} leads"))
         }
         ClusterCommand::DrainNode { node_id, wait, wait_for_clients } => {
@@ -188,8 +175,7 @@ pub async fn run(args: ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::DrainGroup(args) => drain_group::run(args, &admin, output).await,
         ClusterCommand::Snapshot => {
             let request = TriggerSnapshotRequest {};
-            let built = admin.call(request, AdminClient::trigger_snapshot).await?;
-            let index = built.snapshot_index;
+            let index = admin.call(request, AdminClient::trigger_snapshot).await?.snapshot_index;
             output.print(&json!({ "snapshot_index": index }), |_| {
                 format!("built a snapshot up to log index {index}")
             })
@@ -222,8 +208,7 @@ async fn drain_node(
     };
     let mut progress = Progress::new(output, wait_for_clients.as_secs().max(1));
     loop {
-        let request = ClusterStatusRequest {};
-        let response = admin.call(request, AdminClient::cluster_status).await;
+        let response = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await;
         let broker_group = match response {
             Ok(broker_group) => broker_group,
             // The node may just be overloaded and still be the leader. If it stays unreachable for
@@ -322,8 +307,7 @@ async fn add(
     let mut progress = Progress::new(output, 100);
     let mut last_response_at = None;
     loop {
-        let added = admin.call(request.clone(), AdminClient::add_node).await;
-        match added {
+        match admin.call(request.clone(), AdminClient::add_node).await {
             Ok(added) if added.done => return Ok(added.node_id),
             Ok(added) => {
                 last_response_at = Some(Instant::now());
@@ -348,18 +332,12 @@ async fn remove(admin: &Admin, output: OutputArgs, node_id: u64) -> Result<(), F
             "several broker groups may have a node {node_id}; select one with --broker-group"
         )));
     }
-    let request = RemoveNodeRequest { node_id };
     let mut progress = Progress::new(output, 1);
     let mut last_response_at = None;
     loop {
-        let removed = admin.call(request, AdminClient::remove_node).await;
-        match removed {
+        match admin.call(RemoveNodeRequest { node_id }, AdminClient::remove_node).await {
             Ok(_) => last_response_at = Some(Instant::now()),
-            Err(AdminError::Rejected { code: tonic::Code::NotFound, .. })
-                if last_response_at.is_some() =>
-            {
-                return Ok(());
-            }
+            Err(error) if error.is_not_found() && last_response_at.is_some() => return Ok(()),
             Err(error) => tolerate_transient(error, &mut last_response_at)?,
         }
         progress.show(0, &format!("waiting for node {node_id} to leave"));
@@ -401,11 +379,8 @@ fn tolerate_transient(
 /// Returns a view of every selected broker group, including the metadata that it is missing.
 async fn cluster_view(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
     let (broker_groups, listed) = status_of_all_groups(admin).await?;
-    let is_selected = |broker_group: &ClusterStatusResponse| {
-        admin.broker_group().is_none_or(|name| name == broker_group.group)
-    };
-    let mut broker_groups: Vec<_> =
-        broker_groups.into_iter().filter(is_selected).map(BrokerGroupView::from).collect();
+    let mut broker_groups: Vec<_> = broker_groups.into_iter().map(BrokerGroupView::from).collect();
+    broker_groups.retain(|group| admin.broker_group().is_none_or(|name| name == group.name));
     if let (Some(name), []) = (admin.broker_group(), &broker_groups[..]) {
         let text = format!("broker group {name} is unreachable or unknown to the name servers");
         return Err(Failure::new(Exit::NotFound, text)
@@ -426,10 +401,8 @@ async fn cluster_view(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
 /// Records, for each reachable broker group, the topics and consumer groups that it lacks but other
 /// broker groups have.
 async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
-    let request = ListTopicsRequest::default();
-    let topics = admin.query_all(request, AdminClient::list_topics).await;
-    let request = ListGroupsRequest::default();
-    let consumers = admin.query_all(request, AdminClient::list_groups).await;
+    let topics = admin.query_all(ListTopicsRequest::default(), AdminClient::list_topics).await;
+    let consumers = admin.query_all(ListGroupsRequest::default(), AdminClient::list_groups).await;
     let mut known: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, part) in topics.unwrap_or_default() {
         let shared = part.topics.into_iter().filter(|topic| {
@@ -586,6 +559,19 @@ impl MemberView {
         self.role != "unreachable"
     }
 
+    /// Formats a value that the node itself reports, or returns `-` if the node is unreachable.
+    fn if_reachable(&self, value: impl ToString) -> String {
+        if self.is_reachable() { value.to_string() } else { "-".to_owned() }
+    }
+
+    fn membership_text(&self) -> String {
+        match (self.leaving, self.replaces_node_id) {
+            (true, _) => format!("{}, leaving", self.membership),
+            (false, 0) => self.membership.clone(),
+            (false, old) => format!("{}, replaces {old}", self.membership),
+        }
+    }
+
     /// Formats the free disk space, for example `1.2 GiB (12%)`.
     fn disk_free(&self) -> String {
         match (self.disk_free_bytes * 100).checked_div(self.disk_total_bytes) {
@@ -618,47 +604,22 @@ fn broker_group_text(broker_group: &BrokerGroupView) -> String {
         0 => "no leader".to_owned(),
         node_id => format!("node {node_id} leads"),
     };
-    let mut table = Table::new([
-        ">NODE",
-        "ROLE",
-        "MEMBERSHIP",
-        "VERSION",
-        ">TERM",
-        ">LAST",
-        ">COMMITTED",
-        ">APPLIED",
-        ">LAG",
-        "STATE HASH",
-        "FLUSH",
-        ">LOG",
-        ">DISK FREE",
-        "CLIENTS AT",
-        "TROUBLE",
-    ]);
-    for member in &broker_group.members {
-        let if_reachable = |text: String| if member.is_reachable() { text } else { "-".to_owned() };
-        table.row([
-            member.node_id.to_string(),
-            member.role.clone(),
-            if_reachable(match (member.leaving, member.replaces_node_id) {
-                (true, _) => format!("{}, leaving", member.membership),
-                (false, 0) => member.membership.clone(),
-                (false, old) => format!("{}, replaces {old}", member.membership),
-            }),
-            if_reachable(member.version.clone()),
-            if_reachable(member.term.to_string()),
-            if_reachable(member.last_log_index.to_string()),
-            if_reachable(member.commit_index.to_string()),
-            if_reachable(member.applied_index.to_string()),
-            member.lag_entries.to_string(),
-            if_reachable(member.state_hash.clone()),
-            if_reachable(member.flush.clone()),
-            if_reachable(output::bytes(member.log_bytes)),
-            if_reachable(member.disk_free()),
-            if_reachable(member.client_address.clone()),
-            member.trouble.clone(),
-        ]);
-    }
+    let table = Table::new(&broker_group.members)
+        .column(">NODE", |member| member.node_id)
+        .column("ROLE", |member| &member.role)
+        .column("MEMBERSHIP", |member| member.if_reachable(member.membership_text()))
+        .column("VERSION", |member| member.if_reachable(&member.version))
+        .column(">TERM", |member| member.if_reachable(member.term))
+        .column(">LAST", |member| member.if_reachable(member.last_log_index))
+        .column(">COMMITTED", |member| member.if_reachable(member.commit_index))
+        .column(">APPLIED", |member| member.if_reachable(member.applied_index))
+        .column(">LAG", |member| member.lag_entries)
+        .column("STATE HASH", |member| member.if_reachable(&member.state_hash))
+        .column("FLUSH", |member| member.if_reachable(&member.flush))
+        .column(">LOG", |member| member.if_reachable(output::bytes(member.log_bytes)))
+        .column(">DISK FREE", |member| member.if_reachable(member.disk_free()))
+        .column("CLIENTS AT", |member| member.if_reachable(&member.client_address))
+        .column("TROUBLE", |member| &member.trouble);
     let draining = if broker_group.is_draining { ", draining" } else { "" };
     let missing = if broker_group.missing.is_empty() {
         String::new()

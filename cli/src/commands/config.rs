@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use futures::future::join_all;
 use raftmq_client::Admin;
 use raftmq_proto::raftmq::admin_client::AdminClient;
@@ -14,11 +14,11 @@ use raftmq_proto::raftmq::{
 };
 use serde::Serialize;
 
-use super::AdminArgs;
+use super::AdminCommand;
 use crate::exit::{Exit, Failure};
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq config show                            show every broker's settings and their sources
   raftmq config set log_level debug --node 2    until node 2 restarts
@@ -28,20 +28,8 @@ Examples:
 Topics and consumer groups have separate settings: see `raftmq topic update --help` and
 `raftmq group update --help`. Servers reload changed certificates automatically.";
 
-/// Show the settings of running brokers, and change some of them until the next restart.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct ConfigArgs {
-    #[command(subcommand)]
-    command: ConfigCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum ConfigCommand {
+pub enum ConfigCommand {
     /// Show the effective settings of each node, their sources, and what a restart would change
     ///
     /// Assumes that a restart uses the same flags and environment variables, and the current
@@ -64,13 +52,13 @@ enum ConfigCommand {
     },
 }
 
-pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<ConfigCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         ConfigCommand::Show { node } => {
             let members = members(&admin, node).await?;
             let nodes = join_all(members.iter().map(|member| settings(&admin, member))).await;
-            output.print(&nodes, |nodes| list_text(nodes))
+            output.print(&nodes[..], list_text)
         }
         ConfigCommand::Set { key, value, node } => {
             let mut nodes = Vec::new();
@@ -92,7 +80,7 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
                 let changed = admin.call(request, AdminClient::change_setting).await?;
                 nodes.push(NodeView { node_id, settings: vec![changed.into()], problem: None });
             }
-            output.print(&nodes, |nodes| list_text(nodes))
+            output.print(&nodes[..], list_text)
         }
     }
 }
@@ -100,39 +88,33 @@ pub async fn run(args: ConfigArgs) -> Result<(), Failure> {
 /// Returns the members of the responding broker group, or just the node `only`. Unreachable members
 /// come last.
 async fn members(admin: &Admin, only: Option<u64>) -> Result<Vec<MemberStatus>, Failure> {
-    let request = ClusterStatusRequest {};
-    let status = admin.call(request, AdminClient::cluster_status).await?;
+    let status = admin.call(ClusterStatusRequest {}, AdminClient::cluster_status).await?;
     let mut members = status.members;
     members.retain(|member| only.is_none_or(|node_id| node_id == member.node_id));
     members.sort_by_key(|member| !member.unreachable.is_empty());
-    match only.filter(|_| members.is_empty()) {
-        Some(node_id) => {
-            let text = format!("broker group {} has no node {node_id}", status.group);
-            Err(Failure::new(Exit::NotFound, text))
-        }
-        None => Ok(members),
+    if let (Some(node_id), []) = (only, &members[..]) {
+        let text = format!("broker group {} has no node {node_id}", status.group);
+        return Err(Failure::new(Exit::NotFound, text));
     }
+    Ok(members)
 }
 
 async fn settings(admin: &Admin, member: &MemberStatus) -> NodeView {
     let node_id = member.node_id;
-    let unreachable_text = |reason: String| format!("node {node_id} is unreachable: {reason}");
     let response = if member.unreachable.is_empty() {
-        let request = ListSettingsRequest { node_id };
-        let response = admin.call(request, AdminClient::list_settings).await;
-        response.map_err(|error| unreachable_text(error.to_string()))
+        let listed = admin.call(ListSettingsRequest { node_id }, AdminClient::list_settings).await;
+        listed.map_err(|error| error.to_string())
     } else {
-        Err(unreachable_text(member.unreachable.clone()))
+        Err(member.unreachable.clone())
     };
     let (settings, problem) = match response {
         Ok(ListSettingsResponse { settings, restart_problem }) => {
             let problem = format!("node {node_id} would fail to restart: {restart_problem}");
             (settings, Some(problem).filter(|_| !restart_problem.is_empty()))
         }
-        Err(problem) => (Vec::new(), Some(problem)),
+        Err(reason) => (Vec::new(), Some(format!("node {node_id} is unreachable: {reason}"))),
     };
-    let settings = settings.into_iter().map(SettingView::from).collect();
-    NodeView { node_id, settings, problem }
+    NodeView { node_id, settings: settings.into_iter().map(SettingView::from).collect(), problem }
 }
 
 #[derive(Serialize)]
@@ -177,16 +159,13 @@ fn list_text(nodes: &[NodeView]) -> String {
             settings.entry(setting).or_default().push(node.node_id.to_string());
         }
     }
-    let mut table = Table::new(["SETTING", "NODES", "VALUE", "FROM", "AFTER A RESTART"]);
-    for (setting, nodes) in settings {
-        table.row([
-            setting.key.clone(),
-            nodes.join(","),
-            setting.value.clone(),
-            setting.source.to_owned(),
-            setting.after_restart.clone().unwrap_or_default(),
-        ]);
-    }
+    let rows: Vec<_> = settings.into_iter().collect();
+    let table = Table::new(&rows)
+        .column("SETTING", |(setting, _)| &setting.key)
+        .column("NODES", |(_, nodes)| nodes.join(","))
+        .column("VALUE", |(setting, _)| &setting.value)
+        .column("FROM", |(setting, _)| setting.source)
+        .column("AFTER A RESTART", |(setting, _)| setting.after_restart.as_deref().unwrap_or(""));
     let problems = nodes.iter().filter_map(|node| node.problem.as_deref());
     std::iter::once(table.to_string().as_str()).chain(problems).collect::<Vec<_>>().join("\n")
 }

@@ -6,18 +6,19 @@ mod sweep;
 
 use std::collections::BTreeMap;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftmq_client::{Admin, AdminError};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{DeadLetterQueueStatus, DeadLettersRequest, ListDeadLettersRequest};
 use serde::Serialize;
 
-use super::AdminArgs;
+use self::sweep::SweepAction;
+use super::AdminCommand;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq dlq list
   raftmq dlq peek readers --count 3
@@ -27,20 +28,8 @@ Examples:
 
 Consumers can receive dead letters like any other message, from the topic %DLQ%<group>.";
 
-/// Show dead letters, send them back to their topics, or delete them.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct DlqArgs {
-    #[command(subcommand)]
-    command: DlqCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum DlqCommand {
+pub enum DlqCommand {
     /// List the consumer groups that have dead letters
     List,
     /// Show the dead letters of a consumer group
@@ -52,7 +41,7 @@ enum DlqCommand {
     Purge(sweep::SweepArgs),
 }
 
-pub async fn run(args: DlqArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<DlqCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         DlqCommand::List => {
@@ -60,15 +49,11 @@ pub async fn run(args: DlqArgs) -> Result<(), Failure> {
             let parts = admin.query_all(request, AdminClient::list_dead_letters).await?;
             let queues = merge(parts.into_iter().flat_map(|(_, part)| part.queues));
             let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
-            output.print(&queues, |queues| list_text(queues))
+            output.print(&queues[..], list_text)
         }
         DlqCommand::Peek(peek) => peek::run(peek, &admin, output).await,
-        DlqCommand::Redrive(redrive) => {
-            sweep::run(sweep::SweepAction::Redrive, redrive, &admin, output).await
-        }
-        DlqCommand::Purge(purge) => {
-            sweep::run(sweep::SweepAction::Purge, purge, &admin, output).await
-        }
+        DlqCommand::Redrive(args) => sweep::run(SweepAction::Redrive, args, &admin, output).await,
+        DlqCommand::Purge(args) => sweep::run(SweepAction::Purge, args, &admin, output).await,
     }
 }
 
@@ -116,14 +101,10 @@ impl From<DeadLetterQueueStatus> for QueueView {
 }
 
 fn list_text(queues: &[QueueView]) -> String {
-    let mut table = Table::new(["GROUP", ">DEAD LETTERS", "OLDEST", "NEWEST"]);
-    for queue in queues {
-        table.row([
-            queue.group.clone(),
-            queue.count.to_string(),
-            queue.oldest.clone(),
-            queue.newest.clone(),
-        ]);
-    }
-    table.text_or("no group has dead letters")
+    Table::new(queues)
+        .column("GROUP", |queue| &queue.group)
+        .column(">DEAD LETTERS", |queue| queue.count)
+        .column("OLDEST", |queue| &queue.oldest)
+        .column("NEWEST", |queue| &queue.newest)
+        .text_or("no group has dead letters")
 }

@@ -64,7 +64,7 @@ pub async fn run(args: DoctorArgs) -> Result<(), Failure> {
         findings: health::diagnose(&observations).into_iter().map(view).collect(),
         endpoint_count: topology.endpoints.len(),
         address_count: observations.advertised.len(),
-        node_count: topology.broker_groups.iter().map(|group| group.members.len()).sum(),
+        node_count: topology.members().count(),
         unchecked: observations.unchecked,
     };
     args.output.print(&report, text)?;

@@ -6,7 +6,7 @@ mod reset;
 
 use std::collections::BTreeMap;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, Subcommand};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::raftmq::{
@@ -16,12 +16,12 @@ use serde::Serialize;
 use serde_json::json;
 
 use self::create::BackoffView;
-use super::{AdminArgs, ReadArgs, messages_per_second};
+use super::{AdminCommand, ReadArgs, messages_per_second};
 use crate::exit::Failure;
 use crate::output;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq group create readers --max-attempts 5 --backoff 1s,5s,30s
   raftmq group create billing --fifo --start last
@@ -31,20 +31,8 @@ Examples:
   raftmq group reset-offset readers --topic orders --to 2026-01-31T10:00:00Z
   raftmq group list --output json";
 
-/// Create, update, list and delete consumer groups, show their lag, and reset their offsets.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct GroupArgs {
-    #[command(subcommand)]
-    command: GroupCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum GroupCommand {
+pub enum GroupCommand {
     /// Create a consumer group
     Create(create::CreateArgs),
     /// Update a consumer group; omitted settings keep their values
@@ -95,7 +83,7 @@ enum GroupCommand {
     },
 }
 
-pub async fn run(args: GroupArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<GroupCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         GroupCommand::Create(create) => create::run(create, &admin, output).await,
@@ -126,7 +114,7 @@ pub async fn run(args: GroupArgs) -> Result<(), Failure> {
             let groups = groups.map(|group| (group.name.clone(), group));
             let groups = groups.collect::<BTreeMap<_, _>>().into_values();
             let groups: Vec<_> = groups.map(GroupView::from).collect();
-            output.print(&groups, |groups| list_text(groups))
+            output.print(&groups[..], list_text)
         }
         GroupCommand::Describe { name, read } => describe::run(name, read, &admin, output).await,
         GroupCommand::ResetOffset(reset) => reset::run(reset, &admin, output).await,
@@ -192,15 +180,11 @@ fn position_text(start: Start) -> String {
 }
 
 fn list_text(groups: &[GroupView]) -> String {
-    let mut table = Table::new(["NAME", ">MAX ATTEMPTS", "ORDER", "START", "CREATED"]);
-    for group in groups {
-        table.row([
-            group.name.clone(),
-            group.max_attempts.to_string(),
-            group.order().to_owned(),
-            group.start.clone(),
-            group.created.clone(),
-        ]);
-    }
-    table.text_or("no consumer groups yet; create one with `raftmq group create NAME`")
+    Table::new(groups)
+        .column("NAME", |group| &group.name)
+        .column(">MAX ATTEMPTS", |group| group.max_attempts)
+        .column("ORDER", |group| group.order())
+        .column("START", |group| &group.start)
+        .column("CREATED", |group| &group.created)
+        .text_or("no consumer groups yet; create one with `raftmq group create NAME`")
 }

@@ -1,6 +1,6 @@
 //! `raftmq lite`: lists lite topics, the named queues within a topic of type lite.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
@@ -8,31 +8,19 @@ use raftmq_proto::raftmq::{
 };
 use serde::Serialize;
 
-use super::{AdminArgs, ReadArgs};
+use super::{AdminCommand, ReadArgs};
 use crate::exit::Failure;
 use crate::output;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create sessions --type lite
   raftmq lite list sessions                    show lag and subscribers
   raftmq lite list sessions --from user-42 --limit 1";
 
-/// List lite topics, the named queues within a topic of type lite.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct LiteArgs {
-    #[command(subcommand)]
-    command: LiteCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum LiteCommand {
+pub enum LiteCommand {
     /// List lite topics in name order, with the lag and the subscribers of each consumer group
     List {
         /// Parent topic, of type lite
@@ -48,7 +36,7 @@ enum LiteCommand {
     },
 }
 
-pub async fn run(args: LiteArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<LiteCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     let LiteCommand::List { topic, from, limit, read } = args.command;
     let request = ListLiteTopicsRequest {
@@ -135,6 +123,10 @@ impl GroupView {
     }
 }
 
+fn cell_or(value: Option<impl ToString>, placeholder: &str) -> String {
+    value.map_or_else(|| placeholder.to_owned(), |value| value.to_string())
+}
+
 fn text(page: &PageView) -> String {
     if page.lite_topics.is_empty() {
         return format!(
@@ -142,42 +134,21 @@ fn text(page: &PageView) -> String {
             page.topic, page.total_count
         );
     }
-    let mut table = Table::new([
-        "LITE TOPIC",
-        ">MESSAGES",
-        "LAST USED",
-        "GROUP",
-        ">IN FLIGHT",
-        ">LAG",
-        "SUBSCRIBED BY",
-    ]);
+    // Each consumer group has a row. Only the first row of a lite topic describes the lite topic.
+    let mut rows = Vec::new();
     for lite in &page.lite_topics {
-        let head = [
-            lite.name.clone(),
-            lite.max_offset.saturating_sub(lite.min_offset).to_string(),
-            lite.last_used.clone(),
-        ];
-        if lite.groups.is_empty() {
-            let [name, messages, used] = head.clone();
-            let none = || "-".to_owned();
-            table.row([name, messages, used, none(), none(), none(), none()]);
-        }
-        for (index, group) in lite.groups.iter().enumerate() {
-            let [name, messages, used] = match index {
-                0 => head.clone(),
-                _ => Default::default(),
-            };
-            table.row([
-                name,
-                messages,
-                used,
-                group.group.clone(),
-                group.inflight_count.to_string(),
-                group.lag_count.to_string(),
-                group.clients(),
-            ]);
-        }
+        rows.push((Some(lite), lite.groups.first()));
+        rows.extend(lite.groups.iter().skip(1).map(|group| (None, Some(group))));
     }
+    let message_count = |lite: &LiteTopicView| lite.max_offset.saturating_sub(lite.min_offset);
+    let table = Table::new(&rows)
+        .column("LITE TOPIC", |(lite, _)| cell_or(lite.map(|lite| &lite.name), ""))
+        .column(">MESSAGES", |(lite, _)| cell_or(lite.map(message_count), ""))
+        .column("LAST USED", |(lite, _)| cell_or(lite.map(|lite| &lite.last_used), ""))
+        .column("GROUP", |(_, group)| cell_or(group.map(|group| &group.group), "-"))
+        .column(">IN FLIGHT", |(_, group)| cell_or(group.map(|group| group.inflight_count), "-"))
+        .column(">LAG", |(_, group)| cell_or(group.map(|group| group.lag_count), "-"))
+        .column("SUBSCRIBED BY", |(_, group)| cell_or(group.map(GroupView::clients), "-"));
     let more = if page.next_name.is_empty() {
         String::new()
     } else {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use raftmq_client::remoting::{Cluster, RemotingError};
+use raftmq_client::remoting::Cluster;
 
 use crate::copy::migrate::{Migration, PendingMessages, Report};
 use crate::exit::Failure;
@@ -87,10 +87,7 @@ async fn report(mut migration: Migration, once: bool, output: OutputArgs) -> Res
         let is_stuck = error_text.is_some() && copied == copied_before;
         (copied_before, stuck_count) = (copied, if is_stuck { stuck_count + 1 } else { 0 });
         if let Some(error_text) = error_text.filter(|_| once && stuck_count >= STUCK_REPORTS_MAX) {
-            return Err(RemotingError::Permanent(format!(
-                "the copy is not making progress: {error_text}"
-            ))
-            .into());
+            return Err(Failure::failed(format!("the copy is not making progress: {error_text}")));
         }
     }
 }

@@ -104,14 +104,14 @@ fn text(report: &Report<'_>) -> String {
     let Report { topic, there, back, trouble } = report;
     let [there, back] = [there, back].map(|lag| {
         let left = lag.lag_messages.map_or("?".to_owned(), |left| left.to_string());
-        let age = if lag.lag_seconds > 0 {
-            format!(", {} s old", lag.lag_seconds)
-        } else {
-            String::new()
-        };
-        let missed =
-            if lag.missed > 0 { format!(", {} missed", lag.missed) } else { String::new() };
-        format!("{} copied, {left} left{age}{missed}", lag.copied)
+        let mut text = format!("{} copied, {left} left", lag.copied);
+        if lag.lag_seconds > 0 {
+            text += &format!(", {} s old", lag.lag_seconds);
+        }
+        if lag.missed > 0 {
+            text += &format!(", {} missed", lag.missed);
+        }
+        text
     });
     format!("{topic}: {there}; back: {back}{}", error_suffix(trouble))
 }

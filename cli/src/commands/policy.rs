@@ -1,15 +1,15 @@
 //! `raftmq policy`: manages the access control policies of users.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{ListUsersRequest, Policy, UpdatePoliciesRequest, User};
 use serde::Serialize;
 
-use super::{AdminArgs, ReadArgs};
+use super::{AdminCommand, ReadArgs};
 use crate::exit::{Exit, Failure};
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq policy create app --resources 'Topic:orders*' --actions Pub
   raftmq policy create app --resources Topic:invoices,Group:app --actions Sub --source-ips 10.0.0.0/8
@@ -20,20 +20,8 @@ Examples:
 Producers need Pub on their topics. Consumers need Sub on their topics and on their consumer group.
 A request is denied unless a policy allows it, and a deny policy overrides every allow policy.";
 
-/// Create, list and delete the access control policies of users.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct PolicyArgs {
-    #[command(subcommand)]
-    command: PolicyCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum PolicyCommand {
+pub enum PolicyCommand {
     /// Allow or deny actions on resources; replaces the user's earlier policy for the same resource
     Create {
         /// User to whom the policy applies
@@ -70,7 +58,7 @@ enum PolicyCommand {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Decision {
+pub enum Decision {
     /// Allow the actions
     #[default]
     Allow,
@@ -87,20 +75,18 @@ struct PolicyView {
     decision: &'static str,
 }
 
-pub async fn run(args: PolicyArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<PolicyCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     let request = match args.command {
         PolicyCommand::List { user, read } => {
             let request = ListUsersRequest { this_node: read.this_node };
-            let listed = admin.call(request, AdminClient::list_users).await?;
-            let is_selected =
-                |candidate: &User| user.as_ref().is_none_or(|user| *user == candidate.name);
-            let users: Vec<User> = listed.users.into_iter().filter(is_selected).collect();
+            let mut users = admin.call(request, AdminClient::list_users).await?.users;
+            users.retain(|candidate| user.as_ref().is_none_or(|user| *user == candidate.name));
             if let (Some(user), []) = (&user, &users[..]) {
                 return Err(Failure::new(Exit::NotFound, format!("user {user} does not exist")));
             }
             let policies: Vec<_> = users.into_iter().flat_map(views).collect();
-            return output.print(&policies, |policies| text(policies));
+            return output.print(&policies[..], text);
         }
         PolicyCommand::Create { user, resources, actions, source_ips, decision } => {
             let policy = |resource| Policy {
@@ -117,13 +103,12 @@ pub async fn run(args: PolicyArgs) -> Result<(), Failure> {
         }
     };
     let user = admin.call(request, AdminClient::update_policies).await?;
-    output.print(&views(user), |policies| text(policies))
+    output.print(&views(user)[..], text)
 }
 
 fn views(user: User) -> Vec<PolicyView> {
-    let name = user.name;
     let view = |policy: Policy| PolicyView {
-        user: name.clone(),
+        user: user.name.clone(),
         resource: policy.resource,
         actions: policy.actions,
         source_ips: policy.source_ips,
@@ -133,15 +118,11 @@ fn views(user: User) -> Vec<PolicyView> {
 }
 
 fn text(policies: &[PolicyView]) -> String {
-    let mut table = Table::new(["USER", "RESOURCE", "ACTIONS", "SOURCE IPS", "DECISION"]);
-    for policy in policies {
-        table.row([
-            policy.user.clone(),
-            policy.resource.clone(),
-            policy.actions.join(","),
-            policy.source_ips.join(","),
-            policy.decision.to_owned(),
-        ]);
-    }
-    table.text_or("there are no policies: only super users have access")
+    Table::new(policies)
+        .column("USER", |policy| &policy.user)
+        .column("RESOURCE", |policy| &policy.resource)
+        .column("ACTIONS", |policy| policy.actions.join(","))
+        .column("SOURCE IPS", |policy| policy.source_ips.join(","))
+        .column("DECISION", |policy| policy.decision)
+        .text_or("there are no policies: only super users have access")
 }

@@ -4,23 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use raftmq_client::Admin;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
     CreateTopicRequest, DeleteTopicRequest, DescribeTopicRequest, DescribeTopicResponse,
-    ListTopicsRequest, Topic, UndeleteTopicRequest, UpdateTopicRequest,
+    ListTopicsRequest, QueueRange, Topic, UndeleteTopicRequest, UpdateTopicRequest,
 };
 use raftmq_proto::v2::MessageType;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{AdminArgs, ReadArgs, messages_per_second};
+use super::{AdminCommand, ReadArgs, messages_per_second};
 use crate::exit::Failure;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 use crate::{output, parse};
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq topic create orders --queues 16
   raftmq topic create payments --type fifo     ordered within each message group
@@ -33,46 +32,10 @@ Examples:
   raftmq topic undelete orders                 within 24 hours of its deletion
   raftmq topic list --output json";
 
-/// Create, update, list, describe and delete topics.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct TopicArgs {
-    #[command(subcommand)]
-    command: TopicCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum TopicCommand {
+pub enum TopicCommand {
     /// Create a topic
-    Create {
-        /// Topic name: up to 127 letters, digits and % | - _
-        name: String,
-        /// Number of queues in each broker group, 1 to 1024
-        #[arg(long, default_value_t = 8, value_name = "COUNT",
-              value_parser = clap::value_parser!(u32).range(1..))]
-        queues: u32,
-        /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
-        /// messages
-        #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
-        kind: TopicType,
-        /// Send rate limit, in messages per second; 0 means no limit
-        #[arg(long, default_value_t = 0, value_name = "COUNT")]
-        send_rate: u32,
-        /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
-        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-        retention: Option<Duration>,
-        /// Maximum number of lite topics, for type lite [default: 200000]
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        lite_topics: Option<u32>,
-        /// For type lite: delete a lite topic without subscribers this long after its last send,
-        /// such as 24h [default: as soon as it is empty]
-        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-        lite_expiration: Option<Duration>,
-    },
+    Create(CreateArgs),
     /// Update a topic; omitted settings keep their values
     #[command(group(
         ArgGroup::new("change")
@@ -80,26 +43,7 @@ enum TopicCommand {
             .required(true)
             .multiple(true)
     ))]
-    Update {
-        /// Topic to update
-        name: String,
-        /// Send rate limit, in messages per second; 0 means no limit
-        #[arg(long, value_name = "COUNT")]
-        send_rate: Option<u32>,
-        /// Number of queues in each broker group, up to 1024; it can only be increased
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        queues: Option<u32>,
-        /// Retention time of the topic's messages, such as 30m; 0s uses the broker's retention
-        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-        retention: Option<Duration>,
-        /// Maximum number of lite topics, for type lite
-        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
-        lite_topics: Option<u32>,
-        /// For type lite: delete a lite topic without subscribers this long after its last send,
-        /// such as 24h; 0s deletes it as soon as it is empty
-        #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
-        lite_expiration: Option<Duration>,
-    },
+    Update(UpdateArgs),
     /// List all topics
     List {
         #[command(flatten)]
@@ -126,6 +70,55 @@ enum TopicCommand {
         #[arg(long = "as", value_name = "NAME")]
         new_name: Option<String>,
     },
+}
+
+#[derive(Args)]
+pub struct CreateArgs {
+    /// Topic name: up to 127 letters, digits and % | - _
+    name: String,
+    /// Number of queues in each broker group, 1 to 1024
+    #[arg(long, default_value_t = 8, value_name = "COUNT",
+          value_parser = clap::value_parser!(u32).range(1..))]
+    queues: u32,
+    /// Message type that the topic accepts; mixed accepts normal, fifo, delay and transaction
+    /// messages
+    #[arg(long = "type", value_enum, ignore_case = true, default_value_t, value_name = "TYPE")]
+    kind: TopicType,
+    /// Send rate limit, in messages per second; 0 means no limit
+    #[arg(long, default_value_t = 0, value_name = "COUNT")]
+    send_rate: u32,
+    /// Retention time of the topic's messages, such as 30m [default: the broker's retention]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    retention: Option<Duration>,
+    /// Maximum number of lite topics, for type lite [default: 200000]
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    lite_topics: Option<u32>,
+    /// For type lite: delete a lite topic without subscribers this long after its last send,
+    /// such as 24h [default: as soon as it is empty]
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    lite_expiration: Option<Duration>,
+}
+
+#[derive(Args)]
+pub struct UpdateArgs {
+    /// Topic to update
+    name: String,
+    /// Send rate limit, in messages per second; 0 means no limit
+    #[arg(long, value_name = "COUNT")]
+    send_rate: Option<u32>,
+    /// Number of queues in each broker group, up to 1024; it can only be increased
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    queues: Option<u32>,
+    /// Retention time of the topic's messages, such as 30m; 0s uses the broker's retention
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    retention: Option<Duration>,
+    /// Maximum number of lite topics, for type lite
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    lite_topics: Option<u32>,
+    /// For type lite: delete a lite topic without subscribers this long after its last send,
+    /// such as 24h; 0s deletes it as soon as it is empty
+    #[arg(long, value_parser = parse::duration, value_name = "DURATION")]
+    lite_expiration: Option<Duration>,
 }
 
 /// The topic type, which determines the messages that a topic accepts.
@@ -168,48 +161,33 @@ impl TopicType {
     }
 }
 
-pub async fn run(args: TopicArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<TopicCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
+    let ms = |duration: Duration| duration.as_millis() as u64;
     match args.command {
-        TopicCommand::Create {
-            name,
-            queues,
-            kind,
-            send_rate,
-            retention,
-            lite_topics,
-            lite_expiration,
-        } => {
+        TopicCommand::Create(create) => {
+            names::validate_new_topic(&create.name).map_err(Failure::usage)?;
             let request = CreateTopicRequest {
-                name,
-                queue_count: queues,
-                message_types: kind.message_types().iter().copied().map(i32::from).collect(),
-                retention_ms: retention.map_or(0, |duration| duration.as_millis() as u64),
-                send_rate_max: send_rate,
-                compacted: kind == TopicType::Compacted,
-                lite_topics_max: lite_topics.unwrap_or_default(),
-                lite_expiration_ms: lite_expiration
-                    .map_or(0, |duration| duration.as_millis() as u64),
+                name: create.name,
+                queue_count: create.queues,
+                message_types: create.kind.message_types().iter().copied().map(i32::from).collect(),
+                retention_ms: create.retention.map_or(0, ms),
+                send_rate_max: create.send_rate,
+                compacted: create.kind == TopicType::Compacted,
+                lite_topics_max: create.lite_topics.unwrap_or_default(),
+                lite_expiration_ms: create.lite_expiration.map_or(0, ms),
             };
-            let created = create(&admin, request).await?;
+            let created = admin.call(request, AdminClient::create_topic).await?;
             output.print(&TopicView::from(created), created_text)
         }
-        TopicCommand::Update {
-            name,
-            send_rate,
-            queues,
-            retention,
-            lite_topics,
-            lite_expiration,
-        } => {
-            let ms = |duration: Duration| duration.as_millis() as u64;
+        TopicCommand::Update(update) => {
             let request = UpdateTopicRequest {
-                name,
-                send_rate_max: send_rate,
-                queue_count: queues,
-                retention_ms: retention.map(ms),
-                lite_topics_max: lite_topics,
-                lite_expiration_ms: lite_expiration.map(ms),
+                name: update.name,
+                send_rate_max: update.send_rate,
+                queue_count: update.queues,
+                retention_ms: update.retention.map(ms),
+                lite_topics_max: update.lite_topics,
+                lite_expiration_ms: update.lite_expiration.map(ms),
             };
             let topic = admin.query_any(request, AdminClient::update_topic).await?;
             output.print(&TopicView::from(topic), updated_text)
@@ -220,7 +198,7 @@ pub async fn run(args: TopicArgs) -> Result<(), Failure> {
             let parts = admin.query_all(request, AdminClient::list_topics).await?;
             let topics = merge(parts.into_iter().flat_map(|(_, part)| part.topics));
             let topics: Vec<_> = topics.into_iter().map(TopicView::from).collect();
-            output.print(&topics, |topics| list_text(topics))
+            output.print(&topics[..], list_text)
         }
         TopicCommand::Describe { name, read } => {
             let request = DescribeTopicRequest { name, this_node: read.this_node };
@@ -241,11 +219,6 @@ pub async fn run(args: TopicArgs) -> Result<(), Failure> {
                 .print(&TopicView::from(topic), |topic| format!("topic {} is restored", topic.name))
         }
     }
-}
-
-async fn create(admin: &Admin, request: CreateTopicRequest) -> Result<Topic, Failure> {
-    names::validate_new_topic(&request.name).map_err(Failure::usage)?;
-    Ok(admin.call(request, AdminClient::create_topic).await?)
 }
 
 /// Merges the parts of each topic from all broker groups, summing their queue and lite topic
@@ -349,17 +322,15 @@ impl DescriptionView {
         let topic = merge(topics).pop().unwrap_or_default();
         let (mut queues, mut groups) = (Vec::new(), BTreeSet::new());
         for (broker_group, part) in parts {
-            queues.extend(
-                part.queues.into_iter().map(|queue| QueueView {
+            for QueueRange { queue_id, min_offset, max_offset, message_count, .. } in part.queues {
+                queues.push(QueueView {
                     broker_group: broker_group.clone(),
-                    queue_id: queue.queue_id,
-                    min_offset: queue.min_offset,
-                    max_offset: queue.max_offset,
-                    message_count: queue
-                        .message_count
-                        .unwrap_or(queue.max_offset.saturating_sub(queue.min_offset)),
-                }),
-            );
+                    queue_id,
+                    min_offset,
+                    max_offset,
+                    message_count: message_count.unwrap_or(max_offset.saturating_sub(min_offset)),
+                });
+            }
             groups.extend(part.groups);
         }
         Self { topic: topic.into(), queues, groups: groups.into_iter().collect() }
@@ -411,16 +382,12 @@ fn updated_text(topic: &TopicView) -> String {
 }
 
 fn list_text(topics: &[TopicView]) -> String {
-    let mut table = Table::new(["NAME", "TYPE", ">QUEUES", "CREATED"]);
-    for topic in topics {
-        table.row([
-            topic.name.clone(),
-            topic.message_type.clone(),
-            topic.queue_count.to_string(),
-            topic.created.clone(),
-        ]);
-    }
-    table.text_or("no topics yet; create one with `raftmq topic create NAME`")
+    Table::new(topics)
+        .column("NAME", |topic| &topic.name)
+        .column("TYPE", |topic| &topic.message_type)
+        .column(">QUEUES", |topic| topic.queue_count)
+        .column("CREATED", |topic| &topic.created)
+        .text_or("no topics yet; create one with `raftmq topic create NAME`")
 }
 
 fn groups_text(description: &DescriptionView) -> String {
@@ -432,15 +399,11 @@ fn describe_text(description: &DescriptionView) -> String {
     if let Some(lite) = &topic.lite {
         return lite_text(description, lite);
     }
-    let mut table = Table::new([">QUEUE", ">MIN OFFSET", ">MAX OFFSET", ">MESSAGES"]);
-    for queue in &description.queues {
-        table.row([
-            super::queue_name(&queue.broker_group, queue.queue_id),
-            queue.min_offset.to_string(),
-            queue.max_offset.to_string(),
-            queue.message_count.to_string(),
-        ]);
-    }
+    let table = Table::new(&description.queues)
+        .column(">QUEUE", |queue| super::queue_name(&queue.broker_group, queue.queue_id))
+        .column(">MIN OFFSET", |queue| queue.min_offset)
+        .column(">MAX OFFSET", |queue| queue.max_offset)
+        .column(">MESSAGES", |queue| queue.message_count);
     let groups = groups_text(description);
     format!(
         "topic {}\n  type {}, accepts {}{}, created {}\n  consumer groups: {groups}\n\n{table}",

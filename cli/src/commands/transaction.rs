@@ -1,16 +1,16 @@
 //! `raftmq transaction`: lists pending transactions.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{ListTransactionsRequest, ListTransactionsResponse, Transaction};
 use serde::Serialize;
 
-use super::AdminArgs;
+use super::AdminCommand;
 use crate::exit::Failure;
 use crate::output;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq transaction list                  oldest first
   raftmq transaction list --topic orders --output json
@@ -18,20 +18,8 @@ Examples:
 The broker checks a pending transaction with the topic's producers several times, and rolls it back
 after the last check.";
 
-/// List pending transactions, which no producer has committed or rolled back yet.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct TransactionArgs {
-    #[command(subcommand)]
-    command: TransactionCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum TransactionCommand {
+pub enum TransactionCommand {
     /// List pending transactions, oldest first
     List {
         /// List only the transactions of this topic
@@ -43,27 +31,21 @@ enum TransactionCommand {
     },
 }
 
-pub async fn run(args: TransactionArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<TransactionCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
-    match args.command {
-        TransactionCommand::List { topic, count } => {
-            let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
-            let parts = admin.query_all(request, AdminClient::list_transactions).await?;
-            output.print(&ListView::from(merge(parts, count)), text)
-        }
-    }
+    let TransactionCommand::List { topic, count } = args.command;
+    let request = ListTransactionsRequest { topic: topic.unwrap_or_default(), count };
+    let parts = admin.query_all(request, AdminClient::list_transactions).await?;
+    output.print(&merge(parts, count), text)
 }
 
 /// Merges the responses of all broker groups and keeps the `count` oldest transactions.
-fn merge(parts: Vec<(String, ListTransactionsResponse)>, count: u32) -> ListTransactionsResponse {
-    let mut merged = ListTransactionsResponse::default();
-    for (_, part) in parts {
-        merged.total_count += part.total_count;
-        merged.transactions.extend(part.transactions);
-    }
-    merged.transactions.sort_by_key(|transaction| transaction.stored_ms);
-    merged.transactions.truncate(count as usize);
-    merged
+fn merge(parts: Vec<(String, ListTransactionsResponse)>, count: u32) -> ListView {
+    let total_count = parts.iter().map(|(_, part)| part.total_count).sum();
+    let mut all: Vec<_> = parts.into_iter().flat_map(|(_, part)| part.transactions).collect();
+    all.sort_by_key(|transaction| transaction.stored_ms);
+    all.truncate(count as usize);
+    ListView { total_count, transactions: all.into_iter().map(TransactionView::from).collect() }
 }
 
 #[derive(Serialize)]
@@ -81,13 +63,6 @@ struct TransactionView {
     checks: u32,
     next_check: String,
     born_host: String,
-}
-
-impl From<ListTransactionsResponse> for ListView {
-    fn from(listed: ListTransactionsResponse) -> Self {
-        let transactions = listed.transactions.into_iter().map(TransactionView::from).collect();
-        Self { total_count: listed.total_count, transactions }
-    }
 }
 
 impl From<Transaction> for TransactionView {
@@ -108,18 +83,13 @@ fn text(list: &ListView) -> String {
     if list.total_count == 0 {
         return "no transaction is pending".to_owned();
     }
-    let mut table =
-        Table::new(["TOPIC", "TRANSACTION", ">PENDING", ">CHECKS", "NEXT CHECK", "FROM"]);
-    for transaction in &list.transactions {
-        table.row([
-            transaction.topic.clone(),
-            transaction.transaction_id.clone(),
-            output::duration_ms(transaction.pending_ms),
-            transaction.checks.to_string(),
-            transaction.next_check.clone(),
-            transaction.born_host.clone(),
-        ]);
-    }
+    let table = Table::new(&list.transactions)
+        .column("TOPIC", |transaction| &transaction.topic)
+        .column("TRANSACTION", |transaction| &transaction.transaction_id)
+        .column(">PENDING", |transaction| output::duration_ms(transaction.pending_ms))
+        .column(">CHECKS", |transaction| transaction.checks)
+        .column("NEXT CHECK", |transaction| &transaction.next_check)
+        .column("FROM", |transaction| &transaction.born_host);
     let shown = list.transactions.len() as u64;
     let rest = match list.total_count.saturating_sub(shown) {
         0 => String::new(),
@@ -137,7 +107,8 @@ mod tests {
         let transaction = Transaction { pending_ms: 90_000, checks: 3, ..Transaction::default() };
         let list = |total_count| {
             let transactions = vec![transaction.clone()];
-            text(&ListView::from(ListTransactionsResponse { transactions, total_count }))
+            let response = ListTransactionsResponse { transactions, total_count };
+            text(&merge(vec![(String::new(), response)], 100))
         };
         assert!(list(1).contains("90.0 s"), "{}", list(1));
         assert!(list(1).ends_with("\n1 transactions are pending\n"));

@@ -1,6 +1,6 @@
 //! `raftmq user`: manages the users that clients and admin commands authenticate as.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use raftmq_proto::names;
 use raftmq_proto::raftmq::admin_client::AdminClient;
 use raftmq_proto::raftmq::{
@@ -11,15 +11,15 @@ use rand::distr::Alphanumeric;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{AdminArgs, ReadArgs};
+use super::{AdminCommand, ReadArgs};
 use crate::config::SecretString;
 use crate::exit::Failure;
-use crate::output::{OutputArgs, Table};
+use crate::output::Table;
 
 /// The length of a generated secret key, in characters.
 const SECRET_KEY_LEN: usize = 32;
 
-const AFTER_HELP: &str = "\
+pub const AFTER_HELP: &str = "\
 Examples:
   raftmq user create admin --super         prints a secret key; the first user must be a super user
   raftmq user create orders --secret-key @secret.txt
@@ -31,20 +31,8 @@ If brokers run with --require-auth, all commands authenticate with these variabl
   export RAFTMQ_ACCESS_KEY=admin RAFTMQ_SECRET_KEY=...
 Until a super user exists, this command can create one without credentials on a broker's machine.";
 
-/// Create, update, list and delete users.
-#[derive(Args)]
-#[command(after_help = AFTER_HELP)]
-pub struct UserArgs {
-    #[command(subcommand)]
-    command: UserCommand,
-    #[command(flatten)]
-    admin: AdminArgs,
-    #[command(flatten)]
-    output: OutputArgs,
-}
-
 #[derive(Subcommand)]
-enum UserCommand {
+pub enum UserCommand {
     /// Create a user
     Create {
         /// User name, which is also the access key: up to 64 letters, digits and % | - _
@@ -96,17 +84,12 @@ struct UserView {
 
 impl From<User> for UserView {
     fn from(user: User) -> Self {
-        Self {
-            name: user.name,
-            is_super: user.is_super,
-            disabled: user.disabled,
-            policies: user.policies.len(),
-            secret_key: None,
-        }
+        let User { name, is_super, disabled, policies, .. } = user;
+        Self { name, is_super, disabled, policies: policies.len(), secret_key: None }
     }
 }
 
-pub async fn run(args: UserArgs) -> Result<(), Failure> {
+pub async fn run(args: AdminCommand<UserCommand>) -> Result<(), Failure> {
     let (admin, output) = (args.admin.admin(), args.output);
     match args.command {
         UserCommand::Create { name, secret_key, is_super } => {
@@ -129,11 +112,10 @@ pub async fn run(args: UserArgs) -> Result<(), Failure> {
             let request = ListUsersRequest { this_node: read.this_node };
             let listed = admin.call(request, AdminClient::list_users).await?;
             let users: Vec<_> = listed.users.into_iter().map(UserView::from).collect();
-            output.print(&users, |users| list_text(users))
+            output.print(&users[..], list_text)
         }
         UserCommand::Delete { name } => {
-            let request = DeleteUserRequest { name: name.clone() };
-            admin.call(request, AdminClient::delete_user).await?;
+            admin.call(DeleteUserRequest { name: name.clone() }, AdminClient::delete_user).await?;
             output.print(&json!({ "deleted": name }), |_| {
                 format!("user {name} is deleted, with its policies")
             })
@@ -161,14 +143,10 @@ fn created_text(user: &UserView) -> String {
 }
 
 fn list_text(users: &[UserView]) -> String {
-    let mut table = Table::new(["USER", "TYPE", "STATUS", ">POLICIES"]);
-    for user in users {
-        table.row([
-            user.name.clone(),
-            if user.is_super { "Super" } else { "Normal" }.to_owned(),
-            if user.disabled { "disabled" } else { "enabled" }.to_owned(),
-            user.policies.to_string(),
-        ]);
-    }
-    table.text_or("there are no users")
+    Table::new(users)
+        .column("USER", |user| &user.name)
+        .column("TYPE", |user| if user.is_super { "Super" } else { "Normal" })
+        .column("STATUS", |user| if user.disabled { "disabled" } else { "enabled" })
+        .column(">POLICIES", |user| user.policies)
+        .text_or("there are no users")
 }

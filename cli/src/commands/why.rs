@@ -1,7 +1,6 @@
 //! `raftmq why`: finds the most likely cause of a symptom and suggests the next command to run.
 
 use clap::{Args, Subcommand};
-use serde::Serialize;
 
 use super::{AdminArgs, DEFAULT_ENDPOINT, EndpointArgs};
 use crate::diagnose::{Collector, Finding, lag, liveness, not_writable, slow};
@@ -47,16 +46,9 @@ enum WhyCommand {
     Slow,
 }
 
-#[derive(Serialize)]
-struct FindingView {
-    cause: String,
-    next: String,
-    figures: Vec<String>,
-}
-
 pub async fn run(args: WhyArgs) -> Result<(), Failure> {
     let collector = Collector { admin: args.admin.admin(), endpoints: args.endpoint.endpoints() };
-    let Finding { problem, fix, evidence } = match args.command {
+    let finding = match args.command {
         WhyCommand::Lag { group } => {
             let topology = collector.liveness().await;
             liveness::diagnose(&topology, lag::diagnose(&collector.lag(group).await?))
@@ -71,11 +63,10 @@ pub async fn run(args: WhyArgs) -> Result<(), Failure> {
             liveness::diagnose(&topology, slow::diagnose(&collector.latency().await?))
         }
     };
-    args.output.print(&FindingView { cause: problem, next: fix, figures: evidence }, text)
+    args.output.print(&finding, text)
 }
 
-fn text(finding: &FindingView) -> String {
-    let FindingView { cause, next, figures } = finding;
-    let figures: String = figures.iter().map(|line| format!("  {line}\n")).collect();
-    format!("{cause}\nnext: {next}\n\nfigures:\n{figures}")
+fn text(Finding { problem, fix, evidence }: &Finding) -> String {
+    let figures: String = evidence.iter().map(|line| format!("  {line}\n")).collect();
+    format!("{problem}\nnext: {fix}\n\nfigures:\n{figures}")
 }

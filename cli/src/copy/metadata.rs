@@ -9,6 +9,8 @@ use raftmq_proto::route::BROKER_NAME_COUNT;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::remote_queue::RemoteQueue;
+
 /// RocketMQ's system topics, which are not copied.
 const SYSTEM_TOPICS: [&str; 8] = [
     "TBW102",
@@ -40,6 +42,9 @@ const SYSTEM_GROUP_PREFIXES: [&str; 9] = [
     "CID_SYS_",
 ];
 
+/// The settings of consumer groups, by group name.
+type GroupSettings = serde_json::Map<String, Value>;
+
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Topics {
@@ -49,7 +54,7 @@ struct Topics {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Groups {
-    subscription_group_table: serde_json::Map<String, Value>,
+    subscription_group_table: GroupSettings,
 }
 
 #[derive(Deserialize)]
@@ -209,9 +214,7 @@ pub async fn create_mirror_topic(
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(RemotingError::Permanent(format!(
-        "topic {topic} was created, but not all brokers have it yet"
-    )))
+    Err(not_visible_yet(topic))
 }
 
 /// The identity of a topic in one RaftMQ broker group.
@@ -223,11 +226,9 @@ pub struct TopicIds {
     pub site: String,
 }
 
-pub async fn topic_ids(
-    cluster: &Cluster,
-    topic: &str,
-    broker: &str,
-) -> Result<TopicIds, RemotingError> {
+/// Returns the identity of the topic in the broker group that stores `remote`.
+pub async fn topic_ids(remote: &RemoteQueue) -> Result<TopicIds, RemotingError> {
+    let RemoteQueue { cluster, topic, queue: Queue { broker, .. } } = remote;
     let settings = settings_at(cluster, topic, broker).await?.ok_or_else(|| {
         RemotingError::NotFound(format!("topic {topic} no longer exists on broker {broker}"))
     })?;
@@ -331,9 +332,11 @@ async fn wait_for_topic(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, Re
         }
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(RemotingError::Permanent(format!(
-        "topic {topic} was created, but not all brokers have it yet"
-    )))
+    Err(not_visible_yet(topic))
+}
+
+fn not_visible_yet(topic: &str) -> RemotingError {
+    RemotingError::Permanent(format!("topic {topic} was created, but not all brokers have it yet"))
 }
 
 /// Creates the consumer group that the migration uses to read and write messages.
@@ -385,10 +388,8 @@ async fn create_at(cluster: &Cluster, broker: &str, settings: &Value) -> Result<
 }
 
 /// Returns the settings of all application consumer groups, by group name.
-pub async fn application_groups(
-    cluster: &Cluster,
-) -> Result<serde_json::Map<String, Value>, RemotingError> {
-    let mut groups = serde_json::Map::new();
+pub async fn application_groups(cluster: &Cluster) -> Result<GroupSettings, RemotingError> {
+    let mut groups = GroupSettings::new();
     for broker in cluster.brokers().await? {
         groups.extend(groups_at(cluster, &broker).await?);
     }
@@ -405,10 +406,7 @@ pub fn is_system_group(name: &str) -> bool {
     SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-async fn groups_at(
-    cluster: &Cluster,
-    broker: &str,
-) -> Result<serde_json::Map<String, Value>, RemotingError> {
+async fn groups_at(cluster: &Cluster, broker: &str) -> Result<GroupSettings, RemotingError> {
     let request = Frame::request(codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG);
     let response = cluster.call_broker(broker, request).await?;
     Ok(cluster.json::<Groups>(&response.body)?.subscription_group_table)

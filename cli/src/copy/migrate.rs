@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 pub use self::pending::PendingMessages;
 use self::queue::MigratedQueue;
 use super::queue::QueueCopier;
+use super::remote_queue::RemoteQueue;
 use super::{check_distinct, metadata};
 use crate::exit::Failure;
 
@@ -110,7 +111,6 @@ impl Migration {
 
     /// Copies the consumer offsets of `topic`, and returns its progress.
     pub async fn sync<'a>(&self, topic: &'a TopicCopy) -> Report<'a> {
-        let (from, to) = (&self.from, &self.to);
         let TopicCopy { name: topic, queues, .. } = topic;
         let queues = match queues {
             Ok(queues) => queues,
@@ -125,10 +125,10 @@ impl Migration {
         let groups = if metadata::is_dead_letter_topic(topic) {
             Ok(0)
         } else {
-            groups::copy(from, to, topic, queues).await
+            groups::copy(&self.from, topic, queues).await
         };
         let trouble = queues.iter().find_map(|queue| queue.last_error());
-        let trouble = trouble.or(check_added_queues(from, topic, queues.len()).await);
+        let trouble = trouble.or(check_added_queues(&self.from, topic, queues.len()).await);
         Report {
             topic,
             copied: queues.iter().map(|queue| queue.copied()).sum(),
@@ -170,8 +170,9 @@ async fn prepare(
 ) -> Result<Vec<Arc<MigratedQueue>>, RemotingError> {
     let pairs = metadata::copy_topic(from, to, topic).await?;
     let copy = |(source, target)| {
-        let copier = QueueCopier::new(from.clone(), to.clone(), topic.to_owned(), source, target);
-        Arc::new(MigratedQueue::new(copier))
+        let (source, target) =
+            (RemoteQueue::new(from, topic, source), RemoteQueue::new(to, topic, target));
+        Arc::new(MigratedQueue::new(QueueCopier::new(source, target)))
     };
     let queues: Vec<_> = pairs.into_iter().map(copy).collect();
     try_join_all(queues.iter().map(|queue| queue.resume())).await?;

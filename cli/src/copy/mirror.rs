@@ -125,8 +125,7 @@ impl MirroredTopic {
             topic.ordering_warning = check_ordering(clusters, name, &queues).await?;
             Ok::<_, RemotingError>(queues)
         };
-        let found = found.await;
-        match found {
+        match found.await {
             Ok(queues) => topic.spawn_pairs(clusters, name, queues),
             Err(error) => topic.error = Some(error.to_string()),
         }
@@ -136,7 +135,7 @@ impl MirroredTopic {
     fn spawn_pairs(&mut self, clusters: &[Arc<Cluster>; 2], name: &str, queues: [Vec<Queue>; 2]) {
         let [first, second] = queues;
         for (first, second) in first.into_iter().zip(second) {
-            let pair = Arc::new(QueuePair::new(clusters.clone(), name.to_owned(), [first, second]));
+            let pair = Arc::new(QueuePair::new(clusters, name, [first, second]));
             self.tasks.spawn(pair.clone().run());
             self.pairs.push(pair);
         }
@@ -159,7 +158,8 @@ impl MirroredTopic {
             return;
         }
         let [first, second] = [0, 1].map(|side| {
-            let copied: BTreeSet<_> = self.pairs.iter().map(|pair| &pair.queues[side]).collect();
+            let copied: BTreeSet<_> =
+                self.pairs.iter().map(|pair| &pair.sides[side].queue).collect();
             let queues = queues[side].get(name).into_iter().flatten();
             queues.filter(|queue| !copied.contains(queue)).cloned().collect::<Vec<_>>()
         });

@@ -5,15 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
-use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_client::remoting;
-use raftmq_client::remoting::{Cluster, Queue, RemotingError};
+use raftmq_client::remoting::RemotingError;
 use raftmq_proto::limits::PROPERTY_BYTES_MAX;
 use raftmq_proto::names::{COPY_BORN_MS, COPY_OF, TOOLS_GROUP};
 use raftmq_proto::remoting::record::{BatchMessage, Record};
 use raftmq_proto::remoting::{Frame, codes, properties, record};
+
+use super::remote_queue::RemoteQueue;
 
 /// The maximum number of messages that servers return for one pull.
 pub const PULL_MAX: i64 = 32;
@@ -100,25 +101,16 @@ pub trait Cursor {
 
 /// Copies one source queue into one target queue.
 pub struct QueueCopier {
-    pub from: Arc<Cluster>,
-    pub to: Arc<Cluster>,
-    pub topic: String,
-    pub source: Queue,
-    pub target: Queue,
+    pub source: RemoteQueue,
+    pub target: RemoteQueue,
     /// The source identifier written into each copy's `COPY_OF` property.
     source_name: String,
 }
 
 impl QueueCopier {
-    pub fn new(
-        from: Arc<Cluster>,
-        to: Arc<Cluster>,
-        topic: String,
-        source: Queue,
-        target: Queue,
-    ) -> Self {
-        let source_name = format!("{}:{}", source.broker, source.id);
-        Self { from, to, topic, source, target, source_name }
+    pub fn new(source: RemoteQueue, target: RemoteQueue) -> Self {
+        let source_name = format!("{}:{}", source.queue.broker, source.queue.id);
+        Self { source, target, source_name }
     }
 
     /// Adds the topic id to the source identifier, because other clusters may have a broker with
@@ -135,7 +127,7 @@ impl QueueCopier {
         mut cursor: C,
     ) -> Result<C::Output, RemotingError> {
         loop {
-            let mut batch = self.pull(&self.from, &self.source, cursor.position(), mode).await?;
+            let mut batch = pull(&self.source, cursor.position(), mode).await?;
             let existing = cursor.find_existing(&mut batch)?;
             let mut rest = &batch.records[..];
             for run in existing.chunk_by(|one, next| one.is_some() == next.is_some()) {
@@ -172,55 +164,7 @@ impl QueueCopier {
 
     /// Reads the target queue from `offset` without waiting for new messages.
     pub async fn read_target(&self, offset: i64) -> Result<Batch, RemotingError> {
-        self.pull(&self.to, &self.target, offset, PullMode::Immediate).await
-    }
-
-    async fn pull(
-        &self,
-        cluster: &Cluster,
-        queue: &Queue,
-        offset: i64,
-        mode: PullMode<'_>,
-    ) -> Result<Batch, RemotingError> {
-        let request = self.pull_request(queue, offset, mode);
-        let mut response = cluster.call_broker(&queue.broker, request).await?;
-        let records = match response.code {
-            codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),
-            _ => Some(Vec::new()),
-        };
-        let records = records.ok_or_else(|| RemotingError::Malformed(queue.broker.clone()))?;
-        let after_last = records.last().map(|last| last.queue_offset + 1);
-        Ok(Batch {
-            offset,
-            next: after_last.or(response.int_field("nextBeginOffset")),
-            end: response.int_field("maxOffset"),
-            is_out_of_range: response.code == codes::PULL_OFFSET_MOVED,
-            records,
-        })
-    }
-
-    fn pull_request(&self, queue: &Queue, offset: i64, mode: PullMode<'_>) -> Frame {
-        let (flags, wait) = match mode {
-            PullMode::Immediate => (0, Duration::ZERO),
-            PullMode::LongPoll => (FLAG_SUSPEND, PULL_WAIT),
-            PullMode::Commit(_) => (FLAG_SUSPEND | FLAG_COMMIT_OFFSET, PULL_WAIT),
-        };
-        let (group, count_max, commit_offset) = match mode {
-            PullMode::Commit(group) => (group, MIRROR_PULL_MAX, offset),
-            PullMode::Immediate | PullMode::LongPoll => (TOOLS_GROUP, PULL_MAX, 0),
-        };
-        Frame::request(codes::PULL_MESSAGE)
-            .with("consumerGroup", group)
-            .with("topic", &self.topic)
-            .with("queueId", queue.id)
-            .with("queueOffset", offset)
-            .with("maxMsgNums", count_max)
-            .with("sysFlag", FLAG_SUBSCRIPTION | flags)
-            .with("commitOffset", commit_offset)
-            .with("suspendTimeoutMillis", wait.as_millis())
-            .with("subscription", "*")
-            .with("subVersion", 0)
-            .with("expressionType", "TAG")
+        pull(&self.target, offset, PullMode::Immediate).await
     }
 
     /// Sends copies of `records` in as few requests as possible, and returns their target offsets.
@@ -306,7 +250,7 @@ impl QueueCopier {
                     && record.system_flag & COMPRESSION_MASK != 0 =>
             {
                 let stored = self.store(request.with("f", 0)).await?;
-                let (topic, offset) = (&self.topic, record.queue_offset);
+                let (topic, offset) = (&self.source.topic, record.queue_offset);
                 tracing::warn!(%error, topic, offset, "copied a message without decompressing it");
                 Ok(stored)
             }
@@ -315,20 +259,63 @@ impl QueueCopier {
     }
 
     fn header(&self, code: i32, record: &Record, system_flag: i32) -> Frame {
-        remoting::send(code, TOOLS_GROUP, &self.topic, &self.target)
+        remoting::send(code, TOOLS_GROUP, &self.target.topic, &self.target.queue)
             .with("f", system_flag)
             .with("g", record.born_ms)
     }
 
     /// Sends `request` to the target broker and returns the offset of the first stored message.
     async fn store(&self, request: Frame) -> Result<i64, RemotingError> {
-        let response = self.to.call_broker(&self.target.broker, request).await?;
-        Ok(response.int_field("queueOffset").unwrap_or(0))
+        Ok(self.target.call(request).await?.int_field("queueOffset").unwrap_or(0))
     }
+}
+
+async fn pull(
+    remote: &RemoteQueue,
+    offset: i64,
+    mode: PullMode<'_>,
+) -> Result<Batch, RemotingError> {
+    let (flags, wait) = match mode {
+        PullMode::Immediate => (0, Duration::ZERO),
+        PullMode::LongPoll => (FLAG_SUSPEND, PULL_WAIT),
+        PullMode::Commit(_) => (FLAG_SUSPEND | FLAG_COMMIT_OFFSET, PULL_WAIT),
+    };
+    let (group, count_max, commit_offset) = match mode {
+        PullMode::Commit(group) => (group, MIRROR_PULL_MAX, offset),
+        PullMode::Immediate | PullMode::LongPoll => (TOOLS_GROUP, PULL_MAX, 0),
+    };
+    let request = remote
+        .group_request(codes::PULL_MESSAGE, group)
+        .with("queueOffset", offset)
+        .with("maxMsgNums", count_max)
+        .with("sysFlag", FLAG_SUBSCRIPTION | flags)
+        .with("commitOffset", commit_offset)
+        .with("suspendTimeoutMillis", wait.as_millis())
+        .with("subscription", "*")
+        .with("subVersion", 0)
+        .with("expressionType", "TAG");
+    let mut response = remote.call(request).await?;
+    let records = match response.code {
+        codes::SUCCESS => Record::decode_all(std::mem::take(&mut response.body)),
+        _ => Some(Vec::new()),
+    };
+    let records = records.ok_or_else(|| RemotingError::Malformed(remote.queue.broker.clone()))?;
+    let after_last = records.last().map(|last| last.queue_offset + 1);
+    Ok(Batch {
+        offset,
+        next: after_last.or(response.int_field("nextBeginOffset")),
+        end: response.int_field("maxOffset"),
+        is_out_of_range: response.code == codes::PULL_OFFSET_MOVED,
+        records,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use raftmq_client::remoting::Queue;
+
     use super::*;
     use crate::copy::fake::cluster;
 
@@ -342,8 +329,8 @@ mod tests {
             _ => request.response_with_remark(codes::MESSAGE_ILLEGAL, String::new()),
         });
         let cluster = Arc::new(cluster.await);
-        let queue = Queue { broker: "b".to_owned(), id: 0 };
-        let copy = QueueCopier::new(cluster.clone(), cluster, "t".to_owned(), queue.clone(), queue);
+        let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
+        let copy = QueueCopier::new(queue.clone(), queue);
         let corrupt = Record {
             queue_id: 0,
             flag: 0,

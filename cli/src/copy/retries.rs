@@ -9,8 +9,8 @@ use std::sync::Arc;
 use raftmq_client::remoting::{Cluster, RemotingError};
 use raftmq_proto::names;
 
-use super::offsets;
 use super::queue::{Batch, Cursor, PullMode, QueueCopier};
+use super::remote_queue::RemoteQueue;
 
 /// Copies the group's unconsumed retry messages to the target, and marks them as consumed at the
 /// source.
@@ -23,17 +23,18 @@ pub async fn move_retries(
     let targets = to.queues(&topic).await?.unwrap_or_default();
     let Some(target) = targets.first() else { return Ok(()) };
     for source in from.queues(&topic).await?.unwrap_or_default() {
-        let next = offsets::get(from, &topic, group, &source).await?.unwrap_or(0);
-        let copier =
-            QueueCopier::new(from.clone(), to.clone(), topic.clone(), source, target.clone());
-        copier.copy(PullMode::Immediate, RetryCursor { copier: &copier, group, next }).await?;
+        let source = RemoteQueue::new(from, &topic, source);
+        let next = source.group_offset(group).await?.unwrap_or(0);
+        let copier = QueueCopier::new(source, RemoteQueue::new(to, &topic, target.clone()));
+        let cursor = RetryCursor { source: &copier.source, group, next };
+        copier.copy(PullMode::Immediate, cursor).await?;
     }
     Ok(())
 }
 
 /// A consumer group's offset in its source retry queue. The copy finishes at the end of the queue.
 struct RetryCursor<'a> {
-    copier: &'a QueueCopier,
+    source: &'a RemoteQueue,
     group: &'a str,
     next: i64,
 }
@@ -50,9 +51,8 @@ impl Cursor for RetryCursor<'_> {
             return Ok(ControlFlow::Break(()));
         }
         self.next = batch.next_offset();
-        let QueueCopier { from, topic, source, .. } = self.copier;
         // If this commit fails, the messages are copied again and the group may receive duplicates.
-        offsets::set(from, topic, self.group, source, self.next).await?;
+        self.source.commit_offset(self.group, self.next).await?;
         Ok(ControlFlow::Continue(()))
     }
 }

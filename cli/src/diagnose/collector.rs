@@ -106,16 +106,14 @@ impl Collector {
             return Ok(lag::Observations { leaderless, ..lag::Observations::default() });
         }
         let request = DescribeGroupRequest { name, this_node: false };
-        let parts = admin.query_all(request.clone(), AdminClient::describe_group);
-        let parts = parts.await?.into_iter();
+        let parts =
+            admin.query_all(request.clone(), AdminClient::describe_group).await?.into_iter();
         // An ordered topic lives in one broker group, and the others have no progress for it. On a
         // tie, prefer the broker group that has progress.
         let most_lagging = parts.max_by_key(|(_, part)| {
             (LagView::total(&part.progress).lag_count, !part.progress.is_empty())
         });
-        let admin = admin.for_listed_group(
-            &most_lagging.map_or_else(String::new, |(broker_group, _)| broker_group),
-        );
+        let admin = admin.for_listed_group(&most_lagging.unwrap_or_default().0);
         let describe = async || admin.call(request.clone(), AdminClient::describe_group).await;
         let (before, started_at) = (describe().await?, Instant::now());
         let interval = if lag::has_offset_consumer(&before) {
@@ -126,13 +124,8 @@ impl Collector {
         tokio::time::sleep(interval).await;
         let after = describe().await?;
         let broker_group = admin.broker_group().unwrap_or_default().to_owned();
-        Ok(lag::Observations {
-            leaderless: None,
-            broker_group,
-            before,
-            after,
-            interval: started_at.elapsed(),
-        })
+        let interval = started_at.elapsed();
+        Ok(lag::Observations { leaderless: None, broker_group, before, after, interval })
     }
 
     /// Samples a topic twice, preferring a broker group that currently rejects sends. Also fetches
@@ -145,12 +138,12 @@ impl Collector {
         let admin = &self.admin;
         let request = DescribeTopicRequest { name: name.clone(), this_node: false };
         let parts = admin.query_all(request.clone(), AdminClient::describe_topic).await;
-        let chosen = parts.map(|parts| {
-            let parts = parts.into_iter();
-            parts.max_by_key(|(_, part)| !part.refused.is_empty()).unwrap_or_default()
-        });
-        let (part_name, before) = match chosen {
-            Ok((part_name, part)) => (part_name, Ok(part)),
+        let (part_name, before) = match parts {
+            Ok(parts) => {
+                let chosen = parts.into_iter().max_by_key(|(_, part)| !part.refused.is_empty());
+                let (part_name, part) = chosen.unwrap_or_default();
+                (part_name, Ok(part))
+            }
             // A permission error concerns the caller and reveals nothing about the topic.
             Err(
                 error @ AdminError::Rejected {
@@ -313,8 +306,7 @@ async fn restart_problems(admin: &Admin, broker_groups: &[ClusterStatusResponse]
 /// Returns every address that brokers advertise to clients.
 fn advertised(topology: &Topology) -> BTreeSet<ProbeTarget> {
     let routed = topology.routes().flat_map(|route| route.members.clone());
-    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
-    let reported = members.filter_map(|member| {
+    let reported = topology.members().filter_map(|member| {
         let status = member.status.as_ref()?;
         Some(RouteMember {
             broker_name: member.broker_name.clone(),
@@ -325,13 +317,10 @@ fn advertised(topology: &Topology) -> BTreeSet<ProbeTarget> {
     });
     let mut addresses = BTreeSet::new();
     for member in routed.chain(reported) {
-        let name_indexes = (0..BROKER_NAME_COUNT).filter(|_| member.remoting_port > 0);
-        let remoting_addresses = name_indexes.map(|name| (address_at(&member, name), true));
-        for (address, is_remoting) in
-            remoting_addresses.chain([(member.client_address.clone(), false)])
-        {
-            addresses.insert((member.broker_name.clone(), address, is_remoting));
+        for name in (0..BROKER_NAME_COUNT).filter(|_| member.remoting_port > 0) {
+            addresses.insert((member.broker_name.clone(), address_at(&member, name), true));
         }
+        addresses.insert((member.broker_name, member.client_address, false));
     }
     addresses
 }

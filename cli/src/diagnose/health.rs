@@ -141,12 +141,10 @@ fn check_uniformity(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
         let fix = "finish the rolling upgrade, or roll it back";
         findings.push(Finding::new(problem, fix));
     }
-    let levels: Vec<(u64, String)> = status::statuses(broker_group)
-        .map(|status| (status.node_id, status.feature_level.to_string()))
-        .collect();
-    let levels = by_value(levels.iter().map(|(node_id, level)| (*node_id, level.as_str())));
+    let levels =
+        status::statuses(broker_group).map(|status| (status.node_id, status.feature_level));
     // A version mismatch already explains different feature levels.
-    if let Some(levels) = levels.filter(|_| findings.is_empty()) {
+    if let Some(levels) = by_value(levels).filter(|_| findings.is_empty()) {
         findings.push(Finding::new(
             format!("feature_level differs between the nodes of {}: {levels}", broker_group.group),
             "once you no longer need to roll back, remove feature_level from the node's \
@@ -193,13 +191,13 @@ fn check_group_versions(broker_groups: &[ClusterStatusResponse]) -> Option<Findi
 
 /// Groups nodes by value, as in `a at node 1, 2; b at node 3`. Returns `None` if all values are
 /// equal.
-fn by_value<'a>(values: impl Iterator<Item = (u64, &'a str)>) -> Option<String> {
-    let mut nodes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+fn by_value(values: impl Iterator<Item = (u64, impl ToString)>) -> Option<String> {
+    let mut nodes: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (node_id, value) in values {
-        nodes.entry(value).or_default().push(node_id.to_string());
+        nodes.entry(value.to_string()).or_default().push(node_id.to_string());
     }
     let texts = nodes.iter().map(|(value, nodes)| {
-        let value = if value.is_empty() { "nothing" } else { *value };
+        let value = if value.is_empty() { "nothing" } else { value.as_str() };
         format!("{value} at node {}", nodes.join(", "))
     });
     (nodes.len() > 1).then(|| texts.collect::<Vec<_>>().join("; "))
@@ -471,27 +469,23 @@ fn is_load_balancer(observations: &Observations, address: &str, brokers: &[&str]
     let broker_group = brokers.first().map(|broker| broker_group_of(broker));
     let is_in_broker_group = |broker: &str| Some(broker_group_of(broker)) == broker_group;
     let mut all = observations.advertised.iter().map(|advertised| &*advertised.broker);
-    let mut members = observations.topology.broker_groups.iter().flat_map(|group| &group.members);
     all.all(|broker| is_in_broker_group(broker) == brokers.contains(&broker))
-        && !members.any(|member| {
+        && !observations.topology.members().any(|member| {
             is_in_broker_group(&member.broker_name) && host(&member.peer_address) == host(address)
         })
 }
 
 /// Returns the brokers that their peers cannot reach. A separate finding reports them.
 fn unreachable_brokers(topology: &Topology) -> BTreeSet<&str> {
-    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
-    let members = members.filter(|member| !member.unreachable.is_empty());
+    let members = topology.members().filter(|member| !member.unreachable.is_empty());
     members.map(|member| &*member.broker_name).collect()
 }
 
 /// Returns the brokers that advertise a loopback address to clients although their peer address is
 /// not a loopback address.
 fn loopback_brokers(topology: &Topology) -> BTreeSet<&str> {
-    let members = topology.broker_groups.iter().flat_map(|group| &group.members);
-    let misconfigured = members.filter(|member| {
-        let status = member.status.as_ref();
-        let client = status.map_or("", |status| &status.client_address);
+    let misconfigured = topology.members().filter(|member| {
+        let client = member.status.as_ref().map_or("", |status| &status.client_address);
         is_loopback(client) && !is_loopback(&member.peer_address)
     });
     misconfigured.map(|member| &*member.broker_name).collect()

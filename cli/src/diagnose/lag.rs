@@ -91,14 +91,12 @@ pub fn diagnose(observations: &Observations) -> Finding {
         )
     }));
     evidence.extend(filters(&observations.after));
-    evidence.extend(observations.after.expired.iter().map(
-        |ExpiredMessages { topic, count, .. }| {
-            format!(
-                "{count} messages of {topic} were deleted before the group consumed them (counted \
+    for ExpiredMessages { topic, count, .. } in &observations.after.expired {
+        evidence.push(format!(
+            "{count} messages of {topic} were deleted before the group consumed them (counted \
              since the last leader election)"
-            )
-        },
-    ));
+        ));
+    }
     Finding { evidence, ..find_cause(observations, lag, &rates) }
 }
 
@@ -139,10 +137,8 @@ fn find_cause(observations: &Observations, lag: LagView, rates: &Rates) -> Findi
     // unknown (0).
     let is_recent = lag.ready_count == 0 && (1..RECENT_MS).contains(&lag.lag_ms);
     if lag.lag_count == 0 || is_recent {
-        let expired = described
-            .expired
-            .iter()
-            .filter(|messages| messages.last_ms_ago < EXPIRY_REPORT_WINDOW_MS);
+        let expired = described.expired.iter();
+        let expired = expired.filter(|messages| messages.last_ms_ago < EXPIRY_REPORT_WINDOW_MS);
         if let Some(ExpiredMessages { topic, count, .. }) =
             expired.max_by_key(|messages| messages.count)
         {

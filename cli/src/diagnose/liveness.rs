@@ -1,7 +1,7 @@
 //! Detects broker groups that are entirely down. Only name servers remember such a group, so every
 //! other observation may appear healthy.
 
-use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute};
+use raftmq_proto::raftmq::{ClusterStatusResponse, GroupRoute, MemberStatus};
 
 use super::{Finding, doctor_command};
 
@@ -28,6 +28,11 @@ impl Topology {
     /// Returns the routes of all reachable name servers.
     pub fn routes(&self) -> impl Iterator<Item = &GroupRoute> {
         self.endpoints.iter().flat_map(|endpoint| endpoint.response.iter().flatten().flatten())
+    }
+
+    /// Returns the nodes of all broker groups that an admin port has reported.
+    pub fn members(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.broker_groups.iter().flat_map(|group| &group.members)
     }
 
     /// Returns each broker group that is down, once per endpoint that reports it. A group is alive

@@ -31,9 +31,8 @@ impl Observations {
     /// Returns whether a leader exists and requires authentication.
     pub fn requires_auth(&self) -> bool {
         let leader = status::leader(&self.broker_group);
-        leader
-            .and_then(|status| status.settings.get("require_auth"))
-            .is_some_and(|status| status == "true")
+        let setting = leader.and_then(|leader| leader.settings.get("require_auth"));
+        setting.is_some_and(|value| value == "true")
     }
 }
 
@@ -58,7 +57,7 @@ impl From<Result<DescribeTopicResponse, AdminError>> for TopicSample {
     fn from(response: Result<DescribeTopicResponse, AdminError>) -> Self {
         match response {
             Ok(topic) => Self::Topic(topic),
-            Err(AdminError::Rejected { code: tonic::Code::NotFound, .. }) => Self::Missing,
+            Err(error) if error.is_not_found() => Self::Missing,
             Err(error) => Self::Unknown(error.to_string()),
         }
     }

@@ -74,6 +74,8 @@ pub mod time {
 /// Tasks and threads.
 pub mod task {
     use std::sync::{LazyLock, mpsc};
+    /// Blocks this thread for a duration.
+    pub use std::thread::sleep as pause;
     use std::time::Duration;
     use std::{io, iter};
 
@@ -127,11 +129,6 @@ pub mod task {
             // The transfer runtime could not be created, for lack of threads or file descriptors.
             Err(_) => spawn_blocking_future(future),
         }
-    }
-
-    /// Blocks this thread for `duration`.
-    pub fn pause(duration: Duration) {
-        std::thread::sleep(duration);
     }
 
     /// Blocks this thread until `task` has finished.

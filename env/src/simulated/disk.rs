@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 
-use super::{Process, draw, thread, trace};
+use super::{draw, thread, trace};
 
 /// The error message of an injected flush failure.
 pub const FAILED_FLUSH: &str = "simulated failure of a flush";
@@ -111,10 +111,6 @@ fn check_replaces(node: &Inode, replaced: &Inode) -> io::Result<()> {
         }
         (Inode::Directory(_), Inode::Directory(_)) => Err(io::ErrorKind::DirectoryNotEmpty.into()),
     }
-}
-
-fn process_dead_error() -> io::Error {
-    io::Error::other("the simulated process is dead")
 }
 
 impl Disk {
@@ -236,7 +232,7 @@ impl Disk {
         Ok(())
     }
 
-    fn wait_for_flush(&self) {
+    pub(super) fn wait_for_flush(&self) {
         let (low, high) = self.0.lock().faults.flush_us;
         if high > 0 {
             thread::sleep(draw().micros(low, high));
@@ -246,7 +242,7 @@ impl Disk {
         }
     }
 
-    fn wait_for_directory_op(&self) {
+    pub(super) fn wait_for_directory_op(&self) {
         let (low, high) = self.0.lock().faults.directory_op_us;
         if high > 0 {
             thread::sleep(draw().micros(low, high));
@@ -279,21 +275,11 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts a modifying operation, and kills `process` if the injected crash is due.
-    fn count_change(&self, process: &Process) -> io::Result<()> {
-        if process.is_dead() {
-            return Err(process_dead_error());
-        }
-        let dies = {
-            let mut state = self.0.lock();
-            state.changes += 1;
-            count_down(&mut state.faults.crash_at_change)
-        };
-        if dies {
-            process.kill("injected crash at a disk operation");
-            return Err(process_dead_error());
-        }
-        Ok(())
+    /// Counts a modifying operation, and returns whether the injected crash is due.
+    pub(super) fn count_change(&self) -> bool {
+        let mut state = self.0.lock();
+        state.changes += 1;
+        count_down(&mut state.faults.crash_at_change)
     }
 
     fn parent(&self, path: &Path) -> io::Result<(Directory, String)> {
@@ -327,29 +313,20 @@ impl Disk {
         self.0.lock().journal.push(changes);
     }
 
-    pub(super) fn put(&self, process: &Process, path: &Path, node: Inode) -> io::Result<()> {
-        self.wait_for_directory_op();
-        self.count_change(process)?;
-        trace::record(format_args!("{process:?} creates {}", path.display()));
+    pub(super) fn put(&self, path: &Path, node: Inode) -> io::Result<()> {
         let (directory, name) = self.parent(path)?;
         self.set(vec![Change { directory, name, to: Some(node) }]);
         Ok(())
     }
 
-    pub(super) fn remove(&self, process: &Process, path: &Path) -> io::Result<()> {
-        self.wait_for_directory_op();
-        self.count_change(process)?;
-        trace::record(format_args!("{process:?} removes {}", path.display()));
+    pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
         self.find(path)?;
         let (directory, name) = self.parent(path)?;
         self.set(vec![Change { directory, name, to: None }]);
         Ok(())
     }
 
-    pub(super) fn rename(&self, process: &Process, from: &Path, to: &Path) -> io::Result<()> {
-        self.wait_for_directory_op();
-        self.count_change(process)?;
-        trace::record(format_args!("{process:?} renames {} to {}", from.display(), to.display()));
+    pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let node = self.find(from)?;
         if let Ok(replaced) = self.find(to) {
             check_replaces(&node, &replaced)?;
@@ -372,12 +349,10 @@ impl Disk {
 
     pub(super) fn write_at(
         &self,
-        process: &Process,
         file: &Mutex<Content>,
         bytes: &[u8],
         offset: u64,
     ) -> io::Result<()> {
-        self.count_change(process)?;
         let (start, end) = (offset as usize, offset as usize + bytes.len());
         let before = file.lock().data.len();
         self.allocate(end.saturating_sub(before))?;
@@ -390,13 +365,7 @@ impl Disk {
         Ok(())
     }
 
-    pub(super) fn set_len(
-        &self,
-        process: &Process,
-        file: &Mutex<Content>,
-        length: u64,
-    ) -> io::Result<()> {
-        self.count_change(process)?;
+    pub(super) fn set_len(&self, file: &Mutex<Content>, length: u64) -> io::Result<()> {
         let (before, length) = (file.lock().data.len(), length as usize);
         self.allocate(length.saturating_sub(before))?;
         let mut file = file.lock();
@@ -405,10 +374,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Simulates `fdatasync` or `fsync` on a file or directory.
-    pub(super) fn flush(&self, process: &Process, node: &Inode) -> io::Result<()> {
-        self.wait_for_flush();
-        self.count_change(process)?;
+    /// Simulates `fdatasync` or `fsync` on a file or directory. Only an injected failure causes an
+    /// error.
+    pub(super) fn flush(&self, node: &Inode) -> io::Result<()> {
         match node {
             Inode::File(file) => {
                 let fails = count_down(&mut self.0.lock().faults.fail_flush);
@@ -416,7 +384,6 @@ impl Disk {
                 if fails {
                     // Like the kernel, mark the pages as clean although they were not written.
                     file.dirty.clear();
-                    trace::record(format_args!("{process:?} has a failed flush"));
                     return Err(io::Error::other(FAILED_FLUSH));
                 }
                 file.flush();
@@ -447,7 +414,6 @@ impl Inode {
 impl Content {
     fn mark_dirty(&mut self, start: usize, end: usize) {
         self.dirty.extend(start / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES));
-        self.modified = Some(super::time::wall());
     }
 
     fn flush(&mut self) {
@@ -494,10 +460,7 @@ impl Content {
         for sector in std::mem::take(&mut self.dirty) {
             if sector * SECTOR_BYTES < old && draw().one_in(2) {
                 let end = old.min(self.data.len()).min(self.synced.len());
-                let (start, end) = (sector * SECTOR_BYTES, end.min((sector + 1) * SECTOR_BYTES));
-                if start < end {
-                    self.synced[start..end].copy_from_slice(&self.data[start..end]);
-                }
+                copy_sector(&mut self.synced, &self.data[..end], sector);
             }
         }
     }

@@ -1,16 +1,16 @@
 //! The subset of `std::fs` that RaftMQ uses, implemented on simulated disks.
 
 use std::ffi::OsString;
-use std::io;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fmt, io};
 
-use super::Process;
 use super::disk::Inode;
-use super::process::Descriptor;
+use super::process::{Descriptor, Process};
+use super::{time, trace};
 
 /// An open file or directory.
 pub struct File {
@@ -20,8 +20,8 @@ pub struct File {
     _descriptor: Descriptor,
 }
 
-impl std::fmt::Debug for File {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for File {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "a file of {:?}", self.process)
     }
 }
@@ -86,9 +86,43 @@ fn locate(path: &Path) -> io::Result<(Process, &Path)> {
         io::Error::other(format!("{} is not on a simulated disk", path.display()))
     })?;
     if process.is_dead() {
-        return Err(io::Error::other("the simulated process is dead"));
+        return Err(process_dead_error());
     }
     Ok((process, rest))
+}
+
+fn process_dead_error() -> io::Error {
+    io::Error::other("the simulated process is dead")
+}
+
+/// Counts a modifying operation, and kills `process` if the injected crash is due.
+fn count_change(process: &Process) -> io::Result<()> {
+    if process.is_dead() {
+        return Err(process_dead_error());
+    }
+    if process.disk().count_change() {
+        process.kill("injected crash at a disk operation");
+        return Err(process_dead_error());
+    }
+    Ok(())
+}
+
+/// Waits for the latency of a directory operation, counts it, and records `action` in the trace.
+fn begin_directory_op(process: &Process, action: fmt::Arguments<'_>) -> io::Result<()> {
+    process.disk().wait_for_directory_op();
+    count_change(process)?;
+    trace::record(format_args!("{process:?} {action}"));
+    Ok(())
+}
+
+fn create_entry(process: &Process, path: &Path, node: Inode) -> io::Result<()> {
+    begin_directory_op(process, format_args!("creates {}", path.display()))?;
+    process.disk().put(path, node)
+}
+
+fn remove_entry(process: &Process, path: &Path) -> io::Result<()> {
+    begin_directory_op(process, format_args!("removes {}", path.display()))?;
+    process.disk().remove(path)
 }
 
 fn as_file(node: &Inode) -> io::Result<&parking_lot::Mutex<super::disk::Content>> {
@@ -108,7 +142,11 @@ impl File {
     }
 
     pub fn sync_data(&self) -> io::Result<()> {
-        self.process.disk().flush(&self.process, &self.node)
+        let Self { process, node, .. } = self;
+        process.disk().wait_for_flush();
+        count_change(process)?;
+        let flushed = process.disk().flush(node);
+        flushed.inspect_err(|_| trace::record(format_args!("{process:?} has a failed flush")))
     }
 
     pub fn sync_all(&self) -> io::Result<()> {
@@ -116,7 +154,10 @@ impl File {
     }
 
     pub fn set_len(&self, length: u64) -> io::Result<()> {
-        self.process.disk().set_len(&self.process, as_file(&self.node)?, length)
+        let file = as_file(&self.node)?;
+        count_change(&self.process)?;
+        self.process.disk().set_len(file, length)?;
+        self.set_modified(time::wall())
     }
 
     /// Always succeeds, because two processes never share a simulated directory.
@@ -159,7 +200,10 @@ impl FileExt for File {
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.process.disk().write_at(&self.process, as_file(&self.node)?, bytes, offset)
+        let file = as_file(&self.node)?;
+        count_change(&self.process)?;
+        self.process.disk().write_at(file, bytes, offset)?;
+        self.set_modified(time::wall())
     }
 }
 
@@ -230,7 +274,7 @@ impl OpenOptions {
             Ok(node) => node,
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.create => {
                 let node = Inode::new_file();
-                process.disk().put(&process, path, node.clone())?;
+                create_entry(&process, path, node.clone())?;
                 node
             }
             Err(error) => return Err(error),
@@ -295,13 +339,14 @@ pub fn metadata(path: impl AsRef<Path>) -> io::Result<Metadata> {
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
     let (process, from) = locate(from.as_ref())?;
     let (_, to) = locate(to.as_ref())?;
-    process.disk().rename(&process, from, to)
+    begin_directory_op(&process, format_args!("renames {} to {}", from.display(), to.display()))?;
+    process.disk().rename(from, to)
 }
 
 pub fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let (process, path) = locate(path.as_ref())?;
     as_file(&process.disk().find(path)?)?;
-    process.disk().remove(&process, path)
+    remove_entry(&process, path)
 }
 
 /// Removes a directory tree one entry at a time, like `std::fs::remove_dir_all`.
@@ -316,7 +361,7 @@ fn remove_tree(process: &Process, path: &Path) -> io::Result<()> {
             remove_tree(process, &path.join(name))?;
         }
     }
-    process.disk().remove(process, path)
+    remove_entry(process, path)
 }
 
 pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
@@ -325,7 +370,7 @@ pub fn create_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     for part in path.components() {
         prefix.push(part);
         if process.disk().find(&prefix).is_err() {
-            process.disk().put(&process, &prefix, Inode::new_directory())?;
+            create_entry(&process, &prefix, Inode::new_directory())?;
         }
     }
     Ok(())
@@ -342,7 +387,7 @@ pub fn hard_link(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()>
     if process.disk().find(to).is_ok() {
         return Err(io::ErrorKind::AlreadyExists.into());
     }
-    process.disk().put(&process, to, node)
+    create_entry(&process, to, node)
 }
 
 pub fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<u64> {

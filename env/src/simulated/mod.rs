@@ -12,6 +12,7 @@
 //!
 //! The `raftmq-simulation` crate injects the faults and checks the invariants.
 
+mod clock;
 pub mod disk;
 mod draw;
 #[allow(dead_code, reason = "mirrors `std::fs`, including items that are currently unused")]

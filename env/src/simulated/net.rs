@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -27,9 +26,8 @@ pub use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::process::{Descriptor, InProcess};
-use super::task::Handle;
-use super::{Process, draw, trace};
+use super::process::{Descriptor, Handle, InProcess, Process};
+use super::{draw, trace};
 
 /// The maximum number of bytes in flight in one direction of a connection. The sender blocks beyond
 /// it.
@@ -110,7 +108,9 @@ pub fn set_power(node_id: u64, on: bool) {
     }
 }
 
-pub(super) fn process_died(process: &Process) {
+/// Removes the listeners of a killed process, and resets its connections unless its host has no
+/// power.
+fn close_sockets(process: &Process) {
     let pipes: Vec<Arc<Pipe>> = {
         let mut network = NETWORK.lock();
         network.listeners.retain(|_, (owner, _)| !is_same_process(owner, process));
@@ -221,6 +221,7 @@ impl Stream {
 
 async fn connect(from: Process, address: &str) -> io::Result<Stream> {
     let to = parse_node_id(address)?;
+    from.close_sockets_on_kill(close_sockets);
     loop {
         let (cut, quality, powered_off) = {
             let network = NETWORK.lock();
@@ -396,8 +397,9 @@ impl Listener {
     /// Never fails. The signature matches the production implementation.
     pub fn bind(address: &str) -> io::Result<Self> {
         let (sender, receiver) = mpsc::unbounded_channel();
-        let listener = (Process::current(), sender);
-        NETWORK.lock().listeners.insert(address.to_owned(), listener);
+        let process = Process::current();
+        process.close_sockets_on_kill(close_sockets);
+        NETWORK.lock().listeners.insert(address.to_owned(), (process, sender));
         Ok(Self(receiver))
     }
 }
@@ -437,9 +439,7 @@ impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for Handle {
 }
 
 /// Returns a plain lazily connected channel, because the simulated network never corrupts data.
-pub fn connect_checked(endpoint: &Endpoint) -> Channel {
-    connect_lazy(endpoint)
-}
+pub use self::connect_lazy as connect_checked;
 
 struct Connector(Process);
 

@@ -1,21 +1,22 @@
-//! A simulated process, which is running, paused or dead.
+//! A simulated process, which is running, paused or dead, and the handles that run tasks in it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use std::{fmt, io};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
-use super::task::Handle;
-use super::thread::{Pool, Threaded};
-use super::{Disk, net, thread, trace};
+use super::disk::Disk;
+use super::thread::{self, Pool, Threaded};
+use super::trace;
 
 /// The directory under which all disks are mounted.
 const ROOT: &str = "/sim";
@@ -40,6 +41,8 @@ struct Inner {
     disk: Disk,
     state: Mutex<RunState>,
     died: watch::Sender<Option<String>>,
+    /// The function that closes the sockets of the process when it is killed, if it opened any.
+    close_sockets: OnceLock<fn(&Process)>,
     clock_skew_ms: AtomicI64,
     threads: Pool,
     open_files: AtomicU64,
@@ -68,6 +71,7 @@ impl Process {
             disk,
             state: Mutex::new(RunState::Running),
             died: watch::Sender::new(None),
+            close_sockets: OnceLock::new(),
             clock_skew_ms: AtomicI64::new(0),
             threads: Pool::new(THREADS),
             open_files: AtomicU64::new(0),
@@ -142,16 +146,24 @@ impl Process {
 
     /// Kills the process immediately, like `kill -9`. Does nothing if it is already dead.
     pub fn kill(&self, reason: &str) {
-        if std::mem::replace(&mut *self.0.state.lock(), RunState::Dead).is_dead() {
+        if matches!(std::mem::replace(&mut *self.0.state.lock(), RunState::Dead), RunState::Dead) {
             return;
         }
         trace::record(format_args!("{self:?} dies: {reason}"));
-        net::process_died(self);
+        if let Some(close_sockets) = self.0.close_sockets.get() {
+            close_sockets(self);
+        }
         self.0.died.send_replace(Some(reason.to_owned()));
         if Self::try_current().is_some_and(|current| Arc::ptr_eq(&current.0, &self.0)) {
             // A process that kills itself never returns from this call.
             thread::sleep(Duration::MAX);
         }
+    }
+
+    /// Registers the function with which [`Self::kill`] closes the sockets of the process. Only the
+    /// first call has an effect.
+    pub(super) fn close_sockets_on_kill(&self, close_sockets: fn(&Process)) {
+        self.0.close_sockets.get_or_init(|| close_sockets);
     }
 
     /// Limits the number of files and connections that the process may have open.
@@ -172,7 +184,7 @@ impl Process {
 
     /// Returns whether the process has died.
     pub fn is_dead(&self) -> bool {
-        self.0.state.lock().is_dead()
+        matches!(*self.0.state.lock(), RunState::Dead)
     }
 
     /// Waits until the process has died, and returns the reason.
@@ -231,12 +243,6 @@ impl Process {
             }
             RunState::Dead => false,
         }
-    }
-}
-
-impl RunState {
-    fn is_dead(&self) -> bool {
-        matches!(self, Self::Dead)
     }
 }
 
@@ -316,7 +322,28 @@ where
     }
 }
 
+/// A handle to a thread pool of a simulated process.
+#[derive(Clone, Debug)]
+pub struct Handle {
+    pub(super) process: Process,
+    pub(super) threads: Pool,
+}
+
 impl Handle {
+    /// Spawns `future` on this thread pool.
+    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
+    where
+        F: Future + Send + 'static,
+        F::Output: Send + 'static,
+    {
+        tokio::spawn(InProcess::new(self.clone(), false, future))
+    }
+
+    /// Does nothing, because the simulation's only runtime is always entered.
+    pub fn enter(&self) -> Entered {
+        Entered
+    }
+
     /// Calls `poll` inside this handle's process, on behalf of a task that belongs to no process.
     pub(super) fn poll_in_process<T>(
         &self,
@@ -335,12 +362,12 @@ impl Handle {
     /// # Panics
     /// Panics outside a simulated process. Product code must always run inside one.
     pub fn current() -> Self {
-        match CURRENT.with(|current| current.borrow().clone()) {
-            Some(handle) => handle,
-            None => panic!("called outside a simulated process"),
-        }
+        CURRENT.with_borrow(Clone::clone).expect("called outside a simulated process")
     }
 }
+
+/// A stand-in for tokio's `EnterGuard`.
+pub struct Entered;
 
 /// A guard that makes a handle the current one, and restores the previous handle on drop.
 struct EnterGuard(Option<Handle>);

@@ -1,6 +1,5 @@
 //! Simulated tasks and threads, all of which run as tasks on the simulation's single runtime.
 
-use std::future::Future;
 use std::time::Duration;
 use std::{io, iter};
 
@@ -10,9 +9,9 @@ use openraft::{AsyncRuntime, OptionalSend};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::process::InProcess;
-use super::thread::Pool;
-use super::{Process, thread};
+pub use super::process::{Entered, Handle};
+use super::process::{InProcess, Process};
+use super::thread::{self, Pool};
 
 /// Spawns `future` in the current process.
 pub fn spawn<F>(future: F) -> JoinHandle<F::Output>
@@ -24,7 +23,7 @@ where
 }
 
 /// Spawns `future` in the current process, on a dedicated simulated thread.
-fn spawn_thread<F>(future: F) -> JoinHandle<F::Output>
+pub fn spawn_blocking_future<F>(future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
@@ -32,37 +31,11 @@ where
     tokio::spawn(InProcess::new(Handle::current(), true, future))
 }
 
-/// A handle to a thread pool of a simulated process.
-#[derive(Clone, Debug)]
-pub struct Handle {
-    pub(super) process: Process,
-    pub(super) threads: Pool,
-}
-
-impl Handle {
-    /// Spawns `future` on this thread pool.
-    pub fn spawn<F>(&self, future: F) -> JoinHandle<F::Output>
-    where
-        F: Future + Send + 'static,
-        F::Output: Send + 'static,
-    {
-        tokio::spawn(InProcess::new(self.clone(), false, future))
-    }
-
-    /// Does nothing, because the simulation's only runtime is always entered.
-    pub fn enter(&self) -> Entered {
-        Entered
-    }
-}
-
-/// A stand-in for tokio's `EnterGuard`.
-pub struct Entered;
-
 /// Runs `work` on a dedicated simulated thread.
 pub fn spawn_blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> JoinHandle<R> {
-    spawn_thread(async move { work() })
+    spawn_blocking_future(async move { work() })
 }
 
 pub fn pause(duration: Duration) {
@@ -77,14 +50,6 @@ pub fn block_on<T>(task: JoinHandle<T>) -> Result<T, tokio::task::JoinError> {
 
 pub fn drop_in_background<T>(large: T) {
     drop(large);
-}
-
-pub fn spawn_blocking_future<F>(future: F) -> JoinHandle<F::Output>
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
-    spawn_thread(future)
 }
 
 pub use self::spawn_blocking_future as spawn_transfer;
@@ -137,7 +102,7 @@ impl<T: Send + 'static> Queue<T> {
     /// Runs `worker` on a dedicated simulated thread. Items that arrive during a batch are
     /// processed in the next batch.
     pub fn start(mut self, _: &str, mut worker: impl Worker<Item = T>) -> io::Result<()> {
-        spawn_thread(async move {
+        spawn_blocking_future(async move {
             while let Some(batch) = self.next_batch(worker.idle_timeout()).await {
                 if !worker.work(batch) {
                     return;

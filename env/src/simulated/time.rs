@@ -1,20 +1,14 @@
-//! Virtual clocks.
+//! The virtual clocks that a node reads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 pub use tokio::time::Instant;
 
-use super::Process;
+pub use super::clock::elapsed;
+use super::process::Process;
 
 /// The wall-clock time at the start of a run, as Unix time in seconds.
 const START_S: u64 = 1_790_000_000;
-
-static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
-
-/// Returns the virtual time since the start of the run. The first call defines the start.
-pub fn elapsed() -> Duration {
-    START.get_or_init(Instant::now).elapsed()
-}
 
 /// Returns the current node's wall-clock time, including any injected clock skew.
 pub fn wall() -> SystemTime {
@@ -28,9 +22,7 @@ pub fn wall() -> SystemTime {
 }
 
 /// Returns the time since the start of the run, because simulated machines are never suspended.
-pub fn since_boot() -> Duration {
-    elapsed()
-}
+pub use self::elapsed as since_boot;
 
 /// Returns zero, because all nodes share one thread and their CPU time cannot be separated.
 pub fn thread_cpu_time() -> Duration {

@@ -30,7 +30,7 @@ pub fn record(event: fmt::Arguments<'_>) {
     let mut trace = TRACE.lock();
     let trace = &mut *trace;
     trace.line.clear();
-    let now_us = super::time::elapsed().as_micros();
+    let now_us = super::clock::elapsed().as_micros();
     // Writing to a `String` cannot fail.
     let _ = write!(trace.line, "{now_us} {event}");
     trace.hash = xxh3_64_with_seed(trace.line.as_bytes(), trace.hash);
@@ -43,10 +43,7 @@ pub fn record(event: fmt::Arguments<'_>) {
 /// Records an invariant violation. The first violation ends the run.
 pub fn violation(description: fmt::Arguments<'_>) {
     record(format_args!("VIOLATION {description}"));
-    let mut trace = TRACE.lock();
-    if trace.violation.is_none() {
-        trace.violation = Some(description.to_string());
-    }
+    TRACE.lock().violation.get_or_insert_with(|| description.to_string());
 }
 
 /// Returns the first invariant violation, if any.

@@ -4,10 +4,8 @@
 //! connection or state is kept between requests. `super::messaging` selects the brokers.
 
 use std::error::Error as _;
-use std::future::Future;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +15,7 @@ use raftmq_proto::v2::messaging_service_client::MessagingServiceClient;
 use raftmq_proto::v2::{Code, Status};
 use raftmq_transport::{BytesByOwner, ConnectionInfo};
 use tokio_stream::{Stream, StreamExt};
+use tonic::codegen::BoxStream;
 use tonic::metadata::{KeyRef, MetadataMap};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Streaming};
@@ -87,9 +86,6 @@ impl Drop for Permit {
     }
 }
 
-/// The body of a server-streaming response.
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
-
 impl Default for Forwarder {
     fn default() -> Self {
         Self { requests: FairLimiter::new(REQUESTS_MAX), streams: FairLimiter::new(STREAMS_MAX) }
@@ -138,7 +134,7 @@ impl Forwarder {
         brokers: Vec<String>,
         request: Request<Req>,
         call: F,
-    ) -> Result<Response<ResponseStream<Res>>, (Code, String)>
+    ) -> Result<Response<BoxStream<Res>>, (Code, String)>
     where
         Req: Clone,
         Res: Message + 'static,
@@ -179,16 +175,13 @@ where
     Fut: Future<Output = Result<Response<Res>, tonic::Status>>,
 {
     let (metadata, extensions, message) = request.into_parts();
-    let metadata = forwarded_metadata(
-        &metadata,
-        extensions.get::<ConnectionInfo>().map(|caller| caller.address),
-    );
+    let caller = extensions.get::<ConnectionInfo>().map(|caller| caller.address);
+    let metadata = forwarded_metadata(&metadata, caller);
     let mut last = Err((Code::HaNotAvailable, NoRoute::NoGroup.text("")));
     let mut lost = 0;
     for address in brokers {
         let Some(broker) = client(&address) else { continue };
-        let mut request = Request::new(message.clone());
-        *request.metadata_mut() = metadata.clone();
+        let request = Request::from_parts(metadata.clone(), Default::default(), message.clone());
         last = match call(broker, request).await {
             Ok(response) => Ok(response.into_inner()),
             Err(error) => {
@@ -211,14 +204,12 @@ where
 fn with_budget<Res: Message + 'static>(
     items: impl Stream<Item = Result<Res, tonic::Status>> + Send + 'static,
     permit: Arc<ResponsePermit>,
-) -> ResponseStream<Res> {
-    Box::pin(items.map(move |item| {
-        let item = item?;
-        if reserve_next(&permit, &item) {
-            Ok(item)
-        } else {
+) -> BoxStream<Res> {
+    Box::pin(items.map(move |item| match item {
+        Ok(item) if !reserve_next(&permit, &item) => {
             Err(tonic::Status::resource_exhausted(BUDGET_EXHAUSTED))
         }
+        item => item,
     }))
 }
 

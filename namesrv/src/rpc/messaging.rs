@@ -21,6 +21,7 @@ use raftmq_proto::v2::*;
 use raftmq_proto::{header, names};
 use raftmq_transport::RequestPermit;
 use tokio_stream::{Stream, StreamExt};
+use tonic::codegen::BoxStream;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Streaming};
@@ -40,13 +41,10 @@ pub(crate) struct Messaging {
     pub(crate) forwarder: Forwarder,
 }
 
-/// A boxed gRPC message stream.
-type MessageStream<T> = Pin<Box<dyn Stream<Item = Result<T, tonic::Status>> + Send>>;
-
 /// The commands that a client sends on its telemetry stream. Clones share the stream, and an
 /// unreachable broker consumes nothing, so the next broker receives every command.
 #[derive(Clone)]
-struct Commands(Arc<Mutex<MessageStream<TelemetryCommand>>>);
+struct Commands(Arc<Mutex<BoxStream<TelemetryCommand>>>);
 
 impl Stream for Commands {
     type Item = TelemetryCommand;
@@ -65,23 +63,21 @@ macro_rules! call {
     };
 }
 
-/// Forwards a unary request to one of `$brokers` and returns the broker's response.
+/// Forwards a unary request to one of `$brokers` and returns the broker's response, or an empty
+/// response with an error status.
 macro_rules! forward {
-    ($self:ident, $request:ident, $call:ident, $response:ident, $brokers:expr) => {{
+    ($self:ident, $request:ident, $call:ident, $brokers:expr) => {{
+        let (forwarder, call) = (&$self.forwarder, call!($call));
         let result = match $brokers {
-            Ok(brokers) => {
-                $self
-                    .forwarder
-                    .unary(brokers, $request, call!($call), |response| &response.status)
-                    .await
-            }
+            Ok(brokers) => forwarder.unary(brokers, $request, call, |reply| &reply.status).await,
             Err(error) => Err(error),
         };
-        Ok(Response::new(result.unwrap_or_else(|(code, message)| {
-            let mut failed = $response::default();
-            failed.status = Some(status(stringify!($call), code, message));
-            failed
-        })))
+        let error = result.as_ref().err().cloned();
+        let mut response = result.unwrap_or_default();
+        if let Some(error) = error {
+            response.status = Some(status(stringify!($call), error));
+        }
+        Ok(Response::new(response))
     }};
 }
 
@@ -120,8 +116,8 @@ impl MessagingService for Messaging {
         let call = call!(heartbeat);
         let result =
             self.broadcast(self.all_members(), request, call, |response| &response.status).await;
-        let failed = |(code, message)| status("heartbeat", code, message);
-        Ok(Response::new(HeartbeatResponse { status: Some(result.unwrap_or_else(failed)) }))
+        let status = Some(result.unwrap_or_else(|error| status("heartbeat", error)));
+        Ok(Response::new(HeartbeatResponse { status }))
     }
 
     async fn notify_client_termination(
@@ -131,8 +127,7 @@ impl MessagingService for Messaging {
         let call = call!(notify_client_termination);
         let result =
             self.broadcast(self.all_members(), request, call, |response| &response.status).await;
-        let mut status = result
-            .unwrap_or_else(|(code, message)| status("notify_client_termination", code, message));
+        let mut status = result.unwrap_or_else(|error| status("notify_client_termination", error));
         // No broker knows the client, so there is nothing to terminate.
         if status.code() == Code::UnrecognizedClientType {
             status = ok();
@@ -145,7 +140,7 @@ impl MessagingService for Messaging {
         request: Request<SendMessageRequest>,
     ) -> Result<Response<SendMessageResponse>, tonic::Status> {
         let topic = request.get_ref().messages.first().and_then(|message| message.topic.as_ref());
-        forward!(self, request, send_message, SendMessageResponse, self.leaders(&request, topic))
+        forward!(self, request, send_message, self.leaders(&request, topic))
     }
 
     async fn ack_message(
@@ -153,7 +148,7 @@ impl MessagingService for Messaging {
         request: Request<AckMessageRequest>,
     ) -> Result<Response<AckMessageResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        forward!(self, request, ack_message, AckMessageResponse, self.leaders(&request, topic))
+        forward!(self, request, ack_message, self.leaders(&request, topic))
     }
 
     async fn forward_message_to_dead_letter_queue(
@@ -161,13 +156,7 @@ impl MessagingService for Messaging {
         request: Request<ForwardMessageToDeadLetterQueueRequest>,
     ) -> Result<Response<ForwardMessageToDeadLetterQueueResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        forward!(
-            self,
-            request,
-            forward_message_to_dead_letter_queue,
-            ForwardMessageToDeadLetterQueueResponse,
-            self.leaders(&request, topic)
-        )
+        forward!(self, request, forward_message_to_dead_letter_queue, self.leaders(&request, topic))
     }
 
     async fn change_invisible_duration(
@@ -175,13 +164,7 @@ impl MessagingService for Messaging {
         request: Request<ChangeInvisibleDurationRequest>,
     ) -> Result<Response<ChangeInvisibleDurationResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        forward!(
-            self,
-            request,
-            change_invisible_duration,
-            ChangeInvisibleDurationResponse,
-            self.leaders(&request, topic)
-        )
+        forward!(self, request, change_invisible_duration, self.leaders(&request, topic))
     }
 
     async fn update_offset(
@@ -189,13 +172,7 @@ impl MessagingService for Messaging {
         request: Request<UpdateOffsetRequest>,
     ) -> Result<Response<UpdateOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        forward!(
-            self,
-            request,
-            update_offset,
-            UpdateOffsetResponse,
-            self.queue_leaders(&request, queue)
-        )
+        forward!(self, request, update_offset, self.queue_leaders(&request, queue))
     }
 
     async fn get_offset(
@@ -203,7 +180,7 @@ impl MessagingService for Messaging {
         request: Request<GetOffsetRequest>,
     ) -> Result<Response<GetOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        forward!(self, request, get_offset, GetOffsetResponse, self.queue_leaders(&request, queue))
+        forward!(self, request, get_offset, self.queue_leaders(&request, queue))
     }
 
     async fn query_offset(
@@ -211,13 +188,7 @@ impl MessagingService for Messaging {
         request: Request<QueryOffsetRequest>,
     ) -> Result<Response<QueryOffsetResponse>, tonic::Status> {
         let queue = request.get_ref().message_queue.as_ref();
-        forward!(
-            self,
-            request,
-            query_offset,
-            QueryOffsetResponse,
-            self.queue_leaders(&request, queue)
-        )
+        forward!(self, request, query_offset, self.queue_leaders(&request, queue))
     }
 
     async fn end_transaction(
@@ -225,13 +196,7 @@ impl MessagingService for Messaging {
         request: Request<EndTransactionRequest>,
     ) -> Result<Response<EndTransactionResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        forward!(
-            self,
-            request,
-            end_transaction,
-            EndTransactionResponse,
-            self.leaders(&request, topic)
-        )
+        forward!(self, request, end_transaction, self.leaders(&request, topic))
     }
 
     async fn recall_message(
@@ -239,13 +204,7 @@ impl MessagingService for Messaging {
         request: Request<RecallMessageRequest>,
     ) -> Result<Response<RecallMessageResponse>, tonic::Status> {
         let topic = request.get_ref().topic.as_ref();
-        forward!(
-            self,
-            request,
-            recall_message,
-            RecallMessageResponse,
-            self.leaders(&request, topic)
-        )
+        forward!(self, request, recall_message, self.leaders(&request, topic))
     }
 
     async fn sync_lite_subscription(
@@ -256,7 +215,7 @@ impl MessagingService for Messaging {
         // Each group that has the topic stores different messages, so all of them need the
         // subscription.
         let groups = match names::validate_topic(&names::qualified_name(&topic)) {
-            Ok(()) => self.find(&topic, None, |table, topic, now| table.members(topic, now)),
+            Ok(()) => self.find(&topic, None, RouteTable::members),
             Err(_) => Ok(self.all_members()),
         };
         let call = call!(sync_lite_subscription);
@@ -264,12 +223,11 @@ impl MessagingService for Messaging {
             Ok(groups) => self.broadcast(groups, request, call, |response| &response.status).await,
             Err(error) => Err(error),
         };
-        let failed = |(code, message)| status("sync_lite_subscription", code, message);
-        let status = Some(result.unwrap_or_else(failed));
+        let status = Some(result.unwrap_or_else(|error| status("sync_lite_subscription", error)));
         Ok(Response::new(SyncLiteSubscriptionResponse { status }))
     }
 
-    type ReceiveMessageStream = MessageStream<ReceiveMessageResponse>;
+    type ReceiveMessageStream = BoxStream<ReceiveMessageResponse>;
 
     async fn receive_message(
         &self,
@@ -283,14 +241,14 @@ impl MessagingService for Messaging {
             }
             Err(error) => Err(error),
         };
-        Ok(response.unwrap_or_else(|(code, message)| {
-            let status = status("receive_message", code, message);
+        Ok(response.unwrap_or_else(|error| {
+            let status = status("receive_message", error);
             let content = Some(receive_message_response::Content::Status(status));
             Response::new(Box::pin(tokio_stream::once(Ok(ReceiveMessageResponse { content }))))
         }))
     }
 
-    type PullMessageStream = MessageStream<PullMessageResponse>;
+    type PullMessageStream = BoxStream<PullMessageResponse>;
 
     async fn pull_message(
         &self,
@@ -304,14 +262,14 @@ impl MessagingService for Messaging {
             }
             Err(error) => Err(error),
         };
-        Ok(response.unwrap_or_else(|(code, message)| {
-            let status = status("pull_message", code, message);
+        Ok(response.unwrap_or_else(|error| {
+            let status = status("pull_message", error);
             let content = Some(pull_message_response::Content::Status(status));
             Response::new(Box::pin(tokio_stream::once(Ok(PullMessageResponse { content }))))
         }))
     }
 
-    type TelemetryStream = MessageStream<TelemetryCommand>;
+    type TelemetryStream = BoxStream<TelemetryCommand>;
 
     async fn telemetry(
         &self,
@@ -321,7 +279,7 @@ impl MessagingService for Messaging {
         let brokers = self.all_members().into_iter().flatten().collect();
         let permit = RequestPermit::from_request(&request);
         let (metadata, extensions, commands) = request.into_parts();
-        let commands: MessageStream<TelemetryCommand> = Box::pin(commands.map(move |command| {
+        let commands: BoxStream<TelemetryCommand> = Box::pin(commands.map(move |command| {
             // The command is passed to the broker, so release its bytes from the request budget.
             if let Some(permit) = &permit {
                 permit.clear();
@@ -335,8 +293,8 @@ impl MessagingService for Messaging {
             async move { broker.telemetry(request.map(|()| commands)).await }
         };
         let response = self.forwarder.stream(&self.table.responses, brokers, request, call).await;
-        Ok(response.unwrap_or_else(|(code, message)| {
-            let status = Some(status("telemetry", code, message));
+        Ok(response.unwrap_or_else(|error| {
+            let status = Some(status("telemetry", error));
             let rejection = TelemetryCommand { status, command: None };
             Response::new(Box::pin(tokio_stream::once(Ok(rejection))))
         }))
@@ -400,7 +358,7 @@ impl Messaging {
     ) -> Result<Vec<String>, (Code, String)> {
         let topic = with_namespace(request.metadata(), topic);
         match names::validate_topic(&names::qualified_name(&topic)) {
-            Ok(()) => self.find(&topic, None, |table, topic, now| table.leaders(topic, now)),
+            Ok(()) => self.find(&topic, None, RouteTable::leaders),
             Err(_) => {
                 let brokers: Vec<_> = self.all_members().into_iter().flatten().take(1).collect();
                 if brokers.is_empty() { Err(no_route(&NoRoute::NoGroup, "")) } else { Ok(brokers) }
@@ -421,9 +379,7 @@ impl Messaging {
                 let is_named = |member: &RouteMember| member.broker_name == broker.name;
                 let mut groups = table.all_groups(now).into_iter();
                 let group = groups.find(|group| group.members.iter().any(is_named))?;
-                let leader =
-                    group.members.iter().find(|member| member.node_id == group.leader_id)?;
-                Some(leader.client_address.clone())
+                Some(group.leader()?.client_address.clone())
             })
         });
         match leader {
@@ -477,18 +433,18 @@ fn to_response<T>(
     rpc: &'static str,
     found: Result<Vec<T>, (Code, String)>,
 ) -> (Option<Status>, Vec<T>) {
-    let (code, message, entries) = match found {
-        Ok(entries) => (Code::Ok, "OK".to_owned(), entries),
-        Err((code, message)) => (code, message, Vec::new()),
-    };
-    (Some(status(rpc, code, message)), entries)
+    match found {
+        Ok(entries) => (Some(status(rpc, (Code::Ok, "OK".to_owned()))), entries),
+        Err(error) => (Some(status(rpc, error)), Vec::new()),
+    }
 }
 
 fn ok() -> Status {
     Status { code: Code::Ok.into(), message: "OK".to_owned() }
 }
 
-fn status(rpc: &'static str, code: Code, message: String) -> Status {
+/// Counts the outcome of `rpc` in the metrics and returns it as a status.
+fn status(rpc: &'static str, (code, message): (Code, String)) -> Status {
     metrics::query(rpc, code);
     Status { code: code.into(), message }
 }

@@ -27,15 +27,18 @@ impl Registry {
         Self { table, rejection_log: RejectionLogLimiter::default() }
     }
 
-    fn reject_unauthenticated(&self, peer: &ConnectionInfo) -> Status {
+    /// Rejects a request whose connection lacks the role of a broker.
+    fn require_broker<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let caller = request.extensions().get::<ConnectionInfo>();
+        let Some(peer) = caller.filter(|caller| caller.role < Role::Node) else { return Ok(()) };
         metrics::unauthenticated_registration();
         if self.rejection_log.should_log() {
             warn!(from = %peer.address, "rejected a registration without a broker certificate");
         }
-        Status::unauthenticated(format!(
+        Err(Status::unauthenticated(format!(
             "a broker must present a certificate for {NODE_NAME} issued by the CA that this name \
              server trusts (tls_ca)"
-        ))
+        )))
     }
 }
 
@@ -45,10 +48,7 @@ impl NameServer for Registry {
         &self,
         request: Request<RegisterRequest>,
     ) -> Result<Response<RegisterResponse>, Status> {
-        let caller = request.extensions().get::<ConnectionInfo>();
-        if let Some(peer) = caller.filter(|caller| caller.role < Role::Node) {
-            return Err(self.reject_unauthenticated(peer));
-        }
+        self.require_broker(&request)?;
         // Protect the connection from eviction: without heartbeats, the group's routes expire.
         ConnectionInfo::protect(&request);
         let RegisterRequest { route, ttl_ms } = request.into_inner();
@@ -64,23 +64,15 @@ impl NameServer for Registry {
             self.table.write(|table, now| table.register_prepared(&mut registration, ttl, now));
         metrics::registration(&result);
         let needs_topics = result == Err(RegisterError::NeedsTopics);
-        let refusal = match result {
-            Ok(Accepted::Renewed) => String::new(),
-            Ok(Accepted::NewTopics) => {
-                debug!(group, term, leader_id, "topics changed");
-                String::new()
-            }
-            Ok(Accepted::Changed) => {
-                info!(group, term, leader_id, "route changed");
-                String::new()
-            }
-            Err(error) => {
-                // Debug level only: the broker logs the error, and a deposed leader retries every
-                // second.
-                debug!(group, term, leader_id, %error, "registration rejected");
-                error.to_string()
-            }
-        };
+        match &result {
+            Ok(Accepted::Renewed) => (),
+            Ok(Accepted::NewTopics) => debug!(group, term, leader_id, "topics changed"),
+            Ok(Accepted::Changed) => info!(group, term, leader_id, "route changed"),
+            // The level is low because the broker logs the error, and a deposed leader retries
+            // every second.
+            Err(error) => debug!(group, term, leader_id, %error, "registration rejected"),
+        }
+        let refusal = result.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(RegisterResponse { refusal, needs_topics }))
     }
 
@@ -88,9 +80,7 @@ impl NameServer for Registry {
         &self,
         request: Request<ListRoutesRequest>,
     ) -> Result<Response<ListRoutesResponse>, Status> {
-        let copy = |groups: Vec<RouteSnapshot>| {
-            groups.into_iter().map(ListedRoute::from).collect::<Vec<_>>()
-        };
+        let copy = |groups: Vec<RouteSnapshot>| groups.into_iter().map(ListedRoute::from).collect();
         let routes = self.table.list(copy).await?;
         let silent_groups = self.table.read(RouteTable::unreachable_groups);
         self.table.responses.respond(&request, ListRoutesResponse { routes, silent_groups })
@@ -102,10 +92,7 @@ impl NameServer for Registry {
     ) -> Result<Response<ListClusterResponse>, Status> {
         let query = request.get_ref();
         if query.proposed_cluster_id != 0 {
-            let caller = request.extensions().get::<ConnectionInfo>();
-            if let Some(peer) = caller.filter(|caller| caller.role < Role::Node) {
-                return Err(self.reject_unauthenticated(peer));
-            }
+            self.require_broker(&request)?;
             let proposed = query.proposed_cluster_id;
             self.table.write(|table, _| table.propose_cluster_id(&query.cluster, proposed));
         }

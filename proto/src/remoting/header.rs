@@ -18,7 +18,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut, Bytes, TryGetError};
 use serde::de::{DeserializeSeed, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -199,39 +199,34 @@ pub(super) fn to_binary(frame: &Frame) -> Vec<u8> {
 }
 
 pub(super) fn from_binary(mut header: Bytes) -> Result<Frame, FrameError> {
-    let truncated = |_| FrameError("truncated header".to_owned());
     // Request codes that exceed 16 bits are never sent in a binary header.
-    let code = header.try_get_i16().map_err(truncated)?.into();
-    let language = LANGUAGES.get(usize::from(header.try_get_u8().map_err(truncated)?));
-    let version = header.try_get_i16().map_err(truncated)?.into();
-    let opaque = header.try_get_i32().map_err(truncated)?;
-    let flag = header.try_get_i32().map_err(truncated)?;
-    let remark = take_text(&mut header, 4)?;
+    let code = header.try_get_i16()?.into();
+    let language = LANGUAGES.get(usize::from(header.try_get_u8()?));
+    let mut frame = Frame {
+        code,
+        language: language.copied().unwrap_or_default().to_owned(),
+        version: header.try_get_i16()?.into(),
+        opaque: header.try_get_i32()?,
+        flag: header.try_get_i32()?,
+        remark: take_text(&mut header, 4)?,
+        serialize_type: SerializeType::Binary,
+        ..Frame::default()
+    };
     let mut rest = take(&mut header, 4)?;
-    let mut fields = Fields::default();
     for _ in 0..FIELDS_MAX {
         if rest.is_empty() {
             break;
         }
         let name = take_text(&mut rest, 2)?;
-        fields.set(&name, take_text(&mut rest, 4)?);
+        frame.fields.set(&name, take_text(&mut rest, 4)?);
     }
-    if !rest.is_empty() {
-        return Err(FrameError(too_many_fields()));
+    if rest.is_empty() { Ok(frame) } else { Err(FrameError(too_many_fields())) }
+}
+
+impl From<TryGetError> for FrameError {
+    fn from(_: TryGetError) -> Self {
+        Self("truncated header".to_owned())
     }
-    let language = language.map_or_else(String::new, |language| (*language).to_owned());
-    let serialize_type = SerializeType::Binary;
-    Ok(Frame {
-        code,
-        language,
-        version,
-        opaque,
-        flag,
-        remark,
-        fields,
-        serialize_type,
-        ..Frame::default()
-    })
 }
 
 fn too_many_fields() -> String {
@@ -240,13 +235,9 @@ fn too_many_fields() -> String {
 
 /// Splits off a length-prefixed byte string. The prefix has `length_bytes` bytes, either 2 or 4.
 fn take(bytes: &mut Bytes, length_bytes: usize) -> Result<Bytes, FrameError> {
-    let truncated = || FrameError("truncated header".to_owned());
-    if bytes.len() < length_bytes {
-        return Err(truncated());
-    }
-    let length = bytes.get_uint(length_bytes) as usize;
+    let length = bytes.try_get_uint(length_bytes)? as usize;
     if bytes.len() < length {
-        return Err(truncated());
+        return Err(TryGetError { requested: length, available: bytes.len() }.into());
     }
     Ok(bytes.split_to(length))
 }

@@ -155,6 +155,11 @@ impl Frame {
         self.field(name).parse().ok()
     }
 
+    /// Returns a header field as an integer, or `None` if it is absent, negative or not an integer.
+    pub fn unsigned_field(&self, name: &str) -> Option<u64> {
+        self.int_field(name)?.try_into().ok()
+    }
+
     /// Returns whether a header field has the value `true`.
     pub fn bool_field(&self, name: &str) -> bool {
         self.field(name) == "true"

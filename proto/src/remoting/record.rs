@@ -89,7 +89,7 @@ impl Record {
         let mut records = Vec::new();
         while !bytes.is_empty() {
             let rest = (bytes.try_get_u32().ok()? as usize).checked_sub(4)?;
-            records.push(Self::decode((rest <= bytes.len()).then(|| bytes.split_to(rest))?)?);
+            records.push(Self::decode(take(&mut bytes, rest)?)?);
         }
         Some(records)
     }
@@ -223,16 +223,14 @@ pub fn decode_batch(mut bytes: Bytes) -> Option<Vec<BatchMessage>> {
     let mut messages = Vec::new();
     while !bytes.is_empty() {
         let size = bytes.try_get_u32().ok()? as usize;
-        let rest = size.checked_sub(4).filter(|rest| *rest <= bytes.len())?;
-        let mut message = bytes.split_to(rest);
+        let mut message = take(&mut bytes, size.checked_sub(4)?)?;
         // Skip the magic number and the body CRC, which clients set to zero.
         let (_, _) = (message.try_get_i32().ok()?, message.try_get_i32().ok()?);
         let flag = message.try_get_i32().ok()?;
         let length = message.try_get_u32().ok()? as usize;
-        let body = (length <= message.len()).then(|| message.split_to(length))?;
+        let body = take(&mut message, length)?;
         let length = usize::from(message.try_get_u16().ok()?);
-        let properties = message.get(..length)?;
-        let properties = String::from_utf8(properties.to_vec()).ok()?;
+        let properties = String::from_utf8(message.get(..length)?.to_vec()).ok()?;
         messages.push(BatchMessage { flag, body, properties });
     }
     Some(messages)

@@ -7,6 +7,7 @@
 //! `docs/decisions/0017` gives the rationale.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use serde_json::json;
 
@@ -47,7 +48,7 @@ pub fn address(route: &GroupRoute, broker_index: u32) -> String {
     members.retain(|member| !member.is_silent && member.node_id != route.leader_id);
     members.sort_by_key(|member| Reverse(member.node_id));
     if members.len() < 2 {
-        members.extend(route.members.iter().find(|member| member.node_id == route.leader_id));
+        members.extend(route.leader());
     }
     let member = members.get(broker_index as usize % members.len().max(1));
     member.map_or_else(String::new, |member| address_at(member, broker_index))
@@ -94,15 +95,10 @@ pub fn topic_route_data(groups: &[(&GroupRoute, u32)], standard_json: bool) -> V
 pub fn cluster_info(groups: &[&GroupRoute], standard_json: bool) -> Vec<u8> {
     let brokers = groups.iter().flat_map(|route| brokers(route, standard_json));
     let brokers = brokers.map(|(name, text)| format!("{}:{text}", json!(name)));
-    let mut clusters = serde_json::Map::new();
+    let mut clusters = BTreeMap::<&str, Vec<String>>::new();
     for route in groups {
-        let names = clusters.entry(route.cluster.clone()).or_insert_with(|| json!([]));
-        if let Some(names) = names.as_array_mut() {
-            names.extend(
-                (0..BROKER_NAME_COUNT)
-                    .map(|broker_index| json!(broker_name(&route.group, broker_index))),
-            );
-        }
+        let names = (0..BROKER_NAME_COUNT).map(|index| broker_name(&route.group, index));
+        clusters.entry(&route.cluster).or_default().extend(names);
     }
     let (brokers, clusters) = (brokers.collect::<Vec<_>>().join(","), json!(clusters));
     format!(r#"{{"brokerAddrTable":{{{brokers}}},"clusterAddrTable":{clusters}}}"#).into()

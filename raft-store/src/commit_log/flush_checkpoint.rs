@@ -15,8 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::segment;
 use crate::files::with_path;
-use raftmq_env::fs;
-use raftmq_env::fs::{File, FileExt, OpenOptions};
+use raftmq_env::fs::{self, File, FileExt, OpenOptions};
 
 const FILE_NAME: &str = "synced";
 
@@ -33,11 +32,8 @@ impl FlushCheckpoint {
         let path = directory.join(FILE_NAME);
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound || segment::is_corruption(&error) =>
-            {
-                return Ok(None);
-            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if segment::is_corruption(&error) => return Ok(None),
             Err(error) => return Err(with_path(&path, error)),
         };
         let Some((numbers, checksum)) = bytes.split_at_checked(16) else { return Ok(None) };
@@ -73,13 +69,13 @@ impl CheckpointFile {
     pub(super) fn open(directory: &Path, has_unverified_tail: Arc<AtomicBool>) -> io::Result<Self> {
         let path = directory.join(FILE_NAME);
         let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-        let synced =
-            Self { file: file.map_err(|error| with_path(&path, error))?, has_unverified_tail };
-        if synced.file.metadata()?.len() == 0 {
-            synced.reset()?;
+        let file = file.map_err(|error| with_path(&path, error))?;
+        let checkpoint = Self { file, has_unverified_tail };
+        if checkpoint.file.metadata()?.len() == 0 {
+            checkpoint.reset()?;
             File::open(directory)?.sync_all()?;
         }
-        Ok(synced)
+        Ok(checkpoint)
     }
 
     /// Durably resets the checkpoint, after which the frames that it covered may be removed.
@@ -93,8 +89,7 @@ impl CheckpointFile {
             return Ok(());
         }
         let mut bytes = [0; 24];
-        bytes[..8].copy_from_slice(&checkpoint.first_index.to_le_bytes());
-        bytes[8..16].copy_from_slice(&checkpoint.offset.to_le_bytes());
+        super::format::put_u64s(&mut bytes, &[checkpoint.first_index, checkpoint.offset]);
         let checksum = crc32c::crc32c(&bytes[..16]);
         bytes[16..20].copy_from_slice(&checksum.to_le_bytes());
         self.file.write_all_at(&bytes, 0)

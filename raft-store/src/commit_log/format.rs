@@ -47,6 +47,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::LogPosition;
 use crate::VERSION;
 
 /// The size of the header that precedes the first frame of a segment.
@@ -66,21 +67,22 @@ const FRAME_VERSION: u8 = 1;
 const SEALS: u8 = 1;
 const RECOVERY_END: u8 = 2;
 const FOOTER_MAGIC: [u8; 4] = *b"RMFT";
-const FOOTER_TAIL_BYTES: usize = 32;
+/// The size of the fixed-length trailer at the end of the footer.
+pub(super) const FOOTER_TAIL_BYTES: usize = 32;
 
-/// The type of a log entry.
+/// The type of a log entry. The discriminant is stored in the frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameKind {
     /// The empty entry with which a leader starts its term (Raft thesis, section 6.4).
-    Blank,
+    Blank = 0,
     /// A batch of broker commands.
-    Normal,
+    Normal = 1,
     /// A membership configuration (Raft thesis, chapter 4).
-    Membership,
+    Membership = 2,
     /// An empty substitute for an entry that was unavailable when the file was written. It is never
     /// replicated or applied. The replicated list of segments (`state::manifest`) records whether
     /// the entry is permanently lost.
-    Placeholder,
+    Placeholder = 3,
 }
 
 /// A decoded log entry.
@@ -98,8 +100,12 @@ pub struct Frame {
     pub body: Bytes,
 }
 
+/// Log entries in index order, each both decoded and encoded.
+pub type Frames = Vec<(Frame, Bytes)>;
+
 /// An error reading or decoding a frame.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum FrameError {
     /// The buffer ends before the frame does.
     #[error("frame extends beyond the available bytes")]
@@ -107,35 +113,21 @@ pub enum FrameError {
     /// The magic, kind, flags, length or index is invalid.
     #[error("invalid frame header")]
     Header,
-    /// The frame is intact but has an unsupported format version.
+    /// The frame is intact but has this unsupported format version.
     #[error(
-        "frame has format version {version}, which raftmq {VERSION} cannot read; run the \
-         version that wrote it"
+        "frame has format version {0}, which raftmq {VERSION} cannot read; run the version that \
+         wrote it"
     )]
-    UnsupportedVersion {
-        /// The format version of the frame.
-        version: u8,
-    },
+    UnsupportedVersion(u8),
     /// The frame is out of sequence.
     #[error("expected index {expected}, found {found}")]
-    Index {
-        /// The index in the frame header.
-        found: u64,
-        /// The next index in sequence.
-        expected: u64,
-    },
-    /// The segment ends before a frame that it should contain.
-    #[error("segment ends before index {index}")]
-    Missing {
-        /// The index of the missing frame.
-        index: u64,
-    },
-    /// The file holds a placeholder instead of the entry.
-    #[error("entry {index} was unavailable when the file was written")]
-    Placeholder {
-        /// The index of the entry.
-        index: u64,
-    },
+    Index { found: u64, expected: u64 },
+    /// The segment ends before the entry at this index, which it should contain.
+    #[error("segment ends before index {0}")]
+    Missing(u64),
+    /// The file holds a placeholder instead of the entry at this index.
+    #[error("entry {0} was unavailable when the file was written")]
+    Placeholder(u64),
     /// The segment was written by another node or broker group.
     #[error("segment belongs to another group or node")]
     Foreign,
@@ -144,14 +136,7 @@ pub enum FrameError {
     Unreadable,
     /// The checksum does not match.
     #[error("checksum mismatch in frame {index}: expected {expected:08x}, found {found:08x}")]
-    Checksum {
-        /// The checksum stored in the frame header.
-        expected: u32,
-        /// The checksum computed from the frame's bytes.
-        found: u32,
-        /// The index in the frame header.
-        index: u64,
-    },
+    Checksum { expected: u32, found: u32, index: u64 },
 }
 
 impl Frame {
@@ -161,6 +146,14 @@ impl Frame {
         let frame = Self { term: 0, index, kind, seals, body: Bytes::new() };
         (frame, encode(0, index, kind, seals, &[]))
     }
+
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.kind == FrameKind::Placeholder
+    }
+
+    pub(crate) fn position(&self) -> LogPosition {
+        LogPosition { term: self.term, index: self.index }
+    }
 }
 
 /// Encodes an entry that does not seal its segment.
@@ -169,7 +162,7 @@ pub fn encode_frame(term: u64, index: u64, kind: FrameKind, body: &[u8]) -> Byte
 }
 
 /// Encodes an entry as a frame. Panics if `body` exceeds [`BODY_BYTES_MAX`], which
-/// `RaftHandle::submit` prevents.
+/// `Member::submit` prevents.
 pub fn encode(term: u64, index: u64, kind: FrameKind, seals: bool, body: &[u8]) -> Bytes {
     encode_with(term, index, kind, if seals { SEALS } else { 0 }, body)
 }
@@ -191,12 +184,7 @@ fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -
     frame.put_u32_le(0);
     frame.put_slice(&FRAME_MAGIC);
     frame.put_u8(FRAME_VERSION);
-    frame.put_u8(match kind {
-        FrameKind::Blank => 0,
-        FrameKind::Normal => 1,
-        FrameKind::Membership => 2,
-        FrameKind::Placeholder => 3,
-    });
+    frame.put_u8(kind as u8);
     frame.put_u32_le(body.len() as u32);
     frame.put_u32_le(flags.into());
     frame.put_u64_le(term);
@@ -213,9 +201,7 @@ fn encode_with(term: u64, index: u64, kind: FrameKind, flags: u8, body: &[u8]) -
 /// [`FrameError::Incomplete`] for fewer than 32 bytes, [`FrameError::Header`] for an invalid
 /// header.
 pub fn frame_length(bytes: &[u8]) -> Result<usize, FrameError> {
-    let Some(header) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
-        return Err(FrameError::Incomplete);
-    };
+    let header = bytes.first_chunk::<FRAME_HEADER_BYTES>().ok_or(FrameError::Incomplete)?;
     let body_bytes = u32_at(header, 8) as usize;
     let has_valid_fields = header[7] <= 3
         && u32_at(header, 12) <= u32::from(SEALS | RECOVERY_END)
@@ -261,11 +247,8 @@ pub fn decode_frame(bytes: &mut Bytes) -> Result<Frame, FrameError> {
     decode_frame_without_checksum(bytes)
 }
 
-/// Decodes concatenated frames and returns each one with its encoded bytes.
-///
-/// # Errors
-/// See [`decode_frame`].
-pub fn decode_frames(mut bytes: Bytes) -> Result<Vec<(Frame, Bytes)>, FrameError> {
+/// Decodes concatenated frames with [`decode_frame`] and returns each one with its encoded bytes.
+pub fn decode_frames(mut bytes: Bytes) -> Result<Frames, FrameError> {
     let mut frames = Vec::new();
     while !bytes.is_empty() {
         let whole = bytes.clone();
@@ -282,7 +265,7 @@ pub(super) fn decode_frame_without_checksum(bytes: &mut Bytes) -> Result<Frame, 
         return Err(FrameError::Incomplete);
     }
     if bytes[6] != FRAME_VERSION {
-        return Err(FrameError::UnsupportedVersion { version: bytes[6] });
+        return Err(FrameError::UnsupportedVersion(bytes[6]));
     }
     let (term, index) = frame_position(bytes);
     let kind = match bytes[7] {
@@ -291,14 +274,9 @@ pub(super) fn decode_frame_without_checksum(bytes: &mut Bytes) -> Result<Frame, 
         2 => FrameKind::Membership,
         _ => FrameKind::Placeholder,
     };
-    let frame = bytes.split_to(length);
-    Ok(Frame {
-        term,
-        index,
-        kind,
-        seals: frame_seals(&frame),
-        body: frame.slice(FRAME_HEADER_BYTES..),
-    })
+    let seals = frame_seals(bytes);
+    let body = bytes.split_to(length).slice(FRAME_HEADER_BYTES..);
+    Ok(Frame { term, index, kind, seals, body })
 }
 
 /// The header of a segment file, which identifies its owner and its first entry.
@@ -326,12 +304,9 @@ impl SegmentHeader {
         let mut bytes = [0; SEGMENT_HEADER_BYTES as usize];
         bytes[..7].copy_from_slice(&SEGMENT_MAGIC);
         bytes[7] = SEGMENT_VERSION;
-        bytes[8..16].copy_from_slice(&self.node_id.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.first_index.to_le_bytes());
-        bytes[24..32].copy_from_slice(&self.group_hash.to_le_bytes());
-        bytes[32..40].copy_from_slice(&self.group_id.to_le_bytes());
-        bytes[40..48]
-            .copy_from_slice(&self.first_missing.map_or(0, |index| index + 1).to_le_bytes());
+        let Self { node_id, first_index, group_hash, group_id, first_missing } = self;
+        let missing = first_missing.map_or(0, |index| index + 1);
+        put_u64s(&mut bytes[8..], &[node_id, first_index, group_hash, group_id, missing]);
         let checksum = crc32c::crc32c(&bytes[..60]);
         bytes[60..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -342,7 +317,7 @@ impl SegmentHeader {
             return Err(HeaderError::Corrupt);
         }
         if bytes[7] != SEGMENT_VERSION {
-            return Err(HeaderError::UnsupportedVersion { version: bytes[7] });
+            return Err(HeaderError::UnsupportedVersion(bytes[7]));
         }
         Ok(Self {
             node_id: u64_at(bytes, 8),
@@ -357,10 +332,8 @@ impl SegmentHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeaderError {
     Corrupt,
-    /// The header is intact but has an unsupported format version.
-    UnsupportedVersion {
-        version: u8,
-    },
+    /// The header is intact but has this unsupported format version.
+    UnsupportedVersion(u8),
 }
 
 /// A point in a segment's sparse index: a log index and the file offset of its frame.
@@ -416,18 +389,9 @@ impl Footer {
         if u32_at(tail, 24) != crc32c::crc32c(&bytes[..checksummed]) || last_index == u64::MAX {
             return None;
         }
-        Some(Self {
-            sparse_index: points
-                .chunks_exact(16)
-                .map(|point| (u64_at(point, 0), u64_at(point, 8)))
-                .collect(),
-            last_index,
-            frames_end: u64_at(tail, 16),
-        })
+        let points = points.chunks_exact(16).map(|point| (u64_at(point, 0), u64_at(point, 8)));
+        Some(Self { sparse_index: points.collect(), last_index, frames_end: u64_at(tail, 16) })
     }
-
-    /// The size of the fixed-length trailer at the end of the file.
-    pub(super) const TAIL_BYTES: usize = FOOTER_TAIL_BYTES;
 }
 
 /// Returns whether an intact frame follows the corrupt frame of `expected_index` that starts
@@ -437,30 +401,26 @@ impl Footer {
 /// [`has_zeroed_page`] for the exception). A frame embedded in the body of the corrupt frame is
 /// message data and is ignored.
 pub(super) fn later_frame_follows(bytes: &Bytes, expected_index: u64) -> bool {
-    let mut at = frame_length(bytes).unwrap_or(1);
-    while at + FRAME_HEADER_BYTES <= bytes.len() {
-        let Some(candidate) = bytes[at..].windows(6).position(|window| window[4..6] == FRAME_MAGIC)
-        else {
-            return false;
-        };
-        at += candidate;
+    candidate_offsets(bytes, frame_length(bytes).unwrap_or(1)).any(|at| {
         let rest = bytes.slice(at..);
         // Every entry in between occupies at least a frame header.
         let last = expected_index.saturating_add((at / FRAME_HEADER_BYTES) as u64);
         // Check the index first: a body can be full of forged frames, and checksums are costly.
-        let is_later = frame_length(&rest).is_ok()
-            && (expected_index..=last).contains(&frame_position(&rest).1);
-        if is_later && is_intact(&rest) {
-            return true;
-        }
-        at += 1;
-    }
-    false
+        frame_length(&rest).is_ok()
+            && (expected_index..=last).contains(&frame_position(&rest).1)
+            && is_intact(&rest)
+    })
+}
+
+/// Returns the offsets from `from` on at which a frame may start, judging only by its magic.
+fn candidate_offsets(bytes: &[u8], from: usize) -> impl Iterator<Item = usize> {
+    let windows = bytes.get(from..).unwrap_or_default().windows(6).zip(from..);
+    windows.filter(|(window, _)| window[4..6] == FRAME_MAGIC).map(|(_, at)| at)
 }
 
 /// Returns every intact frame in `bytes`, including placeholders, and skips the corrupt ones.
 /// `bytes` must start with the frame of `first_index`.
-pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
+pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Frames {
     let intact_at = |at: usize, indexes: std::ops::RangeInclusive<u64>| {
         let mut rest = bytes.slice(at.min(bytes.len())..);
         let length = frame_length(&rest).ok()?;
@@ -475,9 +435,8 @@ pub(crate) fn salvage(bytes: &Bytes, first_index: u64) -> Vec<(Frame, Bytes)> {
         // a frame embedded in its body for an entry.
         let by_length = || intact_at(at + frame_length(&bytes[at..]).ok()?, after..=after);
         let by_search = || {
-            (at + 1..bytes.len()).find_map(|start| {
+            candidate_offsets(bytes, at + 1).find_map(|start| {
                 let last = next.saturating_add(((start - at) / FRAME_HEADER_BYTES) as u64);
-                bytes.get(start + 4..start + 6).filter(|magic| *magic == FRAME_MAGIC)?;
                 intact_at(start, after..=last)
             })
         };
@@ -507,19 +466,20 @@ pub(super) fn has_zeroed_page(bytes: &[u8], offset: u64) -> bool {
 
 /// Returns whether `bytes` starts with an intact frame of any format version.
 pub(super) fn is_intact(bytes: &Bytes) -> bool {
-    matches!(decode_frame(&mut bytes.clone()), Ok(_) | Err(FrameError::UnsupportedVersion { .. }))
+    matches!(decode_frame(&mut bytes.clone()), Ok(_) | Err(FrameError::UnsupportedVersion(_)))
+}
+
+/// Writes `numbers` to the start of `bytes`.
+pub(super) fn put_u64s(mut bytes: &mut [u8], numbers: &[u64]) {
+    numbers.iter().for_each(|number| bytes.put_u64_le(*number));
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    let mut value = [0; 4];
-    value.copy_from_slice(&bytes[at..at + 4]);
-    u32::from_le_bytes(value)
+    u32::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
 }
 
 pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let mut value = [0; 8];
-    value.copy_from_slice(&bytes[at..at + 8]);
-    u64::from_le_bytes(value)
+    u64::from_le_bytes(*bytes[at..].first_chunk().expect("the caller checked the length"))
 }
 
 #[cfg(test)]

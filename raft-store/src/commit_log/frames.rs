@@ -4,8 +4,7 @@ use std::io;
 
 use bytes::{Buf, Bytes};
 
-use super::format;
-use super::format::{FRAME_HEADER_BYTES, Frame, FrameError};
+use super::format::{self, FRAME_HEADER_BYTES, Frame, FrameError};
 use raftmq_env::fs::{File, FileExt};
 
 /// The size of one file read, unless a frame is larger or less data remains.
@@ -35,21 +34,19 @@ impl<'file> FrameReader<'file> {
         Self { file, offset, end, buffer: Bytes::new() }
     }
 
-    /// Skips the frames before `index` and returns the term and index of the next frame. It checks
-    /// only headers, so a corrupt body does not hide later frames.
-    pub(super) fn skip_to(&mut self, index: u64) -> Result<Option<(u64, u64)>, NextFrameError> {
+    /// Skips the frames before `index`. It checks only headers, so a corrupt body does not hide
+    /// later frames.
+    pub(super) fn skip_to(&mut self, index: u64) -> Result<(), NextFrameError> {
         let mut expected = None;
         while self.offset < self.end {
-            if self.buffer.len() < FRAME_HEADER_BYTES {
-                self.read(FRAME_HEADER_BYTES as u64)?;
-            }
+            self.fill(FRAME_HEADER_BYTES)?;
             let length = format::frame_length(&self.buffer)?;
-            let (term, found) = format::frame_position(&self.buffer);
+            let (_, found) = format::frame_position(&self.buffer);
             if let Some(expected) = expected.filter(|expected| *expected != found) {
                 return Err(FrameError::Index { found, expected }.into());
             }
             if found >= index {
-                return Ok(Some((term, found)));
+                break;
             }
             // The length is corrupt. Skipping the frame would make the log appear to end here.
             if self.offset + length as u64 > self.end {
@@ -59,7 +56,7 @@ impl<'file> FrameReader<'file> {
             self.offset += length as u64;
             self.buffer.advance(length.min(self.buffer.len()));
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Returns the next frame, decoded and encoded, or `None` at the end. Does not advance on
@@ -68,35 +65,31 @@ impl<'file> FrameReader<'file> {
         if self.offset >= self.end {
             return Ok(None);
         }
-        let mut needed = FRAME_HEADER_BYTES;
-        loop {
-            if self.buffer.len() < needed {
-                self.read(needed as u64)?;
-            }
-            let whole = self.buffer.clone();
-            match format::decode_frame(&mut self.buffer) {
-                Ok(frame) => {
-                    let length = whole.len() - self.buffer.len();
-                    self.offset += length as u64;
-                    return Ok(Some((frame, whole.slice(..length))));
-                }
-                Err(FrameError::Incomplete) => {
-                    needed = format::frame_length(&self.buffer)?;
-                    if self.offset + needed as u64 > self.end {
-                        return Err(FrameError::Incomplete.into());
-                    }
-                }
-                Err(error) => return Err(error.into()),
-            }
+        self.fill(FRAME_HEADER_BYTES)?;
+        let length = format::frame_length(&self.buffer)?;
+        if self.offset + length as u64 > self.end {
+            return Err(FrameError::Incomplete.into());
         }
+        self.fill(length)?;
+        let raw = self.buffer.slice(..length);
+        let frame = format::decode_frame(&mut self.buffer)?;
+        self.offset += length as u64;
+        Ok(Some((frame, raw)))
     }
 
-    /// Fills the buffer with at least `needed` bytes from `offset`, or with all that remain.
-    fn read(&mut self, needed: u64) -> io::Result<()> {
-        let length = needed.max(READ_BYTES).min(self.end - self.offset);
-        let mut bytes = vec![0; length as usize];
-        self.file.read_exact_at(&mut bytes, self.offset)?;
-        self.buffer = bytes.into();
+    /// Ensures that the buffer holds at least `needed` bytes, or all that remain.
+    fn fill(&mut self, needed: usize) -> io::Result<()> {
+        if self.buffer.len() < needed {
+            let length = READ_BYTES.max(needed as u64).min(self.end - self.offset);
+            self.buffer = read_at(self.file, self.offset, length)?;
+        }
         Ok(())
     }
+}
+
+/// Reads exactly `length` bytes of `file`, starting at `offset`.
+pub(super) fn read_at(file: &File, offset: u64, length: u64) -> io::Result<Bytes> {
+    let mut bytes = vec![0; length as usize];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes.into())
 }

@@ -53,6 +53,13 @@ pub struct Corruption {
     pub reason: String,
 }
 
+impl Corruption {
+    /// Describes a problem with a whole file or directory, rather than with particular entries.
+    pub(crate) fn of_path(path: PathBuf, reason: impl Into<String>) -> Self {
+        Self { path, offset: 0, corrupt_bytes: 0, entries: 0..0, reason: reason.into() }
+    }
+}
+
 /// Reads the node identity from the meta file. Returns `None` if that is missing or corrupt.
 ///
 /// # Errors
@@ -103,7 +110,7 @@ pub fn inspect(
     mut visit: impl FnMut(InspectedEntry),
 ) -> io::Result<Vec<Corruption>> {
     let paths = segment::files(directory)?;
-    let mut corruptions = missing_files(directory, paths.last())?;
+    let mut corruptions: Vec<_> = missing_file(directory, paths.last())?.into_iter().collect();
     let expected = expected_header(directory)?;
     for (number, (first_index, path)) in paths.iter().enumerate() {
         corruptions.extend(check_header(path, expected)?);
@@ -123,48 +130,34 @@ pub fn inspect(
             // Only the footer follows the last entry, and a corrupt footer is rebuilt.
             _ => (),
         }
-        corruptions.extend(gaps.into_iter().map(|(bytes, entries)| Corruption {
-            path: path.clone(),
-            offset: bytes.start,
-            corrupt_bytes: bytes.end.saturating_sub(bytes.start),
-            reason: match &error {
-                Some((offset, error)) if *offset == bytes.start => error.clone(),
-                _ => format!(
-                    "entries {} to {} are missing",
-                    entries.start,
-                    entries.end.saturating_sub(1)
-                ),
-            },
-            entries,
-        }));
+        for (bytes, entries) in gaps {
+            let (offset, corrupt_bytes) = (bytes.start, bytes.end.saturating_sub(bytes.start));
+            let (first, last) = (entries.start, entries.end.saturating_sub(1));
+            let reason = match &error {
+                Some((at, error)) if *at == offset => error.clone(),
+                _ => format!("entries {first} to {last} are missing"),
+            };
+            let path = path.clone();
+            corruptions.push(Corruption { path, offset, corrupt_bytes, entries, reason });
+        }
     }
     Ok(corruptions)
 }
 
 /// Reports a missing or corrupt meta file, or a missing newest segment.
-fn missing_files(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Vec<Corruption>> {
-    let corruption = |path, reason: &str| {
-        vec![Corruption {
-            path,
-            offset: 0,
-            corrupt_bytes: 0,
-            entries: 0..0,
-            reason: reason.to_owned(),
-        }]
-    };
-    match Meta::load(directory) {
+fn missing_file(directory: &Path, last: Option<&(u64, PathBuf)>) -> io::Result<Option<Corruption>> {
+    let (name, reason) = match Meta::load(directory) {
         Ok(Some(Meta { newest_segment: Some(newest), .. }))
             if last.is_none_or(|(last, _)| *last < newest) =>
         {
-            Ok(corruption(directory.join(segment::file_name(newest)), "the file is missing"))
+            (segment::file_name(newest), "the file is missing")
         }
-        Ok(Some(_)) => Ok(Vec::new()),
-        Ok(None) if last.is_none() => Ok(Vec::new()),
-        Ok(None) | Err(OpenError::Lost(_)) => {
-            Ok(corruption(directory.join(super::meta::FILE_NAME), META_LOST))
-        }
-        Err(error) => Err(to_io_error(error)),
-    }
+        Ok(Some(_)) => return Ok(None),
+        Ok(None) if last.is_none() => return Ok(None),
+        Ok(None) | Err(OpenError::Lost(_)) => (super::meta::FILE_NAME.to_owned(), META_LOST),
+        Err(error) => return Err(to_io_error(error)),
+    };
+    Ok(Some(Corruption::of_path(directory.join(name), reason)))
 }
 
 /// Converts an `OpenError`, mapping an unsupported format version to `Unsupported`.
@@ -180,12 +173,11 @@ fn to_io_error(error: OpenError) -> io::Error {
 fn check_header(path: &Path, expected: Option<SegmentHeader>) -> io::Result<Option<Corruption>> {
     let path = path.to_owned();
     match (recovery::read_header(&File::open(&path)?), expected) {
-        (Ok(Err(HeaderError::UnsupportedVersion { version })), _) => {
+        (Ok(Err(HeaderError::UnsupportedVersion(version))), _) => {
             Err(to_io_error(OpenError::UnsupportedVersion { path, version }))
         }
         (Ok(Ok(header)), Some(expected)) if !header.has_same_owner(&expected) => {
-            let reason = FrameError::Foreign.to_string();
-            Ok(Some(Corruption { path, offset: 0, corrupt_bytes: 0, entries: 0..0, reason }))
+            Ok(Some(Corruption::of_path(path, FrameError::Foreign.to_string())))
         }
         _ => Ok(None),
     }
@@ -204,15 +196,8 @@ fn segment_frames(
     let mut visit = |offset, (frame, raw): (Frame, Bytes)| {
         let Frame { term, index, kind, body, .. } = frame;
         if kind != FrameKind::Placeholder {
-            visit(InspectedEntry {
-                path: path.to_owned(),
-                offset,
-                term,
-                index,
-                kind,
-                body,
-                crc32c: format::frame_checksum(&raw),
-            });
+            let crc32c = format::frame_checksum(&raw);
+            visit(InspectedEntry { path: path.into(), offset, term, index, kind, body, crc32c });
         }
     };
     let mut frames = FrameReader::new(&file, SEGMENT_HEADER_BYTES.min(end), end);
@@ -221,11 +206,9 @@ fn segment_frames(
         match frames.next() {
             Ok(Some(frame)) => visit(offset, frame),
             Ok(None) => return Ok((end, None)),
-            Err(NextFrameError::Frame(FrameError::UnsupportedVersion { version })) => {
-                return Err(to_io_error(OpenError::UnsupportedVersion {
-                    path: path.to_owned(),
-                    version,
-                }));
+            Err(NextFrameError::Frame(FrameError::UnsupportedVersion(version))) => {
+                let path = path.to_owned();
+                return Err(to_io_error(OpenError::UnsupportedVersion { path, version }));
             }
             // Salvage after I/O errors too, because this may be the group's only remaining copy.
             Err(error) => {

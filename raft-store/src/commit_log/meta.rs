@@ -25,14 +25,12 @@
 //! Every format version starts with the magic and version and ends with the checksum, so that any
 //! release can distinguish an unsupported file from a corrupt one.
 
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::Path;
 
 use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, VoteRecord, segment};
 use crate::files::with_path;
-use raftmq_env::fs;
-use raftmq_env::fs::File;
+use raftmq_env::fs::{self, File};
 
 const MAGIC: [u8; 7] = *b"RMQMETA";
 /// Increment this whenever the layout changes.
@@ -41,7 +39,6 @@ const BYTES: usize = 104;
 const CHECKSUM_AT: usize = BYTES - 4;
 pub(super) const FILE_NAME: &str = "meta";
 
-/// The contents of the meta file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Meta {
     pub(super) vote: Option<VoteRecord>,
@@ -74,32 +71,18 @@ impl Meta {
     }
 
     fn encode(self) -> [u8; BYTES] {
+        let Identity { volume_id, group_id, is_member, has_peers, epoch } = self.identity;
+        let (vote, purged) = (self.vote.unwrap_or_default(), self.purged.unwrap_or_default());
+        let (has_segments, newest) = (self.newest_segment.is_some(), self.newest_segment);
+        let (has_vote, has_purged) = (self.vote.is_some(), self.purged.is_some());
+        let flags = [has_vote, vote.committed, has_purged, is_member, has_segments, has_peers];
+        let positions = [vote.term, vote.node_id, purged.term, purged.index];
+        let numbers = [positions, [volume_id, group_id, newest.unwrap_or(0), epoch]];
         let mut bytes = [0; BYTES];
         bytes[..7].copy_from_slice(&MAGIC);
         bytes[7] = VERSION;
-        if let Some(vote) = self.vote {
-            bytes[8] |= 1 | if vote.committed { 2 } else { 0 };
-            bytes[16..24].copy_from_slice(&vote.term.to_le_bytes());
-            bytes[24..32].copy_from_slice(&vote.node_id.to_le_bytes());
-        }
-        if let Some(purged) = self.purged {
-            bytes[8] |= 4;
-            bytes[32..40].copy_from_slice(&purged.term.to_le_bytes());
-            bytes[40..48].copy_from_slice(&purged.index.to_le_bytes());
-        }
-        if self.identity.is_member {
-            bytes[8] |= 8;
-        }
-        if self.identity.has_peers {
-            bytes[8] |= 32;
-        }
-        bytes[48..56].copy_from_slice(&self.identity.volume_id.to_le_bytes());
-        bytes[56..64].copy_from_slice(&self.identity.group_id.to_le_bytes());
-        if let Some(newest) = self.newest_segment {
-            bytes[8] |= 16;
-            bytes[64..72].copy_from_slice(&newest.to_le_bytes());
-        }
-        bytes[72..80].copy_from_slice(&self.identity.epoch.to_le_bytes());
+        bytes[8] = flags.iter().enumerate().map(|(bit, is_set)| u8::from(*is_set) << bit).sum();
+        super::format::put_u64s(&mut bytes[16..], numbers.as_flattened());
         let checksum = crc32c::crc32c(&bytes[..CHECKSUM_AT]);
         bytes[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
         bytes

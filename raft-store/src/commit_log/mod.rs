@@ -31,11 +31,11 @@ mod staged;
 mod view;
 mod writer;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroUsize;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -53,7 +53,7 @@ pub use self::segment::ReadError;
 use self::segment::Segment;
 pub(crate) use self::staged::StagedSegment;
 use self::view::View;
-use self::writer::{Change, Operation, Writer};
+use self::writer::{Operation, Writer};
 use crate::VERSION;
 use crate::files::{retry_on_disk_full, with_path};
 use raftmq_env::time::Instant;
@@ -89,13 +89,7 @@ impl FlushMode {
 }
 
 /// The term and index of a log entry, ordered by term first (Raft thesis, section 3.6.1).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LogPosition {
-    /// The term of the leader that created the entry.
-    pub term: u64,
-    /// The log index, starting at 0.
-    pub index: u64,
-}
+pub type LogPosition = raftmq_proto::raftmq::LogId;
 
 /// The persisted form of a Raft vote.
 pub type VoteRecord = raftmq_proto::raftmq::Vote;
@@ -168,27 +162,19 @@ impl LogConfig {
 
 /// The loss of entries that this node may have acknowledged, or of a vote that it may have cast.
 #[derive(Clone, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum DataLoss {
     /// The active segment or the meta file is corrupt.
     #[error("{} is corrupt at offset {offset}: {reason}", path.display())]
-    Corrupt {
-        /// The corrupt file.
-        path: PathBuf,
-        /// The file offset of the corruption.
-        offset: u64,
-        /// A description of the corruption.
-        reason: String,
-    },
+    Corrupt { path: PathBuf, offset: u64, reason: String },
     /// The newest segment or the meta file is missing.
     #[error("{} is missing", path.display())]
-    Missing {
-        /// The missing file.
-        path: PathBuf,
-    },
+    Missing { path: PathBuf },
 }
 
 /// An error opening the commit log.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum OpenError {
     /// Acknowledged entries or the vote may be lost, and there is no replica to recover from.
     #[error(
@@ -202,12 +188,7 @@ pub enum OpenError {
          changed. Run the version that wrote it",
         path.display()
     )]
-    UnsupportedVersion {
-        /// The file.
-        path: PathBuf,
-        /// The format version of the file.
-        version: u8,
-    },
+    UnsupportedVersion { path: PathBuf, version: u8 },
     /// A segment belongs to another node or broker group.
     #[error(
         "{} belongs to another group or node (written by node {node_id}); nothing was changed. \
@@ -215,18 +196,15 @@ pub enum OpenError {
          data can start with an empty data_dir if its group has other nodes",
         path.display()
     )]
-    Foreign {
-        /// The file.
-        path: PathBuf,
-        /// The node id in the segment header.
-        node_id: u64,
-    },
+    Foreign { path: PathBuf, node_id: u64 },
     /// An I/O operation failed.
     #[error("failed to open the commit log: {0}")]
     Io(#[from] io::Error),
 }
 
 /// A cheaply cloneable handle to the log. The writer thread exits when the last one is dropped.
+///
+/// Every method that writes returns an error if the writer thread has failed, which is fatal.
 #[derive(Clone)]
 pub struct CommitLog {
     shared: Arc<Shared>,
@@ -261,50 +239,39 @@ impl CommitLog {
     pub fn open(config: LogConfig) -> Result<Self, OpenError> {
         let add_path = |error| with_path(&config.directory, error);
         raftmq_env::fs::create_dir_all(&config.directory).map_err(add_path)?;
-        let recovered = recovery::recover(&config).map_err(|error| match error {
+        let recovered = recovery::recover(&config);
+        let (view, has_unverified_tail) = recovered.map_err(|error| match error {
             OpenError::Io(error) => add_path(error).into(),
             error => error,
         })?;
-        let recovery::Recovered { meta, closed, active, has_unverified_tail: may_lack_end } =
-            recovered;
-        let active = active.map(Arc::new);
-        let written_next = active.as_ref().map_or(0, |active| active.next_index());
+        let purged = view.meta.purged;
+        let written_next = view.active.as_ref().map_or(0, |active| active.next_index());
         let shared = Arc::new(Shared {
-            view: RwLock::new(View {
-                closed,
-                active,
-                tail: VecDeque::new(),
-                tail_bytes: 0,
-                last: None,
-                meta,
-            }),
+            view: RwLock::new(view),
             written_next: AtomicU64::new(written_next),
             open_segments: Mutex::new(LruCache::new(OPEN_SEGMENTS_MAX)),
             without_footer: Mutex::default(),
-            has_unverified_tail: Arc::new(AtomicBool::new(may_lack_end)),
+            has_unverified_tail: Arc::new(AtomicBool::new(has_unverified_tail)),
             is_disk_full: AtomicBool::new(false),
             config,
         });
+        let (operations, queue) = raftmq_env::task::queue(writer::QUEUE_LENGTH);
+        let unflushed = Arc::new(Semaphore::new(UNFLUSHED_BYTES_MAX / PERMIT_BYTES));
+        let (flush_latency, flushed_next) = Default::default();
+        let log = Self { shared, operations, unflushed, flush_latency, flushed_next };
         let last = match written_next.checked_sub(1) {
             // A purged entry may be absent, because the log can continue after a gap.
-            Some(index) if meta.purged.is_none_or(|purged| purged.index < index) => {
-                let frames = shared.read_file(index, index + 1, 0).map_err(io::Error::from)?;
-                frames.first().map(|(frame, _)| LogPosition { term: frame.term, index })
+            Some(index) if purged.is_none_or(|purged| purged.index < index) => {
+                let frames = log.read_file(index, index + 1, 0).map_err(io::Error::from)?;
+                frames.first().map(|(frame, _)| frame.position())
             }
             _ => None,
         };
-        let last = last.max(meta.purged);
-        shared.view.write().last = last;
-        shared.set_written_next(last.map_or(0, |last| last.index + 1));
-        let (operations, queue) = raftmq_env::task::queue(writer::QUEUE_LENGTH);
-        queue.start("log-writer", Writer::new(shared.clone())?)?;
-        Ok(Self {
-            shared,
-            operations,
-            unflushed: Arc::new(Semaphore::new(UNFLUSHED_BYTES_MAX / PERMIT_BYTES)),
-            flush_latency: Arc::default(),
-            flushed_next: Arc::new(watch::Sender::new(last.map_or(0, |last| last.index + 1))),
-        })
+        log.shared.view.write().last = last.max(purged);
+        log.shared.set_written_next(log.next_index());
+        log.flushed_next.send_replace(log.next_index());
+        queue.start("log-writer", Writer::new(log.shared.clone())?)?;
+        Ok(log)
     }
 
     /// Returns the most recently stored vote.
@@ -352,9 +319,6 @@ impl CommitLog {
     }
 
     /// Persists `identity`.
-    ///
-    /// # Errors
-    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn store_identity(&self, identity: Identity) -> io::Result<()> {
         self.change_meta(|meta| meta.identity = identity).await
     }
@@ -382,7 +346,7 @@ impl CommitLog {
     /// Returns the first readable index, or the next index if the log is empty.
     pub fn log_start_index(&self) -> u64 {
         let view = self.shared.view.read();
-        let in_file = view.first_segment();
+        let in_file = view.closed.keys().next().copied().or(view.active_segment());
         let in_memory = view.tail.front().map(|frame| frame.position.index);
         in_file.or(in_memory).unwrap_or_else(|| view.next_index())
     }
@@ -420,11 +384,8 @@ impl CommitLog {
     }
 
     /// Flushes all previous appends to disk, regardless of the flush mode.
-    ///
-    /// # Errors
-    /// Returns an error if the log writer has failed.
     pub async fn flush(&self) -> io::Result<()> {
-        self.perform(Change::Flush).await
+        self.perform(Writer::force_flush).await
     }
 
     /// Returns the index range of each closed segment, including any gap after it, oldest first.
@@ -433,27 +394,21 @@ impl CommitLog {
     }
 
     /// Persists `vote`, so that the node never votes twice in a term (Raft thesis, section 3.8).
-    ///
-    /// # Errors
-    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn store_vote(&self, vote: VoteRecord) -> io::Result<()> {
         self.change_meta(|meta| meta.vote = Some(vote)).await
     }
 
     /// Durably records that this node grants no vote in `term` after a restart. Votes in that term
     /// then need no flush, so an election completes within Raft's timeouts even on a slow disk.
-    ///
-    /// # Errors
-    /// Returns an error if the log writer has failed, which is fatal.
     pub async fn reserve_term(&self, term: u64) -> io::Result<()> {
-        self.perform(Change::ReserveTerm { term }).await
+        self.perform(move |writer| writer.reserve_term(term)).await
     }
 
     /// Appends encoded frames, waiting while too many bytes are unflushed. The frames are readable
     /// on return, and `done` runs once they are durable.
     ///
     /// # Errors
-    /// Returns an error if the log writer has failed or the frames do not follow the last entry.
+    /// Returns an error if the frames do not follow the last entry.
     ///
     /// # Cancel safety
     /// If the future is dropped before it completes, nothing is appended.
@@ -469,12 +424,9 @@ impl CommitLog {
         {
             let mut view = self.shared.view.write();
             for (position, frame) in &frames {
-                let follows = view.last.is_none_or(|last| position.index == last.index + 1);
-                if !follows {
-                    return Err(io::Error::other(format!(
-                        "entry {} does not follow {:?}",
-                        position.index, view.last
-                    )));
+                if view.last.is_some_and(|last| position.index != last.index + 1) {
+                    let text = format!("entry {} does not follow {:?}", position.index, view.last);
+                    return Err(io::Error::other(text));
                 }
                 view.push(*position, frame.clone());
             }
@@ -505,7 +457,7 @@ impl CommitLog {
     /// when its log conflicts with the leader's (Raft thesis, section 3.5).
     ///
     /// # Errors
-    /// Returns an error if the entry at `index` is unreadable or the log writer has failed.
+    /// Returns an error if the entry at `index` is unreadable.
     pub async fn truncate_after(&self, index: Option<u64>) -> io::Result<()> {
         let from_index = index.map_or(0, |index| index + 1);
         assert!(
@@ -518,14 +470,13 @@ impl CommitLog {
         let last = index.map(|index| self.position(index)).transpose()?;
         {
             let mut view = self.shared.view.write();
-            while view.tail.back().is_some_and(|frame| frame.position.index >= from_index) {
-                if let Some(frame) = view.tail.pop_back() {
-                    view.tail_bytes -= frame.bytes.len();
-                }
+            while let Some(frame) = view.tail.pop_back_if(|last| last.position.index >= from_index)
+            {
+                view.tail_bytes -= frame.bytes.len();
             }
             view.last = last.or(view.meta.purged);
         }
-        self.perform(Change::Truncate { from_index }).await?;
+        self.perform(move |writer| writer.truncate(from_index)).await?;
         // All earlier appends have completed, and no later append has started.
         self.flushed_next.send_replace(from_index);
         Ok(())
@@ -535,13 +486,12 @@ impl CommitLog {
     /// deleted.
     ///
     /// # Errors
-    /// Returns an error if the log ends before `position` or the log writer has failed.
+    /// Returns an error if the log ends before `position`.
     pub async fn purge(&self, position: LogPosition) -> io::Result<()> {
         if self.last().is_none_or(|last| last.index < position.index) {
-            return Err(io::Error::other(format!(
-                "cannot purge up to {position:?}: the log ends at {:?}",
-                self.last()
-            )));
+            let text =
+                format!("cannot purge up to {position:?}: the log ends at {:?}", self.last());
+            return Err(io::Error::other(text));
         }
         self.change_meta(|meta| meta.purged = meta.purged.max(Some(position))).await
     }
@@ -563,7 +513,7 @@ impl CommitLog {
             view.tail_bytes = 0;
             view.last = Some(position);
         }
-        self.perform(Change::Reset { position, keep_before }).await?;
+        self.perform(move |writer| writer.reset(position, keep_before)).await?;
         self.flushed_next.send_replace(position.index + 1);
         Ok(())
     }
@@ -597,7 +547,7 @@ impl CommitLog {
     /// Closes the segment that holds `index` if it is active. Returns the entries that a
     /// replacement file must contain, including any gap around `index`.
     pub(crate) async fn prepare_replacement(&self, index: u64) -> io::Result<Range<u64>> {
-        self.perform(Change::Close { index }).await?;
+        self.perform(move |writer| writer.close(index)).await?;
         // Load this before the view: if the writer advances in between, it creates a new file.
         let written_next = self.shared.written_next.load(Ordering::Acquire);
         let view = self.shared.view.read();
@@ -606,24 +556,17 @@ impl CommitLog {
     }
 
     /// Creates a segment file in `directory`, to be filled and passed to [`Self::insert`].
-    pub(crate) fn stage(
-        &self,
-        directory: &std::path::Path,
-        first_index: u64,
-    ) -> io::Result<StagedSegment> {
+    pub(crate) fn stage(&self, directory: &Path, first_index: u64) -> io::Result<StagedSegment> {
         let header = self.shared.config.header(first_index, self.identity().group_id);
         StagedSegment::create(directory, header)
     }
 
     /// Moves a finished staged file into the log, replacing the segment with the same first index.
     pub(crate) async fn insert(&self, path: PathBuf) -> io::Result<()> {
-        self.perform(Change::Insert { path }).await
+        self.perform(move |writer| writer.insert(&path)).await
     }
 
     /// Deletes the closed segments that contain only entries before `index`, which must be purged.
-    ///
-    /// # Errors
-    /// Returns an error if the log writer has failed.
     pub async fn delete_before(&self, index: u64) -> io::Result<()> {
         // A snapshot covers the purged entries, so they have been applied.
         assert!(index <= self.first_unpurged_index(), "entries before {index} are not purged yet");
@@ -632,23 +575,24 @@ impl CommitLog {
             view.closed_ranges().map(|range| range.end).take_while(|end| *end <= index).collect()
         };
         for index in ends.chunks(DELETE_BATCH_SIZE).filter_map(<[u64]>::last).copied() {
-            self.perform(Change::DeleteBefore { index }).await?;
+            self.perform(move |writer| writer.delete_before(index)).await?;
         }
         Ok(())
     }
 
     async fn change_meta(&self, change: impl FnOnce(&mut Meta)) -> io::Result<()> {
         change(&mut self.shared.view.write().meta);
-        self.perform(Change::StoreMeta).await
+        self.perform(Writer::store_meta).await
     }
 
-    async fn perform(&self, change: Change) -> io::Result<()> {
+    async fn perform<F>(&self, change: F) -> io::Result<()>
+    where
+        F: FnOnce(&mut Writer) -> io::Result<()> + Send + 'static,
+    {
         let (sender, receiver) = oneshot::channel();
-        let done = move |result| {
-            // The caller may have been dropped.
-            let _ = sender.send(result);
-        };
-        self.submit(Operation::Change { change, done: Box::new(done) })?;
+        // Sending fails only if the caller has been dropped.
+        let done = move |result| drop(sender.send(result));
+        self.submit(Operation::Change { change: Box::new(change), done: Box::new(done) })?;
         receiver.await.map_err(io::Error::other)?
     }
 
@@ -675,7 +619,6 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::FileExt;
-    use std::path::Path;
 
     use super::*;
 

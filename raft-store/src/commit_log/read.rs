@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::format::{Frame, FrameError};
+use super::format::{FrameError, Frames};
 use super::segment::{ReadError, Segment};
 use super::{CommitLog, LogPosition, Shared, format, recovery, segment};
 
@@ -15,9 +15,6 @@ type SegmentWithRange = (Range<u64>, Arc<Segment>);
 
 impl CommitLog {
     /// Returns the encoded frame at `index`. This may block on disk I/O.
-    ///
-    /// # Errors
-    /// Returns a [`ReadError`] if the entry is absent or corrupt, or if the read fails.
     pub fn read(&self, index: u64) -> Result<Bytes, ReadError> {
         if let Some(frame) = self.read_cached(index) {
             return Ok(frame);
@@ -25,7 +22,7 @@ impl CommitLog {
         if index >= self.next_index() {
             return Err(ReadError::Absent { index });
         }
-        let frames = self.shared.read_file(index, index + 1, 0)?;
+        let frames = self.read_file(index, index + 1, 0)?;
         frames.into_iter().next().map(|(_, raw)| detach(raw)).ok_or(ReadError::Absent { index })
     }
 
@@ -47,24 +44,19 @@ impl CommitLog {
     ///
     /// # Errors
     /// Returns a [`ReadError`] if `start` is before the end of the log but cannot be read.
-    pub fn read_range(
-        &self,
-        start: u64,
-        end: u64,
-        bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
+    pub fn read_range(&self, start: u64, end: u64, bytes_max: usize) -> Result<Frames, ReadError> {
         let (mut frames, mut bytes, mut next) = (Vec::new(), 0, start);
         let end = end.min(self.next_index());
         while next < end && (bytes < bytes_max || frames.is_empty()) {
             let budget = bytes_max.saturating_sub(bytes).max(1);
-            let more = match self.read_tail(next, end, budget)? {
-                Some(more) => more,
-                None => match self.shared.read_file(next, end, budget) {
+            let mut more = self.read_tail(next, end, budget)?;
+            if more.is_empty() {
+                more = match self.read_file(next, end, budget) {
                     // Return the intact frames now; the next read reports the error.
                     Err(_) if !frames.is_empty() => break,
                     more => more?,
-                },
-            };
+                };
+            }
             next += more.len() as u64;
             bytes += more.iter().map(|(_, raw)| raw.len()).sum::<usize>();
             frames.extend(more);
@@ -78,52 +70,37 @@ impl CommitLog {
         start: u64,
         end: u64,
         bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        if let Some(frames) = self.read_tail(start, end, bytes_max)? {
+    ) -> Result<Frames, ReadError> {
+        let frames = self.read_tail(start, end, bytes_max)?;
+        if !frames.is_empty() {
             return Ok(frames);
         }
         let log = self.clone();
-        raftmq_env::task::spawn_blocking(move || log.read_range(start, end, bytes_max))
-            .await
-            .map_err(io::Error::other)?
+        let read = raftmq_env::task::spawn_blocking(move || log.read_range(start, end, bytes_max));
+        read.await.map_err(io::Error::other)?
     }
 
-    /// Reads a range from the in-memory tail. Returns `None` if `start` is not cached.
-    fn read_tail(
-        &self,
-        start: u64,
-        end: u64,
-        bytes_max: usize,
-    ) -> Result<Option<Vec<(Frame, Bytes)>>, ReadError> {
-        let mut frames = Vec::new();
-        {
-            let view = self.shared.view.read();
-            let mut bytes = 0;
-            for index in start..end {
-                let Some(frame) = view.tail_frame(index) else { break };
-                if bytes >= bytes_max && !frames.is_empty() {
-                    break;
-                }
-                bytes += frame.bytes.len();
-                frames.push(frame.bytes.clone());
+    /// Reads a range from the in-memory tail. Returns no frames if `start` is not cached.
+    fn read_tail(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Frames> {
+        let (mut frames, mut bytes) = (Vec::new(), 0);
+        let view = self.shared.view.read();
+        for frame in (start..end).map_while(|index| view.tail_frame(index)) {
+            if bytes >= bytes_max && !frames.is_empty() {
+                break;
             }
+            bytes += frame.bytes.len();
+            frames.push(frame.bytes.clone());
         }
-        if frames.is_empty() {
-            return Ok(None);
-        }
+        drop(view);
         // The checksums were computed or verified when the frames were encoded or received.
-        let decoded = frames.into_iter().map(|raw| {
-            let frame = format::decode_frame_without_checksum(&mut raw.clone())
-                .map_err(io::Error::other)?;
-            Ok((frame, raw))
-        });
-        decoded.collect::<Result<_, ReadError>>().map(Some)
+        let decode = |raw: Bytes| {
+            let frame = format::decode_frame_without_checksum(&mut raw.clone());
+            Ok((frame.map_err(io::Error::other)?, raw))
+        };
+        frames.into_iter().map(decode).collect()
     }
 
     /// Returns the term and index of the entry at `index`.
-    ///
-    /// # Errors
-    /// Returns a [`ReadError`] if the entry is absent or corrupt, or if the read fails.
     pub fn position(&self, index: u64) -> Result<LogPosition, ReadError> {
         {
             let view = self.shared.view.read();
@@ -144,9 +121,7 @@ impl CommitLog {
         let mut next = range.start;
         while next < range.end {
             match self.shared.segment_of(next) {
-                Ok(Some((_, segment))) if segment.next_index() > next => {
-                    next = segment.next_index();
-                }
+                Ok(Some((_, file))) if file.next_index() > next => next = file.next_index(),
                 _ => return Some(next),
             }
         }
@@ -164,24 +139,32 @@ impl CommitLog {
         marked.chain(self.first_gap(range.clone())).collect()
     }
 
-    /// Reads frames from one segment file, bypassing the in-memory tail, for scrubbing (the
-    /// background check for corruption) and repair.
+    /// Reads at least one frame from the segment that holds `start`, bypassing the in-memory tail.
     pub(crate) fn read_file(
         &self,
         start: u64,
         end: u64,
         bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        self.shared.read_file(start, end, bytes_max)
+    ) -> Result<Frames, ReadError> {
+        let (range, segment) =
+            self.shared.segment_of(start)?.ok_or(ReadError::Absent { index: start })?;
+        let frames = segment.read_range(start, end.min(range.end), bytes_max)?;
+        let error =
+            match frames.iter().zip(start..).find(|((frame, _), index)| frame.index != *index) {
+                Some(((frame, _), expected)) => FrameError::Index { found: frame.index, expected },
+                None if frames.is_empty() => FrameError::Missing(start),
+                None => return Ok(frames),
+            };
+        Err(ReadError::Corrupt { path: segment.path.clone(), offset: segment.frames_end(), error })
     }
 
     /// Returns the intact entries of the local segment that starts at `first_index`, if any.
-    pub(crate) fn salvage(&self, first_index: u64) -> Vec<(Frame, Bytes)> {
+    pub(crate) fn salvage(&self, first_index: u64) -> Frames {
         let segment = self.shared.segment_of(first_index).ok().flatten();
         let segment = segment.filter(|(entries, _)| entries.start == first_index);
         let frames = segment.and_then(|(_, segment)| segment::salvage(&segment.path).ok());
         let mut frames = frames.unwrap_or_default();
-        frames.retain(|(frame, _)| frame.kind != format::FrameKind::Placeholder);
+        frames.retain(|(frame, _)| !frame.is_placeholder());
         frames
     }
 }
@@ -201,26 +184,6 @@ fn is_inaccessible(error: &io::Error) -> bool {
 }
 
 impl Shared {
-    /// Reads at least one frame from the segment that holds `start`; see [`Segment::read_range`].
-    pub(super) fn read_file(
-        &self,
-        start: u64,
-        end: u64,
-        bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        let Some((range, segment)) = self.segment_of(start)? else {
-            return Err(ReadError::Absent { index: start });
-        };
-        let frames = segment.read_range(start, end.min(range.end), bytes_max)?;
-        let error =
-            match frames.iter().zip(start..).find(|((frame, _), index)| frame.index != *index) {
-                Some(((frame, _), expected)) => FrameError::Index { found: frame.index, expected },
-                None if frames.is_empty() => FrameError::Missing { index: start },
-                None => return Ok(frames),
-            };
-        Err(ReadError::Corrupt { path: segment.path.clone(), offset: segment.frames_end(), error })
-    }
-
     /// Returns the segment that holds `index`, opening it if necessary.
     pub(super) fn segment_of(&self, index: u64) -> Result<Option<SegmentWithRange>, ReadError> {
         let range = {
@@ -239,7 +202,9 @@ impl Shared {
         match Segment::open(path.clone()) {
             Ok((segment, has_footer)) => {
                 let group_id = self.view.read().meta.identity.group_id;
-                if recovery::is_foreign(&segment.file, &self.config, group_id)? {
+                if let Ok(header) = recovery::read_header(&segment.file)?
+                    && !header.has_same_owner(&self.config.header(range.start, group_id))
+                {
                     return Err(ReadError::Corrupt { path, offset: 0, error: FrameError::Foreign });
                 }
                 let segment = Arc::new(segment);
@@ -254,8 +219,7 @@ impl Shared {
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
             Err(_) if self.view.read().closed.contains_key(&range.start) => {
-                let error = FrameError::Missing { index };
-                Err(ReadError::Corrupt { path, offset: 0, error })
+                Err(ReadError::Corrupt { path, offset: 0, error: FrameError::Missing(index) })
             }
             // Retention deleted the segment concurrently.
             Err(_) => Ok(None),

@@ -15,51 +15,41 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use super::flush_checkpoint::FlushCheckpoint;
+use super::flush_checkpoint::{CheckpointFile, FlushCheckpoint};
 use super::format::{FrameError, HeaderError, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::frames::NextFrameError;
+use super::frames::{NextFrameError, read_at};
 use super::meta::Meta;
 use super::segment::{Extent, Segment};
+use super::view::View;
 use super::{DataLoss, Identity, LogConfig, LogPosition, OpenError, format, segment};
 use crate::files::with_path;
-use raftmq_env::fs;
-use raftmq_env::fs::{File, FileExt, OpenOptions};
+use raftmq_env::fs::{self, File, FileExt, OpenOptions};
 
 /// The chunk size for rewriting the unsynced end of the active segment.
 const REWRITE_CHUNK_BYTES: u64 = 1 << 20;
 /// The file extension of the copy that is kept of a corrupt active segment.
 pub(crate) const CORRUPT_COPY_EXTENSION: &str = "damaged";
 
-/// The state of the log after recovery.
-pub(super) struct Recovered {
-    pub(super) meta: Meta,
-    pub(super) closed: BTreeMap<u64, u64>,
-    pub(super) active: Option<Segment>,
-    /// Whether a member lost its flush checkpoint, so that a truncated log could appear complete.
-    pub(super) has_unverified_tail: bool,
-}
-
-/// Recovers the log in the configured directory.
-pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
+/// Recovers the log in the configured directory. The caller must set `last` in the returned view.
+/// Also returns whether a member lost its flush checkpoint, so that a truncated log could appear
+/// complete.
+pub(super) fn recover(config: &LogConfig) -> Result<(View, bool), OpenError> {
     let directory = &config.directory;
     let checkpoint = FlushCheckpoint::load(directory)?.unwrap_or_default();
     let mut closed = list(directory)?;
     let (mut meta, mut lost) = match Meta::load(directory) {
-        Ok(meta) => (meta, find_missing_file(directory, meta.as_ref(), &closed)),
-        Err(OpenError::Lost(loss)) => (None, Some(loss)),
+        Ok(meta) => (meta.unwrap_or_default(), find_missing_file(directory, meta, &closed)),
+        Err(OpenError::Lost(loss)) => (Meta::default(), Some(loss)),
         Err(error) => return Err(error),
     };
-    let can_rejoin = meta.unwrap_or_default().can_rejoin(config);
+    let can_rejoin = meta.can_rejoin(config);
     let mut active = None;
     while let Some((first_index, _)) = closed.pop_last() {
         let path = directory.join(segment::file_name(first_index));
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.map_err(|error| with_path(&path, error))?;
         // The meta file records a segment only after its header is durable.
-        let is_recorded =
-            meta.and_then(|meta| meta.newest_segment).is_some_and(|newest| first_index <= newest);
+        let is_recorded = meta.newest_segment.is_some_and(|newest| first_index <= newest);
         if is_recorded && file.metadata()?.len() < SEGMENT_HEADER_BYTES {
             let reason = "the file is truncated".to_owned();
             lost = Some(DataLoss::Corrupt { path: path.clone(), offset: 0, reason });
@@ -73,7 +63,7 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
             fs::remove_file(&path)?;
             continue;
         }
-        check_header(&file, &path, config, meta.unwrap_or_default().identity.group_id)?;
+        check_header(&file, &path, config.header(first_index, meta.identity.group_id))?;
         let (segment, loss) = open_active(directory, path, file, &checkpoint)?;
         lost = lost.or(loss);
         active = Some(segment);
@@ -83,9 +73,8 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
         if !can_rejoin {
             return Err(OpenError::Lost(loss));
         }
-        meta = Some(reset_identity(directory, meta.unwrap_or_default(), active.as_ref(), &loss)?);
+        meta = reset_identity(directory, meta, active.as_ref(), &loss)?;
     }
-    let mut meta = meta.unwrap_or_default();
     if meta.identity.volume_id == 0 {
         meta.identity.volume_id = rand::random();
         meta.store(directory)?;
@@ -100,7 +89,10 @@ pub(super) fn recover(config: &LogConfig) -> Result<Recovered, OpenError> {
     }
     let has_unverified_tail =
         meta.identity.is_member && can_rejoin && FlushCheckpoint::load(directory)?.is_none();
-    Ok(Recovered { meta, closed, active, has_unverified_tail })
+    Ok((
+        View { closed, active: active.map(Arc::new), meta, ..View::default() },
+        has_unverified_tail,
+    ))
 }
 
 /// Turns the segments in `directory`, which end at `last`, into the log of a new single-node group.
@@ -125,18 +117,16 @@ fn list(directory: &Path) -> io::Result<BTreeMap<u64, u64>> {
 /// Detects a missing meta file or a missing newest segment.
 fn find_missing_file(
     directory: &Path,
-    meta: Option<&Meta>,
+    meta: Option<Meta>,
     segments: &BTreeMap<u64, u64>,
 ) -> Option<DataLoss> {
     let path = match meta {
         None if segments.is_empty() => return None,
         None => directory.join(super::meta::FILE_NAME),
-        Some(meta) => match meta.newest_segment {
-            Some(newest) if !segments.contains_key(&newest) => {
-                directory.join(segment::file_name(newest))
-            }
-            _ => return None,
-        },
+        Some(meta) => {
+            let missing = meta.newest_segment.filter(|newest| !segments.contains_key(newest))?;
+            directory.join(segment::file_name(missing))
+        }
     };
     Some(DataLoss::Missing { path })
 }
@@ -155,7 +145,7 @@ fn open_active(
     let mut reason = None;
     match extent.scan(&file, length) {
         Ok(()) => (),
-        Err(NextFrameError::Frame(FrameError::UnsupportedVersion { version })) => {
+        Err(NextFrameError::Frame(FrameError::UnsupportedVersion(version))) => {
             return Err(OpenError::UnsupportedVersion { path, version });
         }
         // The segment was closed, but its successor was not created. Trust a footer only where the
@@ -168,9 +158,7 @@ fn open_active(
         }
         Err(NextFrameError::Io(error)) => return Err(error.into()),
         Err(NextFrameError::Frame(error)) => {
-            let mut rest = vec![0; (length - extent.frames_end) as usize];
-            file.read_exact_at(&mut rest, extent.frames_end)?;
-            let rest = Bytes::from(rest);
+            let rest = read_at(&file, extent.frames_end, length - extent.frames_end)?;
             let is_followed = format::later_frame_follows(&rest, extent.next_index);
             let torn = !checkpoint.covers(first_index, extent.frames_end + 1)
                 && (!is_followed || format::has_zeroed_page(&rest, extent.frames_end));
@@ -231,16 +219,15 @@ fn reset_identity(
     if let Some(active) = active
         && active.file.metadata()?.len() > active.frames_end()
     {
-        if let Err(error) =
-            fs::copy(&active.path, active.path.with_extension(CORRUPT_COPY_EXTENSION))
-        {
+        let copy = active.path.with_extension(CORRUPT_COPY_EXTENSION);
+        if let Err(error) = fs::copy(&active.path, copy) {
             tracing::warn!(%error, "failed to keep a copy of the corrupt segment");
         }
         active.file.set_len(active.frames_end())?;
         active.file.sync_data()?;
     }
     // The checkpoint covers frames that no longer exist.
-    super::flush_checkpoint::CheckpointFile::open(directory, Arc::default())?.reset()?;
+    CheckpointFile::open(directory, Arc::default())?.reset()?;
     Ok(meta)
 }
 
@@ -262,8 +249,7 @@ fn rewrite_unsynced(segment: &Segment, checkpoint: &FlushCheckpoint) -> io::Resu
     let length = segment.file.metadata()?.len();
     let mut offset = if checkpoint.covers(segment.first_index, 0) { checkpoint.offset } else { 0 };
     while offset < length {
-        let mut bytes = vec![0; REWRITE_CHUNK_BYTES.min(length - offset) as usize];
-        segment.file.read_exact_at(&mut bytes, offset)?;
+        let bytes = read_at(&segment.file, offset, REWRITE_CHUNK_BYTES.min(length - offset))?;
         segment.file.write_all_at(&bytes, offset)?;
         offset += bytes.len() as u64;
     }
@@ -280,9 +266,7 @@ fn was_never_used(file: &File, first_index: u64) -> io::Result<bool> {
     if !matches!(read_header(file)?, Err(HeaderError::Corrupt)) {
         return Ok(false);
     }
-    let mut bytes = vec![0; (length - SEGMENT_HEADER_BYTES) as usize];
-    file.read_exact_at(&mut bytes, SEGMENT_HEADER_BYTES)?;
-    let bytes = Bytes::from(bytes);
+    let bytes = read_at(file, SEGMENT_HEADER_BYTES, length - SEGMENT_HEADER_BYTES)?;
     Ok(!format::is_intact(&bytes) && !format::later_frame_follows(&bytes, first_index))
 }
 
@@ -296,34 +280,18 @@ pub(super) fn read_header(file: &File) -> io::Result<Result<SegmentHeader, Heade
 }
 
 /// Rejects a segment of another node, group or format version, and rewrites a corrupt header.
-fn check_header(
-    file: &File,
-    path: &Path,
-    config: &LogConfig,
-    group_id: u64,
-) -> Result<(), OpenError> {
+fn check_header(file: &File, path: &Path, expected: SegmentHeader) -> Result<(), OpenError> {
     let path = path.to_owned();
     match read_header(file)? {
-        Ok(header) if is_own_segment(&header, config, group_id) => Ok(()),
+        Ok(header) if header.has_same_owner(&expected) => Ok(()),
         Ok(header) => Err(OpenError::Foreign { path, node_id: header.node_id }),
-        Err(HeaderError::UnsupportedVersion { version }) => {
+        Err(HeaderError::UnsupportedVersion(version)) => {
             Err(OpenError::UnsupportedVersion { path, version })
         }
         // The file name gives the first index, and each frame stores its own index.
         Err(HeaderError::Corrupt) => {
             tracing::warn!(path = %path.display(), "rewriting a corrupt segment header");
-            let first_index = segment::parse_first_index(&path).unwrap_or_default();
-            Ok(file.write_all_at(&config.header(first_index, group_id).encode(), 0)?)
+            Ok(file.write_all_at(&expected.encode(), 0)?)
         }
     }
-}
-
-/// Returns whether the segment belongs to another node or group; `false` if its header is corrupt.
-pub(super) fn is_foreign(file: &File, config: &LogConfig, group_id: u64) -> io::Result<bool> {
-    Ok(read_header(file)?.is_ok_and(|header| !is_own_segment(&header, config, group_id)))
-}
-
-/// Returns whether this node wrote the segment for its current group. `group_id` is 0 if unknown.
-fn is_own_segment(header: &SegmentHeader, config: &LogConfig, group_id: u64) -> bool {
-    header.has_same_owner(&config.header(header.first_index, group_id))
 }

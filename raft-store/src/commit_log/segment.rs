@@ -9,14 +9,12 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::format;
 use super::format::{
-    Footer, Frame, FrameError, FrameKind, INDEX_INTERVAL_BYTES, IndexPoint, SEGMENT_HEADER_BYTES,
-    SegmentHeader,
+    self, FOOTER_TAIL_BYTES, Footer, Frame, FrameError, Frames, INDEX_INTERVAL_BYTES, IndexPoint,
+    SEGMENT_HEADER_BYTES, SegmentHeader,
 };
-use super::frames::{FrameReader, NextFrameError};
-use raftmq_env::fs;
-use raftmq_env::fs::{File, FileExt, OpenOptions};
+use super::frames::{FrameReader, NextFrameError, read_at};
+use raftmq_env::fs::{self, File, FileExt, OpenOptions};
 use raftmq_env::sync::RwLock;
 
 /// The error number that Linux returns for a bad sector.
@@ -73,21 +71,17 @@ impl Segment {
     pub(super) fn open(path: PathBuf) -> io::Result<(Self, bool)> {
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let length = file.metadata()?.len();
-        let footer = read_footer(&file, length)?;
-        let has_footer = footer.is_some();
-        let extent = match footer {
-            Some(footer) => Extent::from(footer),
-            None => {
-                tracing::warn!(path = %path.display(), "corrupt segment footer; scanning frames");
-                let mut extent = Extent::empty(parse_first_index(&path).unwrap_or_default());
-                let scanned = extent.scan(&file, length);
-                if let Err(NextFrameError::Io(error)) = scanned {
-                    return Err(error);
-                }
-                extent
-            }
-        };
-        Ok((Self::new(path, file, extent), has_footer))
+        if let Some(Footer { sparse_index, last_index, frames_end }) = read_footer(&file, length)? {
+            let next_index = last_index + 1;
+            let extent = Extent { sparse_index, frames_end, next_index, is_sealed: false };
+            return Ok((Self::new(path, file, extent), true));
+        }
+        tracing::warn!(path = %path.display(), "corrupt segment footer; scanning frames");
+        let mut extent = Extent::empty(parse_first_index(&path).unwrap_or_default());
+        if let Err(NextFrameError::Io(error)) = extent.scan(&file, length) {
+            return Err(error);
+        }
+        Ok((Self::new(path, file, extent), false))
     }
 
     pub(super) fn next_index(&self) -> u64 {
@@ -156,7 +150,7 @@ impl Segment {
         start: u64,
         end: u64,
         bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
+    ) -> Result<Frames, ReadError> {
         let _guard = self.truncate_lock.read();
         let (from, to) = self.extent.read().span(start, end);
         let mut reader = FrameReader::new(&self.file, from, to);
@@ -165,21 +159,18 @@ impl Segment {
         while bytes < bytes_max || frames.is_empty() {
             let offset = reader.offset;
             let next = reader.next().and_then(|next| match next {
-                Some((Frame { kind: FrameKind::Placeholder, index, .. }, _)) if index < end => {
-                    Err(FrameError::Placeholder { index }.into())
+                Some((frame, _)) if frame.is_placeholder() && frame.index < end => {
+                    Err(FrameError::Placeholder(frame.index).into())
                 }
                 next => Ok(next),
             });
             let (frame, raw) = match next {
-                Ok(Some(next)) => next,
-                Ok(None) => break,
+                Ok(Some(next)) if next.0.index < end => next,
+                Ok(_) => break,
                 // Return the intact frames now; the next read reports the error.
                 Err(_) if !frames.is_empty() => break,
                 Err(error) => return Err(self.to_read_error(offset, error)),
             };
-            if frame.index >= end {
-                break;
-            }
             bytes += raw.len();
             frames.push((frame, raw));
         }
@@ -195,7 +186,7 @@ impl Segment {
         let frames = indexes.iter().map_while(|index| {
             reader.skip_to(*index).ok()?;
             let (frame, raw) = reader.next().ok()??;
-            (frame.index == *index && frame.kind != FrameKind::Placeholder).then_some(raw)
+            (frame.index == *index && !frame.is_placeholder()).then_some(raw)
         });
         frames.collect()
     }
@@ -246,11 +237,8 @@ impl Extent {
     /// Records an appended frame, adding an index point every `INDEX_INTERVAL_BYTES`.
     fn record_frame(&mut self, index: u64, frame: &[u8]) {
         assert_eq!(index, self.next_index, "segment frames must be consecutive");
-        if self
-            .sparse_index
-            .last()
-            .is_none_or(|point| self.frames_end - point.1 >= INDEX_INTERVAL_BYTES)
-        {
+        let last_point = self.sparse_index.last();
+        if last_point.is_none_or(|point| self.frames_end - point.1 >= INDEX_INTERVAL_BYTES) {
             self.sparse_index.push((index, self.frames_end));
         }
         self.frames_end += frame.len() as u64;
@@ -268,29 +256,14 @@ impl Extent {
     }
 }
 
-impl From<Footer> for Extent {
-    fn from(footer: Footer) -> Self {
-        Self {
-            sparse_index: footer.sparse_index,
-            frames_end: footer.frames_end,
-            next_index: footer.last_index + 1,
-            is_sealed: false,
-        }
-    }
-}
-
 /// Reads the footer of a file of `length` bytes. Returns `None` if it is missing or corrupt.
 pub(super) fn read_footer(file: &File, length: u64) -> io::Result<Option<Footer>> {
-    let Some(tail_start) = length.checked_sub(Footer::TAIL_BYTES as u64) else {
-        return Ok(None);
-    };
+    let tail_bytes = FOOTER_TAIL_BYTES as u64;
+    let Some(tail_start) = length.checked_sub(tail_bytes) else { return Ok(None) };
     let read = || {
-        let mut tail = [0; Footer::TAIL_BYTES];
-        file.read_exact_at(&mut tail, tail_start)?;
+        let tail = read_at(file, tail_start, tail_bytes)?;
         let Some(start) = Footer::start(&tail, length) else { return Ok(None) };
-        let mut bytes = vec![0; (length - start) as usize];
-        file.read_exact_at(&mut bytes, start)?;
-        Ok(Footer::decode(&bytes))
+        Ok(Footer::decode(&read_at(file, start, length - start)?))
     };
     match read() {
         Err(error) if is_corruption(&error) => Ok(None),
@@ -304,7 +277,7 @@ pub(super) fn is_corruption(error: &io::Error) -> bool {
 }
 
 /// Returns all intact frames of a segment file, skipping corrupt frames and bad sectors.
-pub(crate) fn salvage(path: &Path) -> io::Result<Vec<(Frame, Bytes)>> {
+pub(crate) fn salvage(path: &Path) -> io::Result<Frames> {
     Ok(salvage_with_offsets(path)?.into_iter().map(|(_, frame)| frame).collect())
 }
 
@@ -313,10 +286,8 @@ pub(super) fn salvage_with_offsets(path: &Path) -> io::Result<Vec<(u64, (Frame, 
     let file = File::open(path)?;
     let length = file.metadata()?.len().saturating_sub(SEGMENT_HEADER_BYTES);
     let mut bytes = vec![0; length as usize];
-    for (offset, piece) in (SEGMENT_HEADER_BYTES..)
-        .step_by(INDEX_INTERVAL_BYTES as usize)
-        .zip(bytes.chunks_mut(INDEX_INTERVAL_BYTES as usize))
-    {
+    let offsets = (SEGMENT_HEADER_BYTES..).step_by(INDEX_INTERVAL_BYTES as usize);
+    for (offset, piece) in offsets.zip(bytes.chunks_mut(INDEX_INTERVAL_BYTES as usize)) {
         match file.read_exact_at(piece, offset) {
             Err(error) if !is_corruption(&error) => return Err(error),
             _ => (),
@@ -326,13 +297,10 @@ pub(super) fn salvage_with_offsets(path: &Path) -> io::Result<Vec<(u64, (Frame, 
     let bytes = Bytes::from(bytes);
     let offset =
         |raw: &Bytes| SEGMENT_HEADER_BYTES + (raw.as_ptr().addr() - bytes.as_ptr().addr()) as u64;
-    Ok(format::salvage(&bytes, first_index)
-        .into_iter()
-        .map(|frame| (offset(&frame.1), frame))
-        .collect())
+    let frames = format::salvage(&bytes, first_index);
+    Ok(frames.into_iter().map(|frame| (offset(&frame.1), frame)).collect())
 }
 
-/// Returns the file name of the segment that starts at `first_index`.
 pub(crate) fn file_name(first_index: u64) -> String {
     format!("{first_index:020}.log")
 }
@@ -342,9 +310,7 @@ pub(crate) fn files(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut files = Vec::new();
     for item in fs::read_dir(directory)? {
         let path = item?.path();
-        if let Some(first_index) = parse_first_index(&path) {
-            files.push((first_index, path));
-        }
+        files.extend(parse_first_index(&path).map(|first_index| (first_index, path)));
     }
     files.sort_unstable();
     Ok(files)
@@ -358,24 +324,15 @@ pub(super) fn parse_first_index(path: &Path) -> Option<u64> {
 
 /// An error reading a log entry.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum ReadError {
     /// The entry was deleted by retention or was never written.
     #[error("log entry {index} does not exist")]
-    Absent {
-        /// The requested index.
-        index: u64,
-    },
+    Absent { index: u64 },
     /// The data on disk is corrupt. It is never served or skipped; `segments` repairs it from
     /// another copy.
     #[error("{} is corrupt at offset {offset}: {error}", path.display())]
-    Corrupt {
-        /// The corrupt file.
-        path: PathBuf,
-        /// The file offset of the corrupt frame.
-        offset: u64,
-        /// The kind of corruption.
-        error: FrameError,
-    },
+    Corrupt { path: PathBuf, offset: u64, error: FrameError },
     /// The entry is not on the local disk, and fetching it from the object store or a peer failed.
     #[error("{0}")]
     Remote(String),

@@ -13,6 +13,7 @@ use super::segment::Segment;
 /// The size limit of the tail cache for replication and recent reads. It is kept even when idle.
 const TAIL_BYTES_MAX: usize = 8 << 20;
 
+#[derive(Default)]
 pub(super) struct View {
     /// The size in bytes of each closed segment, keyed by first index. A segment ends where the
     /// next one starts, or earlier if the log has a gap.
@@ -40,14 +41,10 @@ impl View {
 
     /// Evicts the oldest frames above the size limit, but only if they have been written to a file.
     pub(super) fn trim_tail(&mut self, written_next: u64) {
-        while self.tail_bytes > TAIL_BYTES_MAX {
-            match self.tail.front() {
-                Some(frame) if frame.position.index < written_next => {
-                    self.tail_bytes -= frame.bytes.len();
-                    self.tail.pop_front();
-                }
-                _ => return,
-            }
+        while self.tail_bytes > TAIL_BYTES_MAX
+            && let Some(frame) = self.tail.pop_front_if(|frame| frame.position.index < written_next)
+        {
+            self.tail_bytes -= frame.bytes.len();
         }
     }
 
@@ -56,21 +53,18 @@ impl View {
         self.tail.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    pub(super) fn first_segment(&self) -> Option<u64> {
-        let active = self.active.as_ref().map(|active| active.first_index);
-        self.closed.keys().next().copied().or(active)
+    pub(super) fn active_segment(&self) -> Option<u64> {
+        self.active.as_ref().map(|active| active.first_index)
     }
 
     /// Returns the first index of the first segment that starts after `index`.
     pub(super) fn file_after(&self, index: u64) -> Option<u64> {
-        let active = self.active.as_ref().map(|active| active.first_index);
         let closed = self.closed.range(index + 1..).next().map(|(first, _)| *first);
-        closed.or(active.filter(|first| *first > index))
+        closed.or(self.active_segment().filter(|first| *first > index))
     }
 
     pub(super) fn newest_segment(&self) -> Option<u64> {
-        let active = self.active.as_ref().map(|active| active.first_index);
-        active.or(self.closed.keys().next_back().copied())
+        self.active_segment().or(self.closed.keys().next_back().copied())
     }
 
     /// Returns the index after the last entry.
@@ -80,7 +74,7 @@ impl View {
 
     /// Returns the index after the last entry of the closed segments.
     fn closed_end(&self) -> u64 {
-        self.active.as_ref().map_or_else(|| self.next_index(), |active| active.first_index)
+        self.active_segment().unwrap_or_else(|| self.next_index())
     }
 
     pub(super) fn closed_range_of(&self, index: u64) -> Option<Range<u64>> {

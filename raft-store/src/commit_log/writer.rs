@@ -10,7 +10,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +21,7 @@ use super::meta::Meta;
 use super::segment::Segment;
 use super::{FlushMode, LogPosition, Shared, VoteRecord, format, segment};
 use crate::files::{remove_file_if_exists, with_path};
-use raftmq_env::fs;
-use raftmq_env::fs::File;
+use raftmq_env::fs::{self, File};
 use raftmq_env::task::Worker;
 use raftmq_env::time::Instant;
 
@@ -31,7 +30,6 @@ pub(super) const QUEUE_LENGTH: usize = 4096;
 /// The interval between flushes with `flush = async`.
 const ASYNC_FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The completion callback of an operation.
 pub(super) type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// A request to the writer thread.
@@ -43,38 +41,8 @@ pub(super) enum Operation {
 }
 
 /// An operation other than an append. It is durable on completion.
-pub(super) enum Change {
-    StoreMeta,
-    /// Flushes previous writes, regardless of the flush mode.
-    Flush,
-    /// See [`super::CommitLog::reserve_term`].
-    ReserveTerm {
-        term: u64,
-    },
-    /// Removes all entries from `from_index` on.
-    Truncate {
-        from_index: u64,
-    },
-    /// Removes all entries from `keep_before` on, and continues the log after `position`.
-    Reset {
-        position: LogPosition,
-        keep_before: u64,
-    },
-    /// Closes the active segment if it starts at or before `index`.
-    Close {
-        index: u64,
-    },
-    /// Moves a closed segment file into the log, replacing one with the same name.
-    Insert {
-        path: PathBuf,
-    },
-    /// Deletes the closed segments that contain only entries before `index`.
-    DeleteBefore {
-        index: u64,
-    },
-}
+pub(super) type Change = Box<dyn FnOnce(&mut Writer) -> io::Result<()> + Send>;
 
-/// The state of the writer thread.
 pub(super) struct Writer {
     shared: Arc<Shared>,
     /// The current contents of the meta file.
@@ -93,14 +61,10 @@ impl Worker for Writer {
     }
 
     fn work(&mut self, batch: Vec<Operation>) -> bool {
-        match self.execute(batch) {
-            Ok(()) => true,
-            Err(error) => {
-                let config = &self.shared.config;
-                (config.on_fatal)(&with_path(&config.directory, error));
-                false
-            }
-        }
+        let Err(error) = self.execute(batch) else { return true };
+        let config = &self.shared.config;
+        (config.on_fatal)(&with_path(&config.directory, error));
+        false
     }
 }
 
@@ -126,7 +90,7 @@ impl Writer {
                 }
                 Operation::Change { change, done } => {
                     let flush = self.flush(&mut flushed, &mut written_bytes);
-                    match flush.and_then(|()| self.change(change)) {
+                    match flush.and_then(|()| change(self)) {
                         Ok(()) => done(Ok(())),
                         Err(error) => return Err(fail_all(flushed, Some(done), error)),
                     }
@@ -164,18 +128,9 @@ impl Writer {
         }
     }
 
-    fn change(&mut self, change: Change) -> io::Result<()> {
-        match change {
-            Change::StoreMeta => self.store_meta(),
-            Change::Flush if self.unsynced => self.sync(),
-            Change::Flush => Ok(()),
-            Change::ReserveTerm { term } => self.reserve_term(term),
-            Change::Truncate { from_index } => self.truncate(from_index),
-            Change::Reset { position, keep_before } => self.reset(position, keep_before),
-            Change::Close { index } => self.close(index),
-            Change::Insert { path } => self.insert(&path),
-            Change::DeleteBefore { index } => self.delete_before(index),
-        }
+    /// Flushes previous writes, regardless of the flush mode.
+    pub(super) fn force_flush(&mut self) -> io::Result<()> {
+        if self.unsynced { self.sync() } else { Ok(()) }
     }
 
     fn write_frames(&mut self, frames: &[(u64, Bytes)]) -> io::Result<u64> {
@@ -216,7 +171,8 @@ impl Writer {
         Ok(segment)
     }
 
-    fn close(&mut self, index: u64) -> io::Result<()> {
+    /// Closes the active segment if it starts at or before `index`.
+    pub(super) fn close(&mut self, index: u64) -> io::Result<()> {
         match self.shared.active() {
             Some(active) if active.first_index <= index => self.close_active(),
             _ => Ok(()),
@@ -242,7 +198,7 @@ impl Writer {
     }
 
     /// Persists the current metadata, unless the stored version already implies it.
-    fn store_meta(&mut self) -> io::Result<()> {
+    pub(super) fn store_meta(&mut self) -> io::Result<()> {
         let meta = self.shared.view.read().meta;
         if self.stored.implies(&meta, self.shared.config.node_id) {
             return Ok(());
@@ -252,7 +208,7 @@ impl Writer {
 
     /// Persists a vote for this node in `term`. After a crash the node then grants no other vote in
     /// that term, and it is a candidate at most once per term (Raft thesis, section 3.4).
-    fn reserve_term(&mut self, term: u64) -> io::Result<()> {
+    pub(super) fn reserve_term(&mut self, term: u64) -> io::Result<()> {
         if self.stored.vote.is_some_and(|vote| vote.term >= term) {
             return Ok(());
         }
@@ -304,7 +260,7 @@ impl Writer {
     }
 
     /// Removes all entries from `from_index` on. A segment that is cut short becomes active.
-    fn truncate(&mut self, from_index: u64) -> io::Result<()> {
+    pub(super) fn truncate(&mut self, from_index: u64) -> io::Result<()> {
         self.shared.set_written_next(from_index);
         // Reset the flush checkpoint even if no segment is active: it may refer to a closed one.
         self.shared.retry_on_disk_full(|| self.checkpoint.reset())?;
@@ -338,7 +294,8 @@ impl Writer {
         self.store_meta()
     }
 
-    fn reset(&mut self, position: LogPosition, keep_before: u64) -> io::Result<()> {
+    /// Removes all entries from `keep_before` on, and continues the log after `position`.
+    pub(super) fn reset(&mut self, position: LogPosition, keep_before: u64) -> io::Result<()> {
         self.truncate(keep_before.min(position.index))?;
         self.close_active()?;
         self.shared.set_written_next(position.index + 1);
@@ -347,11 +304,11 @@ impl Writer {
         self.record_newest_segment()
     }
 
-    fn insert(&mut self, path: &Path) -> io::Result<()> {
+    pub(super) fn insert(&mut self, path: &Path) -> io::Result<()> {
         let first_index =
             segment::parse_first_index(path).expect("a staged file has a segment name");
-        if let Some(active) =
-            self.shared.active().filter(|active| active.first_index <= first_index)
+        if let Some(active) = self.shared.active()
+            && active.first_index <= first_index
         {
             if active.next_index() > first_index {
                 // A truncation made the old file active again, and it is receiving new entries.
@@ -373,7 +330,7 @@ impl Writer {
         File::open(directory)?.sync_all()
     }
 
-    fn delete_before(&mut self, index: u64) -> io::Result<()> {
+    pub(super) fn delete_before(&mut self, index: u64) -> io::Result<()> {
         let last =
             self.shared.view.read().closed_ranges().take_while(|range| range.end <= index).last();
         last.map_or(Ok(()), |range| self.delete(0..range.end))
@@ -383,15 +340,9 @@ impl Writer {
     /// deleted newest first, so that a crash cannot leave a gap.
     fn delete(&mut self, first_indexes: Range<u64>) -> io::Result<()> {
         let backwards = first_indexes.end == u64::MAX;
-        let mut deleted: Vec<u64> = {
-            let mut view = self.shared.view.write();
-            let deleted =
-                view.closed.range(first_indexes).map(|(first, _)| *first).collect::<Vec<_>>();
-            for first in &deleted {
-                view.closed.remove(first);
-            }
-            deleted
-        };
+        let mut view = self.shared.view.write();
+        let mut deleted: Vec<_> = view.closed.extract_if(first_indexes, |_, _| true).collect();
+        drop(view);
         if deleted.is_empty() {
             return Ok(());
         }
@@ -401,7 +352,7 @@ impl Writer {
         if self.shared.active().is_none() {
             self.record_newest_segment()?;
         }
-        for first_index in deleted {
+        for (first_index, _) in deleted {
             self.shared.open_segments.lock().pop(&first_index);
             let path = self.shared.config.directory.join(segment::file_name(first_index));
             remove_file_if_exists(&path)?;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use raftmq_env::sync::RwLock;
 use raftmq_env::time::Instant;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use crate::types::{Membership, Node, NodeId};
 
@@ -164,12 +164,9 @@ impl AddressBook {
 
     /// Reads the unreachable and draining nodes from a heartbeat.
     pub(crate) fn read_heartbeat_headers(&self, header: &MetadataMap) {
-        let unreachable = header
-            .get_all(UNREACHABLE_HEADER)
-            .iter()
-            .filter_map(|value| value.to_str().ok()?.parse().ok());
-        let draining =
-            header.get(DRAINING_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        let node_id = |value: &AsciiMetadataValue| value.to_str().ok()?.parse().ok();
+        let unreachable = header.get_all(UNREACHABLE_HEADER).iter().filter_map(node_id);
+        let draining = header.get(DRAINING_HEADER).and_then(node_id);
         let mut entries = self.0.write();
         entries.reported_unreachable = unreachable.collect();
         entries.draining = draining.map(|node_id| (node_id, Instant::now()));

@@ -11,10 +11,8 @@
 
 pub(crate) mod address_book;
 pub(crate) mod probe;
-mod snapshot;
 mod target_identity;
 
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -45,10 +43,9 @@ pub(crate) use self::address_book::AddressBook;
 pub(crate) use self::target_identity::TargetIdentity;
 use crate::commit_log::CommitLog;
 use crate::snapshot::SnapshotFiles;
-use crate::types;
-use crate::types::{LogId, Node, NodeId, TypeConfig, Vote};
-use raftmq_env::net;
+use crate::types::{self, LogId, Node, NodeId, TypeConfig, Vote};
 use raftmq_env::net::{Channel, Endpoint};
+use raftmq_env::{net, task};
 
 /// The maximum size of a peer message. An append has about 1 MiB of frames, unless a single entry
 /// is larger.
@@ -90,9 +87,9 @@ pub(crate) type RaftClient = PeerClient<InterceptedService<Channel, TargetIdenti
 /// The traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
+    /// Entries, votes or snapshots.
     Append,
     Heartbeat,
-    Snapshot,
 }
 
 /// A connection to one peer. It follows changes of the peer's address or volume (data directory),
@@ -106,24 +103,19 @@ pub(crate) struct Connection {
     purpose: Purpose,
 }
 
-/// Returns a client for any node at `address` (`host:port`). It connects lazily, and resolves the
-/// host name on every connection attempt.
+/// Returns a client for status and join requests to any node at `address` (`host:port`). It
+/// connects lazily, and resolves the host name on every connection attempt.
 pub fn peer_client(address: &str) -> Result<PeerClient<Channel>, tonic::transport::Error> {
-    Ok(PeerClient::new(channel(address)?)
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX))
+    Ok(PeerClient::new(channel(address)?))
 }
 
 /// Returns a client for `target` at `address` (`host:port`).
 pub(crate) fn client(target: TargetIdentity, address: &str) -> RaftClient {
-    let channel = match channel(address) {
-        Ok(channel) => channel,
-        // Addresses are validated when a node joins. Treat an invalid address as unreachable.
-        Err(error) => {
-            tracing::error!(address, %error, "invalid peer address");
-            net::connect_lazy(&Endpoint::from_static("http://0.0.0.0:1"))
-        }
-    };
+    // Addresses are validated when a node joins. Treat an invalid address as unreachable.
+    let channel = channel(address).unwrap_or_else(|error| {
+        tracing::error!(address, %error, "invalid peer address");
+        net::connect_lazy(&Endpoint::from_static("http://0.0.0.0:1"))
+    });
     PeerClient::with_interceptor(channel, target)
         .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
@@ -164,10 +156,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     async fn new_heartbeat_client(&mut self, node_id: NodeId, node: &Node) -> Connection {
         self.connect(node_id, node, Purpose::Heartbeat)
     }
-
-    async fn new_snapshot_client(&mut self, node_id: NodeId, node: &Node) -> Connection {
-        self.connect(node_id, node, Purpose::Snapshot)
-    }
 }
 
 impl RaftNetworkV2<TypeConfig> for Connection {
@@ -177,7 +165,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
         let mut request = tonic::Request::new(append_to_wire(rpc));
         request.set_timeout(option.hard_ttl());
         let response = self.client().append_one(request).await.map_err(rpc_error)?;
@@ -192,13 +180,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
-    >
+    ) -> BoxFuture<'s, RpcResult<AppendStream<'s>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -212,7 +194,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(rpc, false, option).await
     }
 
@@ -220,7 +202,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         self.request_vote(rpc, true, option).await
     }
 
@@ -231,7 +213,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let send = self.offer(vote, snapshot);
+        let send = self.offer(vote, snapshot.snapshot);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             result = send => result,
@@ -242,26 +224,26 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
         let message = wire::TransferLeaderRequest {
             from_leader: Some(types::vote_to_wire(request.from_leader())),
             to_node_id: *request.to_node_id(),
-            last_log_id: request.last_log_id().map(types::log_id_to_wire),
+            last_log_id: request.last_log_id().map(types::position),
             crc32c: 0,
         };
         let mut message = tonic::Request::new(message.with_checksum());
         message.set_timeout(option.hard_ttl());
         let response =
             self.client().transfer_leader(message).await.map_err(rpc_error)?.into_inner();
-        if response.refusal.is_empty() {
-            Ok(Ok(()))
-        } else {
-            Err(RPCError::Network(NetworkError::from_string(response.refusal)))
+        if !response.refusal.is_empty() {
+            return Err(RPCError::Network(NetworkError::from_string(response.refusal)));
         }
+        Ok(Ok(()))
     }
 }
 
-type AppendStream<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+type AppendStream<'s> = BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>;
 
 impl Connection {
     /// Returns the client, reconnecting if the peer's address or volume has changed.
@@ -280,10 +262,10 @@ impl Connection {
         rpc: VoteRequest<TypeConfig>,
         pre_vote: bool,
         option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> RpcResult<VoteResponse<TypeConfig>> {
         let message = wire::VoteRequest {
             vote: Some(types::vote_to_wire(&rpc.vote)),
-            last_log_id: rpc.last_log_id.as_ref().map(types::log_id_to_wire),
+            last_log_id: rpc.last_log_id.as_ref().map(types::position),
             leadership_transfer: rpc.leadership_transfer,
             pre_vote,
             crc32c: 0,
@@ -299,8 +281,35 @@ impl Connection {
                 is_term_reserved(&self.network.log, types::vote_to_wire(&rpc.vote).term).await;
         }
         let vote = types::vote_from_wire(response.vote.unwrap_or_default());
-        let last_log_id = response.last_log_id.map(types::log_id_from_wire);
+        let last_log_id = response.last_log_id.map(types::from_position);
         Ok(VoteResponse::new(vote, last_log_id, response.granted))
+    }
+
+    /// Offers a snapshot, and waits until the follower has fetched and installed it. The snapshot is
+    /// protected against deletion until then.
+    async fn offer(
+        &mut self,
+        vote: Vote,
+        files: SnapshotFiles,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let vote = Some(types::vote_to_wire(&vote));
+        let offer = wire::SnapshotOffer { vote, ..files.offer(self.network.local_address.clone()) };
+        tracing::info!(snapshot = offer.snapshot_id, "offering a snapshot");
+        let status = match self.client().install_snapshot(offer.with_checksum()).await {
+            Ok(response) => {
+                let vote = response.into_inner().vote.unwrap_or_default();
+                return Ok(SnapshotResponse::new(types::vote_from_wire(vote)));
+            }
+            Err(status) => status,
+        };
+        if status.code() == tonic::Code::DataLoss {
+            tracing::error!(%status, "a follower rejected the snapshot as corrupt");
+            // If the local snapshot is corrupt, so is the state store, because they share files.
+            if let Ok(Err(error)) = task::spawn_blocking(move || files.check()).await {
+                self.network.corruption.send_replace(error.to_string());
+            }
+        }
+        Err(rpc_error(status).into())
     }
 
     /// Sends each heartbeat as a separate RPC, so that a lost heartbeat does not block the next.
@@ -308,7 +317,7 @@ impl Connection {
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> Result<AppendStream<'s>, RPCError<TypeConfig>>
+    ) -> RpcResult<AppendStream<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -330,10 +339,7 @@ impl Connection {
     }
 
     /// Sends appends on one stream, with many requests in flight and responses in order.
-    async fn send_pipelined<'s, S>(
-        &'s mut self,
-        input: S,
-    ) -> Result<AppendStream<'s>, RPCError<TypeConfig>>
+    async fn send_pipelined<'s, S>(&'s mut self, input: S) -> RpcResult<AppendStream<'s>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -387,19 +393,17 @@ impl Connection {
                 let open = item.is_ok().then_some(open);
                 Some((item, (responses, open, sent, received + 1)))
             });
-        let results = results.inspect(self.response_recorder()).then(move |result| {
-            let error = is_stuck
-                .load(Ordering::Relaxed)
-                .then(|| unreachable("the leader cannot read the next entry"));
-            std::future::ready(error.map_or(result, Err))
+        let results = results.inspect(self.response_recorder()).map(move |result| {
+            if is_stuck.load(Ordering::Relaxed) {
+                return Err(unreachable("the leader cannot read the next entry"));
+            }
+            result
         });
         Ok(Box::pin(results))
     }
 
     /// Returns a callback that marks the peer as reachable on each append response.
-    fn response_recorder(
-        &self,
-    ) -> impl Fn(&Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>) + use<> {
+    fn response_recorder(&self) -> impl Fn(&RpcResult<StreamAppendResult<TypeConfig>>) + use<> {
         let (address_book, node_id) = (self.network.address_book.clone(), self.node_id);
         move |response| {
             if response.is_ok() {
@@ -495,7 +499,7 @@ pub async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
     matches!(tokio::time::timeout(RESERVATION_TIMEOUT, log.reserve_term(term)).await, Ok(Ok(())))
 }
 
-pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
+fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::AppendRequest {
     let frames: Vec<_> = rpc.entries.iter().map(|entry| types::entry_to_frame(entry).1).collect();
     let frames = match &frames[..] {
         [only] => only.clone(),
@@ -503,8 +507,8 @@ pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::App
     };
     wire::AppendRequest {
         vote: Some(types::vote_to_wire(&rpc.vote)),
-        prev_log_id: rpc.prev_log_id.as_ref().map(types::log_id_to_wire),
-        leader_commit: rpc.leader_commit.as_ref().map(types::log_id_to_wire),
+        prev_log_id: rpc.prev_log_id.as_ref().map(types::position),
+        leader_commit: rpc.leader_commit.as_ref().map(types::position),
         frames,
         crc32c: 0,
     }
@@ -513,20 +517,16 @@ pub(crate) fn append_to_wire(rpc: AppendEntriesRequest<TypeConfig>) -> wire::App
 
 /// Verifies the checksum, and treats a corrupt response like a lost response.
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
-fn verified<M: Checksummed>(response: M) -> Result<M, RPCError<TypeConfig>> {
+fn verified<M: Checksummed>(response: M) -> RpcResult<M> {
     response.verified().map_err(|error| unreachable(&error.to_string()))
 }
 
 #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
-fn append_result(
-    response: wire::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+fn append_result(response: wire::AppendResponse) -> RpcResult<StreamAppendResult<TypeConfig>> {
     use wire::append_response::Result as Outcome;
     Ok(match verified(response)?.result {
-        Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::log_id_from_wire)),
-        Some(Outcome::Conflict(id)) => {
-            Err(StreamAppendError::Conflict(types::log_id_from_wire(id)))
-        }
+        Some(Outcome::Flushed(flushed)) => Ok(flushed.log_id.map(types::from_position)),
+        Some(Outcome::Conflict(id)) => Err(StreamAppendError::Conflict(types::from_position(id))),
         Some(Outcome::HigherVote(vote)) => {
             Err(StreamAppendError::HigherVote(types::vote_from_wire(vote)))
         }
@@ -559,7 +559,7 @@ mod tests {
         };
         let entry = types::Entry { log_id: types::log_id(1, 9), payload: EntryPayload::Blank };
         let with_bytes = |bytes| {
-            let payload = EntryPayload::Normal(types::Body::new(vec![0; bytes].into()));
+            let payload = EntryPayload::Normal(types::Body::new(vec![0; bytes].into(), false));
             vec![types::Entry { log_id: types::log_id(1, 9), payload }]
         };
         let mut sent = CoalesceCommits::new(input);

@@ -29,13 +29,11 @@ pub(crate) async fn request_status(
     let mut client = client.max_decoding_message_size(STATUS_BYTES_MAX);
     let mut request = tonic::Request::new(wire::NodeStatusRequest {});
     request.set_timeout(timeout);
-    match tokio::time::timeout(timeout, client.node_status(request)).await {
-        Ok(result) => result.map(tonic::Response::into_inner),
-        Err(_) => {
-            let text = format!("no response within {} ms", timeout.as_millis());
-            Err(Status::deadline_exceeded(text))
-        }
-    }
+    let Ok(result) = tokio::time::timeout(timeout, client.node_status(request)).await else {
+        let text = format!("no response within {} ms", timeout.as_millis());
+        return Err(Status::deadline_exceeded(text));
+    };
+    result.map(tonic::Response::into_inner)
 }
 
 /// Requests the status of all `addresses` concurrently. Returns the responses by address.

@@ -23,8 +23,7 @@ pub(crate) struct TargetIdentity {
 impl TargetIdentity {
     pub(crate) fn new(group_id: u64, node_id: NodeId, volume_id: &str) -> Self {
         let value = format!("{group_id:016x}/{node_id}/{volume_id}");
-        // A corrupt volume id that is not a valid header value yields an identity that matches no
-        // node.
+        // A corrupt volume id may not be a valid header value; such an identity matches no node.
         Self { value: value.parse().unwrap_or(MetadataValue::from_static("")) }
     }
 

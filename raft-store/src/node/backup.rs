@@ -5,35 +5,32 @@ use std::io;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::RaftHandle;
+use super::Member;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream, spawn_stream};
-use crate::segments;
-use crate::segments::{CHUNK_BYTES, FetchError, Sources};
+use crate::segments::{self, CHUNK_BYTES, FetchError, Sources};
 use crate::state::manifest::State;
 
-impl RaftHandle {
+impl Member {
     /// Builds a snapshot and describes it in the only message of the returned stream. The node
-    /// keeps
-    /// the snapshot, and the log after it, until that stream is dropped.
+    /// keeps the snapshot, and the log after it, until that stream is dropped.
     ///
     /// # Errors
     /// Fails if this node is not ready, for example because it lags, or if the snapshot times out.
     pub async fn begin_backup(&self) -> Result<ChunkStream<wire::BackupSource>, String> {
-        let member = &self.member;
         // A backup of a lagging node would be stale, yet count as the newest backup.
-        let not_ready = member.status().not_ready;
+        let not_ready = self.status().not_ready;
         if !not_ready.is_empty() {
             return Err(not_ready);
         }
         let snapshot = self.fresh_snapshot().await?;
         let mut source = wire::BackupSource {
-            cluster: member.config.cluster.clone(),
-            group: member.config.group.clone(),
+            cluster: self.config.cluster.clone(),
+            group: self.config.group.clone(),
             group_id: self.broker_group_id(),
-            node_id: member.config.node_id,
+            node_id: self.config.node_id,
             snapshot_id: snapshot.id(),
             files: snapshot.list_files().map_err(|error| error.to_string())?,
-            log_bytes: member.log.disk_bytes(),
+            log_bytes: self.log.disk_bytes(),
             ..Default::default()
         };
         let source = self.query_state(move |store| {
@@ -50,31 +47,20 @@ impl RaftHandle {
         Ok(guarded_stream(snapshot, source.await))
     }
 
-    /// Streams a file of a snapshot.
-    ///
-    /// # Errors
-    /// Returns `NotFound` if the snapshot was released or has no such file.
-    pub fn read_backup_file(
-        &self,
-        request: &wire::ReadSnapshotFileRequest,
-    ) -> Result<ChunkStream<wire::SnapshotFileChunk>, Status> {
-        self.member.read_snapshot_file(request)
-    }
-
     /// Streams the requested entries up to the applied index. An entry that an operator has given
     /// up as lost is sent as an empty placeholder.
     ///
     /// # Errors
-    /// Returns `FetchError` while this node is installing a snapshot.
+    /// Returns `Unavailable` while this node is installing a snapshot.
     pub fn read_backup_log(
         &self,
         request: wire::ReadLogRequest,
     ) -> Result<ChunkStream<wire::LogChunk>, Status> {
-        if self.member.is_installing() {
+        if self.is_installing() {
             return Err(Status::unavailable("this node is installing a snapshot"));
         }
         let mut entries = request.first_index..request.next_index.min(self.applied().next_index());
-        let segments = self.member.segments.clone();
+        let segments = self.segments.clone();
         Ok(spawn_stream(move |chunks| async move {
             while !entries.is_empty() {
                 let frames = match segments.fetch(entries.clone(), CHUNK_BYTES, Sources::All).await

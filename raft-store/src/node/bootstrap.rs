@@ -15,6 +15,8 @@
 //!
 //! Two groups cannot form: a node belongs to one group, and a group needs a quorum of the initial
 //! members.
+//!
+//! Errors of writes to the log are ignored here, because a failed write terminates the process.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -24,7 +26,6 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Instant as _, ServerState};
-use prost::Message;
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 
@@ -35,8 +36,7 @@ use crate::group_id::new_group_id;
 use crate::network::probe::{fetch_statuses, is_empty_node, node_from_status};
 use crate::network::{TargetIdentity, peer_client};
 use crate::start_clock::StartClock;
-use crate::types;
-use crate::types::{Node, NodeId};
+use crate::types::{self, Node, NodeId};
 use raftmq_env::time::Instant;
 use tonic::Status;
 
@@ -69,14 +69,13 @@ pub(super) async fn maintain_membership(member: Arc<Member>) {
             member.confirm();
         }
         if !member.is_member() && member.is_logged_as_member() {
-            member.become_member(member.log.identity().group_id).await;
+            member.become_member(member.broker_group_id()).await;
         }
         let pause = if member.is_settled() {
             // Clear a rejection from a peer that probed this process before it was serving.
             member.set_problem(PROBLEM_SOURCE, String::new());
             if Instant::now() >= epoch_due && !member.is_only_voter() {
                 epoch_due = Instant::now() + EPOCH_INTERVAL;
-                // A failed log write terminates the process.
                 let _ = member.log.increment_epoch().await;
                 continue;
             }
@@ -128,13 +127,11 @@ async fn join_or_create(member: &Member, clock: &mut StartClock) -> Leadership {
     let is_contact = |status: &wire::NodeStatusResponse| {
         status.is_member && (own_group == 0 || own_group == status.group_id)
     };
-    let contacts = statuses.iter().filter(|(_, status)| is_contact(status));
+    let mut contacts: Vec<_> = statuses.iter().filter(|(_, status)| is_contact(status)).collect();
     // Contact the leader last, so that its response takes precedence.
-    let (leaders, others): (Vec<_>, Vec<_>) =
-        contacts.partition(|(_, status)| status.role == "leader");
-    let contacts: VecDeque<String> =
-        others.into_iter().chain(leaders).map(|(address, _)| address.clone()).collect();
+    contacts.sort_by_key(|(_, status)| status.role == "leader");
     if !contacts.is_empty() {
+        let contacts = contacts.into_iter().map(|(address, _)| address.clone()).collect();
         member.joining.store(true, Ordering::Release);
         let leadership = join(member, contacts).await;
         member.joining.store(false, Ordering::Release);
@@ -160,8 +157,7 @@ fn compare_clocks(
     // Deduplicate by node id, because a node may respond at two addresses.
     let clocks: BTreeMap<NodeId, u64> =
         others.map(|status| (status.node_id, status.clock_ms)).collect();
-    let metrics = member.server_metrics();
-    let voters = match metrics.membership_config.voter_ids().count() {
+    let voters = match member.server_metrics().membership_config.voter_ids().count() {
         // Without a log, this node knows only the initial members.
         0 => config.members.len(),
         voters => voters,
@@ -210,19 +206,14 @@ async fn create_if_all_are_empty(
         }
     }
     if !missing.is_empty() {
-        member.set_problem(
-            PROBLEM_SOURCE,
-            format!(
-                "waiting for {}: a group is created when all initial members are up and empty",
-                missing.join(", ")
-            ),
+        let text = format!(
+            "waiting for {}: a group is created when all initial members are up and empty",
+            missing.join(", ")
         );
+        member.set_problem(PROBLEM_SOURCE, text);
     } else if !is_empty_node(&member.status()) {
-        member.set_problem(
-            PROBLEM_SOURCE,
-            "this node has lost part of its log, and no member of its group is reachable"
-                .to_owned(),
-        );
+        let text = "this node has lost part of its log, and no member of its group is reachable";
+        member.set_problem(PROBLEM_SOURCE, text.to_owned());
     } else if nodes.keys().next() == Some(&config.node_id) {
         create_group(member, nodes).await;
     }
@@ -246,7 +237,6 @@ async fn store_first_entry(member: &Member, group_id: u64, nodes: BTreeMap<NodeI
     // Store the group id first, so that the entry never exists without it.
     let identity = Identity { group_id, ..member.log.identity() };
     if member.log.store_identity(identity).await.is_err() {
-        // A failed log write terminates the process.
         return;
     }
     match member.raft.initialize(nodes).await {
@@ -330,10 +320,8 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
         return;
     }
     let group_id = response.group_id;
-    if let Some(nodes) = decode_initial_members(&response.founding_membership)
-        && member.log.last().is_none()
-    {
-        return store_first_entry(member, group_id, nodes).await;
+    if let Some(initial) = response.founding_membership.filter(|_| member.log.last().is_none()) {
+        return store_first_entry(member, group_id, types::nodes_from_wire(initial.nodes)).await;
     }
     if response.is_voter {
         return member.become_member(group_id).await;
@@ -341,23 +329,6 @@ async fn handle_join_response(member: &Member, response: wire::JoinResponse) {
     let identity = Identity { group_id, ..member.log.identity() };
     if member.log.store_identity(identity).await.is_ok() {
         member.admitted.store(true, Ordering::Release);
-    }
-}
-
-/// Decodes the initial members from the membership in a group's first entry.
-fn decode_initial_members(membership: &[u8]) -> Option<BTreeMap<NodeId, Node>> {
-    if membership.is_empty() {
-        return None;
-    }
-    let membership = wire::Membership::decode(membership).map_err(io::Error::other);
-    match membership.and_then(types::membership_from_wire) {
-        Ok(membership) => {
-            Some(membership.nodes().map(|(node_id, node)| (*node_id, node.clone())).collect())
-        }
-        Err(error) => {
-            tracing::warn!(%error, "failed to decode the first entry of the group");
-            None
-        }
     }
 }
 
@@ -373,17 +344,14 @@ impl Member {
 
     /// Returns whether this node is the sole voter, in which case no peer may exist to confirm it.
     fn is_only_voter(&self) -> bool {
-        let metrics = self.server_metrics();
-        metrics.membership_config.voter_ids().eq([self.config.node_id])
+        self.server_metrics().membership_config.voter_ids().eq([self.config.node_id])
     }
 
     /// Returns whether this node is the leader or had recent contact with one.
     pub(super) fn has_leader_contact(&self) -> bool {
+        let is_recent = |contact: Instant| contact.elapsed() < LEADER_CONTACT_TIMEOUT;
         self.server_metrics().state == ServerState::Leader
-            || self
-                .last_leader_contact
-                .lock()
-                .is_some_and(|contact| contact.elapsed() < LEADER_CONTACT_TIMEOUT)
+            || self.last_leader_contact.lock().is_some_and(is_recent)
     }
 
     /// Returns why this node is not ready, or an empty string if it is. While it is not ready, it
@@ -396,7 +364,7 @@ impl Member {
                 .is_some_and(|acked| acked.elapsed() < LEADER_CONTACT_TIMEOUT);
         // The group's commit index comes from the last heartbeat, and is unknown without one.
         let committed = metrics.cluster_committed.map(|id| id.index);
-        let applied = self.shared.applied().index();
+        let applied = self.applied().index();
         let lag = committed.unwrap_or(0).saturating_sub(applied);
         if let Some(full) = self.disk_full_message() {
             full
@@ -428,21 +396,17 @@ impl Member {
         }
         let metrics = self.metrics();
         let stored = &metrics.membership_config;
-        let is_committed = match stored.log_id() {
-            // The first entry of a group needs no quorum.
-            Some(id) => id.index == 0 || Some(*id) <= metrics.local_committed,
-            None => false,
-        };
+        // The first entry of a group needs no quorum.
+        let is_committed =
+            stored.log_id().is_some_and(|id| id.index == 0 || Some(id) <= metrics.local_committed);
         let recorded = stored.membership().get_node(&self.config.node_id);
         is_committed && recorded.is_some_and(|node| node.volume_id == self.log.identity().volume())
     }
 
     /// Durably records that the group relies on this node's volume.
     async fn become_member(&self, group_id: u64) {
-        let has_others = !self.is_only_voter();
-        let identity =
-            Identity { group_id, is_member: true, has_peers: has_others, ..self.log.identity() };
-        // A failed log write terminates the process.
+        let has_peers = !self.is_only_voter();
+        let identity = Identity { group_id, is_member: true, has_peers, ..self.log.identity() };
         if self.log.store_identity(identity).await.is_ok() {
             tracing::info!(group_id = format!("{group_id:016x}"), "joined the group");
             self.set_problem(PROBLEM_SOURCE, String::new());
@@ -462,7 +426,6 @@ impl Member {
         self.confirmed.store(false, Ordering::Release);
         self.admitted.store(false, Ordering::Release);
         self.raft.runtime_config().elect(false);
-        // A failed log write terminates the process.
         let _ = self.log.reset_identity().await;
     }
 
@@ -488,7 +451,7 @@ impl Member {
     ) -> Result<(), Status> {
         let committed = self.raft.metrics().borrow_watched().local_committed;
         // Raft's metrics lag slightly behind the state store.
-        let committed = committed.as_ref().map(types::position).max(self.shared.applied().position);
+        let committed = committed.as_ref().map(types::position).max(self.applied().position);
         let Some(committed) = committed else { return Ok(()) };
         // Terms never decrease within a log.
         if !sent.any(|sent| sent.index <= committed.index && sent.term > committed.term) {
@@ -501,10 +464,8 @@ impl Member {
             text = format!("{text}; after a restart, this node follows the group's log");
             (self.config.on_fatal)(&error.unwrap_or_else(|| io::Error::other(text.clone())));
         } else {
-            self.set_problem(
-                "history",
-                format!("{text}; delete the data of the node whose log is wrong"),
-            );
+            let problem = format!("{text}; delete the data of the node whose log is wrong");
+            self.set_problem("history", problem);
         }
         Err(Status::failed_precondition(text))
     }
@@ -522,7 +483,7 @@ impl Member {
     /// Returns the id of the group in which this node has votes or entries, or 0. An empty node
     /// ignores its stored id, because that group may have been lost with its creator.
     fn bound_group_id(&self) -> u64 {
-        if is_empty_node(&self.status()) { 0 } else { self.log.identity().group_id }
+        if is_empty_node(&self.status()) { 0 } else { self.broker_group_id() }
     }
 
     /// Returns the record that the membership should have for this node.

@@ -8,22 +8,20 @@
 //! Fetched files survive a failed or rejected installation, so that the next offer from any leader
 //! can resume. They are deleted once log replication has caught up with the snapshot.
 
-use std::io;
-use std::io::Write;
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
 use raftmq_proto::raftmq as wire;
 use tokio::sync::watch;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Member;
 use crate::commit_log::{LogPosition, format};
 use crate::files::is_disk_full;
 use crate::segments::{Peers, Segments};
-use crate::snapshot::{Incoming, SnapshotDirectory, SnapshotFiles};
-use crate::types;
-use crate::types::Vote;
+use crate::snapshot::{Incoming, SnapshotDirectory};
+use crate::types::{self, Vote};
 
 /// The interval between checks for an obsolete partial snapshot.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,11 +33,9 @@ pub(crate) struct Installation {
     snapshot: String,
     /// The index of the last entry that the snapshot covers.
     last_index: u64,
-    outcome: watch::Receiver<Option<Outcome>>,
+    /// This node's vote after the installation, or the error.
+    outcome: watch::Receiver<Option<Result<wire::Vote, Status>>>,
 }
-
-/// This node's vote after the installation, or the error.
-type Outcome = Result<wire::Vote, (Code, String)>;
 
 impl Installation {
     fn is_in_progress(&self) -> bool {
@@ -49,7 +45,7 @@ impl Installation {
     /// Returns the installation's error as long as `applied` is behind the snapshot.
     fn failure(&self, applied: u64) -> Option<String> {
         let outcome = self.outcome.borrow();
-        let (_, error) = outcome.as_ref()?.as_ref().err()?;
+        let error = outcome.as_ref()?.as_ref().err()?.message();
         (applied < self.last_index).then(|| format!("failed to install a snapshot: {error}"))
     }
 }
@@ -58,7 +54,7 @@ impl Installation {
 pub(super) async fn remove_obsolete_snapshots(member: Arc<Member>) {
     loop {
         tokio::time::sleep(CLEANUP_INTERVAL).await;
-        let applied = member.shared.applied().index();
+        let applied = member.applied().index();
         let incoming = member.incoming.clone();
         let is_overtaken = move || incoming.is_obsolete(applied);
         if !raftmq_env::task::spawn_blocking(is_overtaken).await.unwrap_or(false) {
@@ -94,7 +90,7 @@ impl Member {
 
     /// Returns the error of the last installation, until this node has caught up.
     pub(super) fn failed_installation(&self) -> Option<String> {
-        let applied = self.shared.applied().index();
+        let applied = self.applied().index();
         self.installation.lock().as_ref()?.failure(applied)
     }
 
@@ -108,7 +104,7 @@ impl Member {
         offer: wire::SnapshotOffer,
     ) -> Result<wire::Vote, Status> {
         let snapshot = format!("{} of {}", offer.snapshot_id, offer.source_address);
-        let last_index = offer.last_log_id.map_or(0, |id| id.index);
+        let last_index = self.incoming.describe(&offer).last().map_or(0, |last| last.index);
         let mut outcome = {
             let mut installation = self.installation.lock();
             match &*installation {
@@ -125,8 +121,8 @@ impl Member {
                         let result = run(&member, vote, &offer).await;
                         member.segments.request_scan();
                         let outcome = result.map_err(|error| match error.kind() {
-                            io::ErrorKind::InvalidData => (Code::DataLoss, error.to_string()),
-                            _ => (Code::Unavailable, error.to_string()),
+                            io::ErrorKind::InvalidData => Status::data_loss(error.to_string()),
+                            _ => Status::unavailable(error.to_string()),
                         });
                         sender.send_replace(Some(outcome));
                     });
@@ -138,34 +134,26 @@ impl Member {
         };
         let ended = outcome.wait_for(Option::is_some).await;
         let result = ended.ok().and_then(|ended| ended.clone());
-        let stopping = || Err((Code::Unavailable, "the node is stopping".to_owned()));
-        result.unwrap_or_else(stopping).map_err(|(code, error)| {
-            tracing::warn!(error, "failed to install a snapshot");
-            Status::new(code, error)
+        let result = result.unwrap_or_else(|| Err(Status::unavailable("the node is stopping")));
+        result.inspect_err(|status| {
+            tracing::warn!(error = status.message(), "failed to install a snapshot")
         })
     }
 }
 
-async fn run(
-    member: &Arc<Member>,
-    vote: Vote,
-    offer: &wire::SnapshotOffer,
-) -> io::Result<wire::Vote> {
-    let last = offer.last_log_id.map_or(0, |id| id.index);
-    let applied = member.shared.applied().index();
-    let files = if applied >= last {
-        // The leader missed an earlier installation, so Raft only needs to acknowledge it.
-        member.incoming.describe(offer)?
-    } else {
-        fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?
-    };
+async fn run(member: &Member, vote: Vote, offer: &wire::SnapshotOffer) -> io::Result<wire::Vote> {
+    let files = member.incoming.describe(offer);
+    let last = files.last().map_or(0, |last| last.index);
+    // If the leader missed an earlier installation, Raft only needs to acknowledge it.
+    if member.applied().index() < last {
+        fetch(&member.segments, &member.incoming, &member.snapshots, offer).await?;
+    }
     let response = member.raft.install_full_snapshot(vote, files.into_snapshot()?).await;
     let response = response.map_err(io::Error::other)?;
     if response.vote == vote {
         // Raft resets the log after responding, and the reset reads the marker that `fetch` wrote.
-        while member.log.next_index() <= last && member.metrics().running_state.is_ok() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let is_done = || member.log.next_index() > last || member.metrics().running_state.is_err();
+        super::wait_until(Duration::MAX, is_done).await;
         member.log.flush().await?;
         member.incoming.remove()?;
     } else {
@@ -181,8 +169,8 @@ pub(super) async fn fetch(
     incoming: &Incoming,
     snapshots: &SnapshotDirectory,
     offer: &wire::SnapshotOffer,
-) -> io::Result<SnapshotFiles> {
-    let last = LogPosition::from(offer.last_log_id.unwrap_or_default());
+) -> io::Result<()> {
+    let last = incoming.describe(offer).last().unwrap_or_default();
     let keep_before = common_prefix_end(segments, &offer.source_address, last).await?;
     tracing::info!(?last, keep_before, source = offer.source_address, "fetching a snapshot");
     fetch_state(&segments.peers, incoming, snapshots, offer).await?;
@@ -244,12 +232,13 @@ pub(super) async fn fetch_state(
     snapshots: &SnapshotDirectory,
     offer: &wire::SnapshotOffer,
 ) -> io::Result<()> {
-    peers.progress.begin(offer.files.iter().map(|file| file.size_bytes).sum());
+    let snapshot = incoming.describe(offer);
+    peers.progress.begin(snapshot.manifest.files.iter().map(|file| file.size_bytes).sum());
     incoming.begin(offer)?;
     let fetched = fetch_files(peers, incoming, offer).await;
     peers.progress.begin(0);
     fetched?;
-    let Err(error) = snapshots.check(&incoming.describe(offer)?) else { return Ok(()) };
+    let Err(error) = snapshots.check(&snapshot) else { return Ok(()) };
     if is_disk_full(&error) {
         return Err(error);
     }
@@ -264,7 +253,7 @@ async fn fetch_files(
     offer: &wire::SnapshotOffer,
 ) -> io::Result<()> {
     let mut client = peers.client(&offer.source_address);
-    for file in &offer.files {
+    for file in &incoming.describe(offer).manifest.files {
         if incoming.has(file)? {
             continue;
         }
@@ -296,7 +285,7 @@ mod tests {
         let (sender, outcome) = watch::channel(None);
         let installation = Installation { snapshot: "a".to_owned(), last_index: 7, outcome };
         assert_eq!(installation.failure(3), None);
-        sender.send_replace(Some(Err((Code::Unavailable, "the disk is nearly full".to_owned()))));
+        sender.send_replace(Some(Err(Status::unavailable("the disk is nearly full"))));
         let failure = installation.failure(3);
         assert!(failure.is_some_and(|failure| failure.ends_with("the disk is nearly full")));
         assert_eq!(installation.failure(7), None);

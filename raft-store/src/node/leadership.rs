@@ -13,11 +13,10 @@ use openraft::raft::TransferLeaderRequest;
 use openraft::{ReadPolicy, ServerState};
 use tokio::sync::{oneshot, watch};
 
-use super::{Member, RaftHandle, match_index};
+use super::{Member, Metrics, match_index};
 use crate::network::address_book::STOP_TIMEOUT;
 use crate::network::probe::fetch_verified_status;
-use crate::types;
-use crate::types::{NodeId, TypeConfig};
+use crate::types::{self, NodeId, TypeConfig};
 
 /// The delay between successive candidates for a dead leader, which avoids split votes.
 const ELECTION_STAGGER: Duration = Duration::from_millis(80);
@@ -59,27 +58,19 @@ pub enum Leadership {
 /// Spawns the task that derives the leadership from Raft's metrics and publishes it.
 pub(super) fn watch(member: Arc<Member>) -> watch::Receiver<Leadership> {
     let (sender, receiver) = watch::channel(Leadership::None);
-    let runtime = member.runtime.clone();
-    runtime.spawn(async move {
+    member.runtime.clone().spawn(async move {
         let mut metrics = member.raft.server_metrics();
         loop {
             let published = sender.borrow().clone();
             let leadership = current(&member, &published).await;
-            sender.send_if_modified(|published| {
-                let changed = *published != leadership;
-                if changed {
-                    tracing::info!(?leadership, "leadership changed");
-                    metrics::counter!("raftmq_leader_changes_total").increment(1);
-                    *published = leadership;
-                }
-                changed
-            });
+            if leadership != published {
+                tracing::info!(?leadership, "leadership changed");
+                metrics::counter!("raftmq_leader_changes_total").increment(1);
+                sender.send_replace(leadership);
+            }
             // The timeout makes a new leader retry if it could not confirm its leadership yet.
-            let wait_max = match *sender.borrow() {
-                _ if !member.is_admitted() => CONFIRM_INTERVAL,
-                Leadership::None => CONFIRM_INTERVAL,
-                Leadership::Local { .. } | Leadership::Remote { .. } => Duration::MAX,
-            };
+            let must_poll = !member.is_admitted() || *sender.borrow() == Leadership::None;
+            let wait_max = if must_poll { CONFIRM_INTERVAL } else { Duration::MAX };
             let changed = tokio::time::timeout(wait_max, WatchReceiver::changed(&mut metrics));
             let has_ended = tokio::select! {
                 biased;
@@ -113,17 +104,13 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
                 return Leadership::Local { term };
             }
             // Wait until the first entry of this term, and so every earlier entry, is applied.
-            match member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-                Ok(_) => {
-                    let bytes = member.shared.applied().open_segment.bytes;
-                    member.unsealed_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
-                    Leadership::Local { term }
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "leadership is not confirmed yet");
-                    Leadership::None
-                }
+            if let Err(error) = member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
+                tracing::debug!(%error, "leadership is not confirmed yet");
+                return Leadership::None;
             }
+            let bytes = member.applied().open_segment.bytes;
+            member.unsealed_bytes.store(bytes, std::sync::atomic::Ordering::Relaxed);
+            Leadership::Local { term }
         }
         Some(leader) => match member.address_book.get(leader) {
             Some(node) => {
@@ -137,7 +124,7 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
     }
 }
 
-/// See [`super::RaftHandle::transfer_leader`].
+/// See [`Member::transfer_leader`].
 pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), String> {
     // Prepare before choosing the target: a follower that has those entries takes over sooner.
     prepare(member).await;
@@ -166,25 +153,21 @@ pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), 
     };
     member.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
     let wait = member.raft.wait(Some(TRANSFER_TIMEOUT));
-    let transferred = wait
-        .metrics(
-            |metrics| metrics.current_leader.is_some_and(|leader| leader != own_id),
-            "another node is the leader",
-        )
-        .await;
+    let has_moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|id| id != own_id);
+    let transferred = wait.metrics(has_moved, "another node is the leader").await;
     transferred.map(drop).map_err(|_| {
         format!("node {target} did not take over within {} s", TRANSFER_TIMEOUT.as_secs())
     })
 }
 
-impl RaftHandle {
+impl Member {
     /// Approves the stop of a node. Call this only on the leader. For 15 s, routes omit the node
     /// and no other node may stop; by then the node must have exited or renewed the approval.
     ///
     /// # Errors
     /// Fails if another node is about to stop, because the group could lose its quorum.
     pub fn approve_stop(&self, node_id: NodeId) -> Result<(), String> {
-        let mut stopping = self.member.stopping.lock();
+        let mut stopping = self.stopping.lock();
         if let Some((other, since)) = *stopping
             && other != node_id
             && since.elapsed() < STOP_TIMEOUT
@@ -192,8 +175,15 @@ impl RaftHandle {
             return Err(format!("node {other} is about to stop"));
         }
         *stopping = Some((node_id, raftmq_env::time::Instant::now()));
-        self.member.address_book.record_draining(node_id);
+        self.address_book.record_draining(node_id);
         Ok(())
+    }
+
+    /// Handles a broken append stream from `leader`, which usually means that its process died.
+    pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
+        tracing::info!(leader, "the leader's connection broke");
+        let member = self.clone();
+        self.runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
     }
 }
 
@@ -207,8 +197,7 @@ fn choose_successor(
     voters.difference(unreachable).copied().max_by_key(|node_id| matched(*node_id))
 }
 
-/// Notifies the transfer subscriber and waits for it; see
-/// [`super::RaftHandle::subscribe_to_transfers`].
+/// Notifies the subscriber of [`Member::subscribe_to_transfers`] and waits for it.
 async fn prepare(member: &Member) {
     let is_leader = member.metrics().state == ServerState::Leader;
     let subscriber = member.transfer_subscriber.lock().clone();
@@ -225,24 +214,14 @@ async fn prepare(member: &Member) {
     }
 }
 
-impl Member {
-    /// Handles a broken append stream from `leader`, which usually means that its process died.
-    pub(crate) fn on_leader_disconnected(self: &Arc<Self>, leader: NodeId) {
-        tracing::info!(leader, "the leader's connection broke");
-        let member = self.clone();
-        self.runtime.spawn(async move { campaign_if_leader_is_dead(&member, leader).await });
-    }
-}
-
 /// Starts an election if `leader` is still the known leader but refuses connections.
 async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     let before = member.metrics();
-    let membership = before.membership_config.membership();
     let own_id = member.config.node_id;
     let Some(node) = member.address_book.get(leader).filter(|_| member.may_lead()) else { return };
-    let mut successors: Vec<u64> = membership.voter_ids().filter(|id| *id != leader).collect();
-    successors.sort_unstable();
-    let Some(rank) = successors.iter().position(|id| *id == own_id) else { return };
+    let voters: BTreeSet<NodeId> = before.membership_config.voter_ids().collect();
+    let rank = voters.iter().filter(|id| **id != leader).position(|id| *id == own_id);
+    let Some(rank) = rank else { return };
 
     if !refuses_connections(&node.peer_address).await {
         return;
@@ -262,16 +241,10 @@ async fn campaign_if_leader_is_dead(member: &Member, leader: NodeId) {
     tracing::info!(leader, "the leader refuses connections; starting an election");
     metrics::counter!("raftmq_elections_on_broken_connection_total").increment(1);
     // Simulate a leadership transfer, so that the leader's lease does not block the election.
-    let request = TransferLeaderRequest::<TypeConfig>::new(
-        now.vote,
-        own_id,
-        member.log.last().map(types::from_position),
-    );
-    match member.raft.handle_transfer_leader(request).await {
-        Ok(Ok(())) => (),
-        Ok(Err(error)) => tracing::debug!(%error, "failed to start an early election"),
-        Err(error) => tracing::debug!(%error, "failed to start an early election"),
-    }
+    let last_log_id = member.log.last().map(types::from_position);
+    let request = TransferLeaderRequest::<TypeConfig>::new(now.vote, own_id, last_log_id);
+    let result = member.raft.handle_transfer_leader(request).await;
+    tracing::debug!(?result, "requested an early election");
 }
 
 /// Returns whether `address` refuses a connection within `PROBE_ATTEMPTS` attempts.

@@ -20,7 +20,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
 
-use super::{Member, Metrics, RaftHandle, leadership, match_index};
+use super::{Member, Metrics, leadership, match_index};
 use crate::commit_log::Identity;
 use crate::network::probe::{
     STATUS_TIMEOUT, accepts_connections, fetch_status, fetch_verified_status, is_empty_node,
@@ -54,45 +54,16 @@ pub enum ChangeError {
     /// A concurrent change did not commit in time.
     #[error("the previous membership change is not committed yet; try again")]
     Busy,
-    /// Another node is still being added or removed.
-    #[error("{0}; wait until that finishes (see `raftmq cluster status`), or remove that node")]
-    InProgress(String),
-    /// The new node is unreachable.
-    #[error("no node responds at {address}, which must be the peer port of the new node: {reason}")]
-    Unreachable {
-        /// The address that was tried.
-        address: String,
-        /// The error of the status request.
-        reason: String,
-    },
-    /// The new node is not eligible to join.
-    #[error("the node at {address} {reason}")]
-    Unusable {
-        /// The peer address of the node.
-        address: String,
-        /// The reason, worded as a predicate of "the node".
-        reason: String,
-    },
+    /// The new node is unreachable at the given address, for the given reason.
+    #[error("no node responds at {0}, which must be the peer port of the new node: {1}")]
+    Unreachable(String, String),
+    /// The change is not possible now, for the given reason: another node is being added or
+    /// removed, the new node is not eligible, or the remaining voters could not form a quorum.
+    #[error("{0}")]
+    Rejected(String),
     /// The node is not a member.
     #[error("node {0} is not a member of this broker group")]
     Unknown(NodeId),
-    /// The remaining voters could not form a quorum without the node.
-    #[error(
-        "without node {node_id} the group would have {voters} voters, of which {needed} must be up \
-         to date, but only {serving} are: {missing}"
-    )]
-    NoQuorum {
-        /// The node to remove.
-        node_id: NodeId,
-        /// The number of remaining voters.
-        voters: usize,
-        /// The quorum size of the remaining voters.
-        needed: usize,
-        /// The number of remaining voters that are reachable and caught up.
-        serving: usize,
-        /// The reasons why the other voters do not count.
-        missing: String,
-    },
     /// Raft rejected the change.
     #[error("membership change failed: {0}")]
     Raft(String),
@@ -117,39 +88,34 @@ pub(super) struct JoinError(pub(super) Reason, pub(super) String);
 impl Member {
     /// Handles a join request.
     pub(crate) async fn handle_join(&self, request: wire::JoinRequest) -> wire::JoinResponse {
-        let result = self.process_join(&request).await;
-        let (reason, refusal) = match result {
-            Ok(()) => (Reason::NotNow, String::new()),
-            Err(JoinError(reason, refusal)) => (reason, refusal),
-        };
+        let error = self.process_join(&request).await.err();
+        let JoinError(reason, refusal) = error.unwrap_or(JoinError(Reason::NotNow, String::new()));
         let metrics = self.server_metrics();
         let stored = &metrics.membership_config;
         let leader_id = metrics.current_leader.unwrap_or(0);
         let leader = self.address_book.get(leader_id).unwrap_or_default();
         let is_initial = refusal.is_empty() && stored.log_id().is_some_and(|id| id.index == 0);
-        let initial_membership = is_initial.then(|| types::membership_to_wire(stored.membership()));
-        let recorded = stored.membership().get_node(&request.node_id);
+        let initial = is_initial.then(|| types::membership_to_wire(stored.membership()));
+        let recorded = stored.get_node(&request.node_id);
+        let recorded = recorded.filter(|node| node.volume_id == request.volume_id);
         wire::JoinResponse {
-            is_voter: refusal.is_empty()
-                && stored.membership().voter_ids().any(|id| id == request.node_id),
+            is_voter: refusal.is_empty() && stored.voter_ids().any(|id| id == request.node_id),
             refusal,
             leader_peer_address: leader.peer_address,
-            group_id: self.log.identity().group_id,
+            group_id: self.broker_group_id(),
             reason: reason.into(),
-            founding_membership: initial_membership
-                .map_or_else(Vec::new, |membership| membership.encode_to_vec())
-                .into(),
+            founding_membership: initial,
             leader_id,
             leader_term: metrics.vote.leader_id.term,
-            epoch: recorded
-                .filter(|node| node.volume_id == request.volume_id)
-                .map_or(0, |node| node.epoch),
+            epoch: recorded.map_or(0, |node| node.epoch),
         }
     }
 
     async fn process_join(&self, request: &wire::JoinRequest) -> Result<(), JoinError> {
-        let (config, group_id) = (&self.config, self.log.identity().group_id);
+        let (config, group_id) = (&self.config, self.broker_group_id());
+        let node_id = request.node_id;
         let retry_later = |text: String| Err(JoinError(Reason::NotNow, text));
+        let not_a_member = |text: String| Err(JoinError(Reason::NotAMember, text));
         if request.encoded_len() > JOIN_BYTES_MAX {
             return retry_later(format!(
                 "join request exceeds the limit of {JOIN_BYTES_MAX} bytes"
@@ -171,7 +137,7 @@ impl Member {
         let stored = &metrics.membership_config;
         let is_committed = metrics.committed_membership_config.log_id() == stored.log_id();
         let is_leader = metrics.state == ServerState::Leader;
-        match stored.membership().get_node(&request.node_id) {
+        match stored.get_node(&node_id) {
             Some(known) if known.volume_id == request.volume_id => {
                 self.verify_member(known, request).await?;
                 if is_leader && !types::is_up_to_date(known, &updated_node(request, known)) {
@@ -179,9 +145,8 @@ impl Member {
                 }
                 Ok(())
             }
-            Some(known) if is_one_of_two(stored.voter_ids().collect(), request.node_id) => {
-                let current =
-                    self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
+            Some(known) if is_one_of_two(stored.voter_ids().collect(), node_id) => {
+                let current = self.address_book.get(node_id).unwrap_or_else(|| known.clone());
                 probe_address(&current, request).await?;
                 retry_later(format!(
                     "node {} has lost its data, and a group of two nodes has no quorum without it; \
@@ -199,20 +164,13 @@ impl Member {
             _ if !is_committed => retry_later("a membership change is in progress".to_owned()),
             Some(known) => self.replace_volume(known, request).await,
             // The node has the broker group id, so it was a member before.
-            None if request.group_id == group_id => Err(JoinError(
-                Reason::NotAMember,
-                format!(
-                    "node {} was removed from the group; its process can be stopped",
-                    request.node_id
-                ),
+            None if request.group_id == group_id => not_a_member(format!(
+                "node {node_id} was removed from the group; its process can be stopped"
             )),
-            None => Err(JoinError(
-                Reason::NotAMember,
-                format!(
-                    "node {} is not a member of the group; add it with: raftmq cluster add-node {}",
-                    request.node_id,
-                    shell_quote(&request.peer_address)
-                ),
+            None => not_a_member(format!(
+                "node {node_id} is not a member of the group; add it with: raftmq cluster \
+                 add-node {}",
+                shell_quote(&request.peer_address)
             )),
         }
     }
@@ -224,26 +182,19 @@ impl Member {
         known: &Node,
         request: &wire::JoinRequest,
     ) -> Result<(), JoinError> {
-        let current = self.address_book.get(request.node_id).unwrap_or_else(|| known.clone());
+        let node_id = request.node_id;
+        let current = self.address_book.get(node_id).unwrap_or_else(|| known.clone());
         let moved = updated_node(request, known);
         if current.peer_address != moved.peer_address {
             probe_address(&current, request).await?;
         }
-        match probe_address(&moved, request).await? {
-            AddressOwner::Requester => (),
-            AddressOwner::Unreachable | AddressOwner::Unrelated => {
-                let text =
-                    format!("this node is unreachable at its address {}", moved.peer_address);
-                return Err(JoinError(Reason::NotNow, text));
-            }
+        if probe_address(&moved, request).await? != AddressOwner::Requester {
+            let text = format!("this node is unreachable at its address {}", moved.peer_address);
+            return Err(JoinError(Reason::NotNow, text));
         }
         if !types::is_same_endpoint(&current, &moved) {
-            tracing::info!(
-                node_id = request.node_id,
-                address = moved.peer_address,
-                "member address changed"
-            );
-            self.address_book.set_address(request.node_id, moved);
+            tracing::info!(node_id, address = moved.peer_address, "member address changed");
+            self.address_book.set_address(node_id, moved);
         }
         Ok(())
     }
@@ -381,51 +332,41 @@ async fn probe_address(
         Err(error) if volume_from_error(&error) == Some(node.volume_id.as_str()) => taken(),
         // A stalled process still accepts connections.
         Err(_) if started.elapsed() >= STATUS_TIMEOUT && accepts_connections(address).await => {
-            Err(JoinError(
-                Reason::NotNow,
-                format!(
-                    "the process with node id {node_id} accepts connections at {address} but does not \
+            let text = format!(
+                "the process with node id {node_id} accepts connections at {address} but does not \
                  respond; stop it first"
-                ),
-            ))
+            );
+            Err(JoinError(Reason::NotNow, text))
         }
         Err(_) => Ok(AddressOwner::Unreachable),
     }
 }
 
-impl RaftHandle {
+impl Member {
     /// Adds the node at the peer address `address` as a learner, which becomes a voter once it has
     /// caught up (Raft thesis §4.2.1). The node `replaces` is removed at the same time.
     ///
     /// Returns once the learner is committed; the leader completes the change in the background.
     /// Call it again with `has_started` to poll the progress.
-    ///
-    /// # Errors
-    /// See [`ChangeError`].
     pub async fn add_node(
         &self,
         address: &str,
         replaces: Option<NodeId>,
         has_started: bool,
     ) -> Result<AddNodeProgress, ChangeError> {
-        let member = &self.member;
-        let status = match fetch_status(address).await {
-            Ok(status) => status,
-            Err(reason) => {
-                return Err(ChangeError::Unreachable { address: address.to_owned(), reason });
-            }
-        };
+        let unreachable = |reason| ChangeError::Unreachable(address.to_owned(), reason);
+        let status = fetch_status(address).await.map_err(unreachable)?;
         let node_id = status.node_id;
         let unusable =
-            |reason: String| Err(ChangeError::Unusable { address: address.to_owned(), reason });
-        if (&status.cluster, &status.group) != (&member.config.cluster, &member.config.group) {
+            |why: String| Err(ChangeError::Rejected(format!("the node at {address} {why}")));
+        if (&status.cluster, &status.group) != (&self.config.cluster, &self.config.group) {
             return unusable(format!(
                 "is configured for group {} of cluster {}",
                 status.group, status.cluster
             ));
         }
         let replaces = replaces.unwrap_or(0);
-        let (_guard, metrics) = member.begin_change().await?;
+        let (_guard, metrics) = self.begin_change().await?;
         let membership = metrics.membership_config.membership();
         if let Some(known) = membership.get_node(&node_id) {
             if known.volume_id == status.volume_id {
@@ -442,7 +383,7 @@ impl RaftHandle {
                 known.peer_address
             ));
         }
-        if !is_empty_node(&status) && status.group_id != member.log.identity().group_id {
+        if !is_empty_node(&status) && status.group_id != self.broker_group_id() {
             return unusable(format!(
                 "has data of another group, with id {:016x}; empty its data directory first",
                 status.group_id
@@ -454,7 +395,7 @@ impl RaftHandle {
         if replaces != 0 && membership.get_node(&replaces).is_none() {
             return Err(ChangeError::Unknown(replaces));
         }
-        member.check_idle(&metrics, replaces)?;
+        check_idle(&metrics, replaces)?;
         let node = Node { replaces, ..node_from_status(&status) };
         if let Err(reason) = feature_level::check(membership, node_id, &node) {
             return unusable(format!("cannot be added: {reason}"));
@@ -463,9 +404,61 @@ impl RaftHandle {
             return unusable(format!("is not reachable at its advertised address: {reason}"));
         }
         let change = ChangeMembers::AddNodes(BTreeMap::from([(node_id, node)]));
-        member.change(*metrics.membership_config.log_id(), change).await?;
+        self.change(*metrics.membership_config.log_id(), change).await?;
         tracing::info!(node_id, replaces, "added a node");
         Ok(progress(&metrics, node_id, replaces))
+    }
+
+    /// Removes a node. Returns once the intent is committed; the leader completes the change in the
+    /// background. A leader that is removed transfers leadership first (Raft thesis §4.2.2).
+    pub async fn remove_node(&self, node_id: NodeId) -> Result<(), ChangeError> {
+        let (_guard, metrics) = self.begin_change().await?;
+        let node = metrics.membership_config.get_node(&node_id);
+        let node = node.ok_or(ChangeError::Unknown(node_id))?;
+        if node.leaving {
+            return Ok(());
+        }
+        check_idle(&metrics, node_id)?;
+        check_quorum_without(self, &metrics, node_id).await?;
+        let node = Node { leaving: true, ..node.clone() };
+        let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
+        self.change(*metrics.membership_config.log_id(), change).await?;
+        tracing::info!(node_id, "removing a node");
+        Ok(())
+    }
+
+    /// Waits for any concurrent change, then checks that this node is the leader.
+    async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), ChangeError> {
+        let guard = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.membership_lock.lock()).await;
+        let guard = guard.map_err(|_| ChangeError::Busy)?;
+        let metrics = self.metrics();
+        if metrics.state != ServerState::Leader {
+            return Err(ChangeError::NotLeader);
+        }
+        Ok((guard, metrics))
+    }
+
+    /// Durably records whether the group has other voters, from which this node could recover lost
+    /// data. Learners do not count, because they are still copying the log.
+    pub(super) async fn record_other_voters(&self) {
+        let metrics = self.server_metrics();
+        let mut voters = metrics.membership_config.membership().voter_ids().peekable();
+        let identity = self.log.identity();
+        if !identity.is_member || voters.peek().is_none() {
+            return;
+        }
+        let has_others = voters.any(|node_id| node_id != self.config.node_id);
+        let text = if has_others && self.config.members.len() == 1 {
+            "`members` names only this node, which would create a second group after losing \
+             its disk; add the other nodes to `members` and restart this node"
+        } else {
+            ""
+        };
+        self.set_problem("members", text.to_owned());
+        if has_others != identity.has_peers {
+            // A failed log write terminates the process.
+            let _ = self.log.store_identity(Identity { has_peers: has_others, ..identity }).await;
+        }
     }
 }
 
@@ -487,82 +480,19 @@ fn lag(metrics: &Metrics, node_id: NodeId) -> (u64, u64) {
     (entries, entries.saturating_sub(match_index(metrics, node_id).map_or(0, |last| last + 1)))
 }
 
-impl RaftHandle {
-    /// Removes a node. Returns once the intent is committed; the leader completes the change in the
-    /// background. A leader that is removed transfers leadership first (Raft thesis §4.2.2).
-    ///
-    /// # Errors
-    /// See [`ChangeError`].
-    pub async fn remove_node(&self, node_id: NodeId) -> Result<(), ChangeError> {
-        let member = &self.member;
-        let (_guard, metrics) = member.begin_change().await?;
-        let Some(node) = metrics.membership_config.membership().get_node(&node_id).cloned() else {
-            return Err(ChangeError::Unknown(node_id));
-        };
-        if node.leaving {
-            return Ok(());
-        }
-        member.check_idle(&metrics, node_id)?;
-        check_quorum_without(member, &metrics, node_id).await?;
-        let node = Node { leaving: true, ..node };
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(node_id, node)]));
-        member.change(*metrics.membership_config.log_id(), change).await?;
-        tracing::info!(node_id, "removing a node");
-        Ok(())
-    }
-}
-
-impl Member {
-    async fn lock_changes(&self) -> Result<MutexGuard<'_, ()>, ChangeError> {
-        let guard = tokio::time::timeout(CHANGE_LOCK_TIMEOUT, self.membership_lock.lock()).await;
-        guard.map_err(|_| ChangeError::Busy)
-    }
-
-    async fn begin_change(&self) -> Result<(MutexGuard<'_, ()>, Metrics), ChangeError> {
-        let guard = self.lock_changes().await?;
-        let metrics = self.metrics();
-        if metrics.state != ServerState::Leader {
-            return Err(ChangeError::NotLeader);
-        }
-        Ok((guard, metrics))
-    }
-
-    /// Durably records whether the group has other voters, from which this node could recover lost
-    /// data. Learners do not count, because they are still copying the log.
-    pub(super) async fn record_other_voters(&self) {
-        let metrics = self.server_metrics();
-        let mut voters = metrics.membership_config.membership().voter_ids().peekable();
-        let identity = self.log.identity();
-        if !identity.is_member || voters.peek().is_none() {
-            return;
-        }
-        let has_others = voters.any(|node_id| node_id != self.config.node_id);
-        let text = if has_others && self.config.members.len() == 1 {
-            "`members` names only this node, which would create a second group after losing \
-                 its disk; add the other nodes to `members` and restart this node"
-        } else {
-            ""
-        };
-        self.set_problem("members", text.to_owned());
-        if has_others != identity.has_peers {
-            // A failed log write terminates the process.
-            let _ = self.log.store_identity(Identity { has_peers: has_others, ..identity }).await;
+/// Rejects a change while any node other than `except` is being added or removed.
+fn check_idle(metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
+    let membership = metrics.membership_config.membership();
+    for (&node_id, node) in membership.nodes().filter(|(node_id, _)| **node_id != except) {
+        if node.leaving || membership.learner_ids().any(|id| id == node_id) {
+            return Err(ChangeError::Rejected(format!(
+                "node {node_id} is being {}; wait until that finishes (see `raftmq cluster \
+                 status`), or remove that node",
+                if node.leaving { "removed" } else { "added" }
+            )));
         }
     }
-
-    /// Rejects a change while any node other than `except` is being added or removed.
-    fn check_idle(&self, metrics: &Metrics, except: NodeId) -> Result<(), ChangeError> {
-        let membership = metrics.membership_config.membership();
-        let is_learner = |node_id| membership.learner_ids().any(|id| id == node_id);
-        let changing = membership.nodes().filter(|(node_id, _)| **node_id != except).find_map(
-            |(node_id, node)| match (node.leaving, is_learner(*node_id)) {
-                (true, _) => Some(format!("node {node_id} is being removed")),
-                (false, true) => Some(format!("node {node_id} is being added")),
-                (false, false) => None,
-            },
-        );
-        changing.map_or(Ok(()), |text| Err(ChangeError::InProgress(text)))
-    }
+    Ok(())
 }
 
 /// On the leader, advances pending membership changes, even if an earlier leader started them.
@@ -633,7 +563,11 @@ async fn check_quorum_without(
     }
     let missing =
         if remaining.is_empty() { "it is the last voter".to_owned() } else { missing.join(", ") };
-    Err(ChangeError::NoQuorum { node_id, voters: remaining.len(), needed, serving, missing })
+    Err(ChangeError::Rejected(format!(
+        "without node {node_id} the group would have {} voters, of which {needed} must be up to \
+         date, but only {serving} are: {missing}",
+        remaining.len()
+    )))
 }
 
 enum Step {
@@ -701,10 +635,8 @@ async fn next_step(
             (true, false) if node.replaces != 0 => {
                 let clear_replaces = set(node_id, Node { replaces: 0, ..node.clone() });
                 let Some(old) = membership.get_node(&node.replaces) else {
-                    return Some(Step::Change(
-                        "the replaced node is already removed",
-                        clear_replaces,
-                    ));
+                    let reason = "the replaced node is already removed";
+                    return Some(Step::Change(reason, clear_replaces));
                 };
                 let leaves = set(node.replaces, Node { leaving: true, ..old.clone() });
                 let change = ChangeMembers::Batch(vec![leaves, clear_replaces]);

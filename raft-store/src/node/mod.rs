@@ -1,7 +1,7 @@
 //! A node's participation in its broker group (one Raft group).
 //!
-//! [`RaftGroup`] owns the node and its background tasks. [`RaftHandle`] is the broker's cloneable
-//! handle. Both wrap a `Member`, the shared context to which the submodules add methods.
+//! [`RaftGroup`] owns the node and its background tasks. It shares the [`Member`], to which the
+//! submodules add methods, with those tasks and with the broker.
 //!
 //! Raft assumes that a node never forgets its votes and entries (Raft thesis §3.8). Because disks
 //! can be lost or copied, a node must be *admitted* with its current volume (data directory) before
@@ -69,6 +69,7 @@ const STREAMS_MAX: u32 = 16_384;
 
 /// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum StartError {
     /// The commit log could not be opened.
     #[error(transparent)]
@@ -102,24 +103,14 @@ pub enum StartError {
          has applied up to {applied}; nothing was changed, and no other node can supply the \
          entries; restore the data directory from a backup, or run `raftmq cluster recover`"
     )]
-    LogBehindState {
-        /// The index after the last entry of the log.
-        next: u64,
-        /// The last applied index.
-        applied: u64,
-    },
+    LogBehindState { next: u64, applied: u64 },
     /// An entry that must be applied cannot be read, and the node has no peer.
     #[error(
         "log entry {index} must be applied but cannot be read ({reason}); nothing was changed, and no \
          other node can supply it; restore the data directory from a backup, or run \
          `raftmq cluster recover`"
     )]
-    EntryLost {
-        /// The index of the entry.
-        index: u64,
-        /// The reason why the entry cannot be read.
-        reason: String,
-    },
+    EntryLost { index: u64, reason: String },
     /// The log and the state store belong to different groups.
     #[error(
         "the log and the state store belong to different groups ({0}); nothing was deleted, \
@@ -135,12 +126,7 @@ pub enum StartError {
          otherwise run `raftmq cluster recover`, with a backup if you have one",
         directory.display()
     )]
-    StateLost {
-        /// The directory of the state store.
-        directory: PathBuf,
-        /// The reason why the state store cannot be read.
-        reason: String,
-    },
+    StateLost { directory: PathBuf, reason: String },
     /// The group's feature level (format version) is higher than this node's.
     #[error("{0}")]
     TooOld(String),
@@ -159,8 +145,8 @@ impl StartError {
     }
 }
 
-/// The context that a node's tasks and services share.
-pub(crate) struct Member {
+/// The local member of a broker group: its Raft instance, log and state store.
+pub struct Member {
     pub(crate) config: RaftConfig,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) log: CommitLog,
@@ -209,7 +195,7 @@ pub(crate) struct Member {
     problems: Mutex<BTreeMap<String, String>>,
     /// The reason why the group rejected this node, which must then exit.
     exit_reason: Arc<OnceLock<String>>,
-    /// Announces an imminent leadership transfer; see [`RaftHandle::subscribe_to_transfers`].
+    /// Announces an imminent leadership transfer; see [`Member::subscribe_to_transfers`].
     transfer_subscriber: Mutex<Option<mpsc::Sender<oneshot::Sender<()>>>>,
     /// The node that is about to stop, and the time at which this node approved the stop as leader
     /// or received that node's leadership transfer.
@@ -223,71 +209,14 @@ fn match_index(metrics: &Metrics, node_id: NodeId) -> Option<u64> {
     metrics.replication.as_ref()?.get(&node_id)?.as_ref().map(|id| id.index)
 }
 
-impl Member {
-    fn metrics(&self) -> Metrics {
-        self.raft.metrics().borrow_watched().clone()
-    }
-
-    /// Returns the subset of Raft's metrics that changes only with votes and membership.
-    fn server_metrics(&self) -> RaftServerMetrics<TypeConfig> {
-        self.raft.server_metrics().borrow_watched().clone()
-    }
-
-    /// Returns whether the group relies on the data on this node's volume.
-    pub(crate) fn is_member(&self) -> bool {
-        self.log.identity().is_member
-    }
-
-    /// Returns whether this node may store the group's entries.
-    pub(crate) fn is_admitted(&self) -> bool {
-        self.is_member() || self.admitted.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn may_vote(&self) -> bool {
-        self.is_member() && self.is_confirmed()
-    }
-
-    fn is_confirmed(&self) -> bool {
-        self.confirmed.load(Ordering::Acquire)
-    }
-
-    /// Returns whether this node may start an election.
-    pub(crate) fn may_lead(&self) -> bool {
-        self.may_vote() && !self.log.has_unverified_tail() && !self.is_quarantined()
-    }
-
-    fn is_quarantined(&self) -> bool {
-        self.is_quarantined.load(Ordering::Acquire)
-    }
-
-    fn set_quarantined(&self, is_quarantined: bool) {
-        self.is_quarantined.store(is_quarantined, Ordering::Release);
-        self.raft.runtime_config().elect(self.may_lead());
-        self.leadership_notify.notify_one();
-    }
-
-    /// Marks this process as confirmed, which lets a member take part in elections.
-    fn confirm(&self) {
-        self.confirmed.store(true, Ordering::Release);
-        self.raft.runtime_config().elect(self.may_lead());
-    }
-
-    /// Stops Raft and flushes everything, so that the next start replays no entries.
-    async fn stop(&self) {
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not stop cleanly");
+/// Polls `is_done` until it returns `true` or `timeout` has passed.
+async fn wait_until(timeout: Duration, is_done: impl Fn() -> bool) {
+    let done = async move {
+        while !is_done() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        // Flush the log first, because the state store must not be ahead of it.
-        if let Err(error) = self.log.flush().await {
-            tracing::warn!(%error, "failed to flush the log");
-        } else if let Err(error) = self.shared.store.flush() {
-            tracing::warn!(%error, "failed to flush the state store");
-        }
-    }
-
-    pub(crate) fn record_leader_contact(&self) {
-        *self.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
-    }
+    };
+    let _ = tokio::time::timeout(timeout, done).await;
 }
 
 /// A running node of a broker group.
@@ -329,8 +258,8 @@ impl RaftGroup {
             .apply_after_flush(log.clone())
             .for_node(config.node_id, local_node, exit_reason.clone());
         let replica = state_machine.replica.clone();
-        let log_store =
-            LogStore::new(log.clone(), Some(incoming.clone())).backed_by(segments.clone());
+        let mut log_store = LogStore::new(log.clone(), Some(incoming.clone()));
+        log_store.segments = Some(segments.clone());
 
         let threads = DedicatedRuntime::new("raft", RAFT_THREADS)?;
         let runtime = threads.handle().clone();
@@ -405,16 +334,13 @@ impl RaftGroup {
 
     /// Serves the Raft RPCs and the application's `extra_services` on `listener`. At the limit of
     /// `connections_max`, connections that carry Raft messages are evicted last.
-    ///
-    /// # Errors
-    /// Fails if `listener` cannot be set up to accept connections.
     pub fn serve_peers(
         &self,
         listener: raftmq_env::net::Listener,
         connections_max: usize,
         extra_services: Routes,
     ) -> io::Result<()> {
-        let service = PeerServer::new(PeerService::new(self.member.clone()))
+        let service = PeerServer::new(PeerService { member: self.member.clone() })
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
         let _runtime_guard = self.member.runtime.enter();
@@ -446,7 +372,7 @@ impl RaftGroup {
 
     /// Returns a cloneable handle for all operations except shutdown.
     pub fn handle(&self) -> RaftHandle {
-        RaftHandle { member: self.member.clone() }
+        self.member.clone()
     }
 
     /// Stops Raft and closes the state store. The caller should transfer leadership first.
@@ -470,26 +396,91 @@ impl RaftGroup {
     }
 }
 
-/// The broker's handle to its Raft group. It is cheap to clone.
-#[derive(Clone)]
-pub struct RaftHandle {
-    member: Arc<Member>,
-}
+/// The broker's shared handle to the local member of its Raft group.
+pub type RaftHandle = Arc<Member>;
 
-impl RaftHandle {
+impl Member {
+    fn metrics(&self) -> Metrics {
+        self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Returns the subset of Raft's metrics that changes only with votes and membership.
+    fn server_metrics(&self) -> RaftServerMetrics<TypeConfig> {
+        self.raft.server_metrics().borrow_watched().clone()
+    }
+
+    /// Returns whether the group relies on the data on this node's volume. Until it does, the node
+    /// may lack any data, for example after a disk loss.
+    pub fn is_member(&self) -> bool {
+        self.log.identity().is_member
+    }
+
+    /// Returns whether this node may store the group's entries.
+    pub(crate) fn is_admitted(&self) -> bool {
+        self.is_member() || self.admitted.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn may_vote(&self) -> bool {
+        self.is_member() && self.is_confirmed()
+    }
+
+    fn is_confirmed(&self) -> bool {
+        self.confirmed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this node may start an election.
+    pub(crate) fn may_lead(&self) -> bool {
+        self.may_vote() && !self.log.has_unverified_tail() && !self.is_quarantined()
+    }
+
+    /// Returns whether this node's state has diverged from the group's and is being rebuilt. The
+    /// node must not serve requests from its local state during that time.
+    pub fn is_quarantined(&self) -> bool {
+        self.is_quarantined.load(Ordering::Acquire)
+    }
+
+    fn set_quarantined(&self, is_quarantined: bool) {
+        self.is_quarantined.store(is_quarantined, Ordering::Release);
+        self.raft.runtime_config().elect(self.may_lead());
+        self.leadership_notify.notify_one();
+    }
+
+    /// Marks this process as confirmed, which lets a member take part in elections.
+    fn confirm(&self) {
+        self.confirmed.store(true, Ordering::Release);
+        self.raft.runtime_config().elect(self.may_lead());
+    }
+
+    /// Stops Raft and flushes everything, so that the next start replays no entries.
+    async fn stop(&self) {
+        if let Err(error) = self.raft.shutdown().await {
+            tracing::warn!(%error, "raft did not stop cleanly");
+        }
+        // Flush the log first, because the state store must not be ahead of it.
+        if let Err(error) = self.log.flush().await {
+            tracing::warn!(%error, "failed to flush the log");
+        } else if let Err(error) = self.shared.store.flush() {
+            tracing::warn!(%error, "failed to flush the state store");
+        }
+    }
+
+    pub(crate) fn record_leader_contact(&self) {
+        *self.last_leader_contact.lock() = Some(raftmq_env::time::Instant::now());
+    }
+
     /// Returns the state store.
     pub fn store(&self) -> &StateStore {
-        &self.member.shared.store
+        &self.shared.store
     }
 
     /// Returns the last applied position and the state hash.
     pub fn applied(&self) -> Applied {
-        self.member.shared.applied()
+        self.shared.applied()
     }
 
     /// Returns the memory usage of the caches and the state store, as `(component, bytes)`.
     pub fn memory_usage(&self) -> [(&'static str, u64); 4] {
-        let Member { log, shared, segments, .. } = &*self.member;
+        let Member { log, shared, segments, .. } = self;
         [
             ("newest_entries", log.tail_bytes() as u64),
             ("read_entries", shared.entry_cache.bytes() as u64),
@@ -500,7 +491,7 @@ impl RaftHandle {
 
     /// Returns the commit log, for use by retention.
     pub fn log(&self) -> &CommitLog {
-        &self.member.log
+        &self.log
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date follower, and waits until another
@@ -509,7 +500,7 @@ impl RaftHandle {
     /// # Errors
     /// Fails if no reachable voter can take over, or if the transfer times out.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
-        leadership::transfer(&self.member, to).await
+        leadership::transfer(self, to).await
     }
 
     /// Subscribes to leadership transfers, replacing any previous subscriber. Before each transfer,
@@ -517,26 +508,14 @@ impl RaftHandle {
     /// subscriber can write leader-only state to the log.
     pub fn subscribe_to_transfers(&self) -> mpsc::Receiver<oneshot::Sender<()>> {
         let (sender, receiver) = mpsc::channel(1);
-        *self.member.transfer_subscriber.lock() = Some(sender);
+        *self.transfer_subscriber.lock() = Some(sender);
         receiver
-    }
-
-    /// Returns whether this node is a member of the group. Until it is, it may lack any data, for
-    /// example after a disk loss.
-    pub fn is_member(&self) -> bool {
-        self.member.is_member()
-    }
-
-    /// Returns whether this node's state has diverged from the group's and is being rebuilt. The
-    /// node must not serve requests from its local state during that time.
-    pub fn is_quarantined(&self) -> bool {
-        self.member.is_quarantined()
     }
 
     /// Returns the entry ranges that the last attempt could obtain from neither a peer nor the
     /// object store, excluding entries that have expired or that an operator has given up as lost.
     pub async fn unavailable_entries(&self) -> Vec<std::ops::Range<u64>> {
-        let mut unavailable = self.member.segments.unavailable();
+        let mut unavailable = self.segments.unavailable();
         if unavailable.is_empty() {
             return unavailable;
         }
@@ -555,7 +534,7 @@ impl RaftHandle {
 
     /// Returns the id of the group, or 0 if this node does not belong to one yet.
     pub fn broker_group_id(&self) -> u64 {
-        self.member.log.identity().group_id
+        self.log.identity().group_id
     }
 
     /// Waits until a quorum confirms this node's leadership and all previously committed entries
@@ -564,7 +543,7 @@ impl RaftHandle {
     /// # Errors
     /// Fails if this node is not the leader, cannot reach a quorum, or Raft has stopped.
     pub async fn confirm_leadership(&self) -> Result<(), String> {
-        let confirmed = self.member.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
+        let confirmed = self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
         confirmed.map(drop).map_err(|error| match error {
             // The message of openraft's error lists every field of every member.
             RaftError::APIError(_) => "no quorum confirmed this node's leadership".to_owned(),
@@ -584,12 +563,12 @@ impl RaftHandle {
     /// Waits until Raft stops without a shutdown request, and returns the reason.
     pub async fn failed(&self) -> FatalError {
         // The full metrics change on every entry and tick, so watch the server metrics instead.
-        let mut metrics = self.member.raft.server_metrics();
+        let mut metrics = self.raft.server_metrics();
         while WatchReceiver::changed(&mut metrics).await.is_ok() {}
-        if let Some(reason) = self.member.exit_reason.get() {
+        if let Some(reason) = self.exit_reason.get() {
             return FatalError::Rejected(reason.clone());
         }
-        let fatal = self.member.metrics().running_state.err().map(|fatal| fatal.to_string());
+        let fatal = self.metrics().running_state.err().map(|fatal| fatal.to_string());
         FatalError::Failed(fatal.unwrap_or_else(|| "raft has stopped".to_owned()))
     }
 }
@@ -625,10 +604,9 @@ fn openraft_config(config: &RaftConfig) -> Result<openraft::Config, StartError> 
         // acknowledged.
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ...1s".to_owned(),
-        // A member that returns with a new volume keeps its node id, so its log can shrink. This is
-        // safe because it rejoins as a learner and messages name their target volume. An older copy
-        // of a volume takes a new volume id once it sees that its epoch (a counter that grows while
-        // the node runs) is stale (`bootstrap`).
+        // A member that returns with a new volume, or with an older copy of its volume, keeps its
+        // node id, so its log can shrink. This is safe because it rejoins as a learner under a new
+        // volume id (`bootstrap`), and messages name their target volume.
         allow_log_reversion: Some(true),
         ..Default::default()
     }

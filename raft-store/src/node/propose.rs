@@ -6,12 +6,13 @@ use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
-use super::RaftHandle;
+use super::Member;
 use crate::commit_log::format::{BODY_BYTES_MAX, FRAME_HEADER_BYTES};
 use crate::types::{Body, Reply, TypeConfig};
 
 /// An error from proposing an entry.
 #[derive(Clone, Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum ProposeError {
     /// This node is not the leader. Nothing was appended; retry on the leader.
     #[error("this node is not the leader")]
@@ -22,27 +23,19 @@ pub enum ProposeError {
     OutcomeUnknown,
     /// The body exceeds the entry size limit. Nothing was appended; do not retry.
     #[error("proposal of {bytes} bytes exceeds the log entry limit of {BODY_BYTES_MAX} bytes")]
-    TooLarge {
-        /// The size of the proposed body.
-        bytes: usize,
-    },
+    TooLarge { bytes: usize },
     /// A member could not read the entry. Nothing was appended.
     #[error(
         "this operation requires feature level {needed}, but the group has level {level}; upgrade \
          all its nodes first (see `raftmq cluster status`)"
     )]
-    UnsupportedFeatureLevel {
-        /// The feature level (format version) that the proposal requires.
-        needed: u32,
-        /// The feature level of the group.
-        level: u32,
-    },
+    UnsupportedFeatureLevel { needed: u32, level: u32 },
     /// The node is shutting down.
     #[error("this node is stopping: {0}")]
     Stopped(String),
 }
 
-impl super::Member {
+impl Member {
     /// Counts a proposed entry of `bytes`, and returns whether it fills the open segment.
     fn seals_after(&self, bytes: u64) -> bool {
         let seals =
@@ -52,13 +45,8 @@ impl super::Member {
         }
         seals
     }
-}
 
-impl RaftHandle {
     /// Replicates and applies `body`, and returns the state machine's reply.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
     ///
     /// # Cancel safety
     /// Dropping the future does not withdraw the proposal.
@@ -83,9 +71,9 @@ impl RaftHandle {
         // Skip the commit notification, which would wake a client thread once more per entry.
         let (responder, applied) = ProgressResponder::<TypeConfig, _>::complete_only();
         let submitted = raftmq_env::time::Instant::now();
-        let raft = &self.member.raft;
-        let seals = self.member.seals_after((FRAME_HEADER_BYTES + body.len()) as u64);
-        raft.client_write_ff(Body::new(body).sealing(seals), Some(responder))
+        let raft = &self.raft;
+        let seals = self.seals_after((FRAME_HEADER_BYTES + body.len()) as u64);
+        raft.client_write_ff(Body::new(body, seals), Some(responder))
             .await
             .map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Ok(async move {
@@ -105,19 +93,15 @@ impl RaftHandle {
     }
 
     /// Checks that the group has reached the feature level `needed`.
-    ///
-    /// # Errors
-    /// Returns [`ProposeError::UnsupportedFeatureLevel`] if the group's level is lower.
     pub fn require_feature_level(&self, needed: u32) -> Result<(), ProposeError> {
         // Every group has level 1, so most commands do not need to read the membership.
         if needed <= 1 {
             return Ok(());
         }
         let level = self.feature_level();
-        if needed <= level {
-            Ok(())
-        } else {
-            Err(ProposeError::UnsupportedFeatureLevel { needed, level })
+        if needed > level {
+            return Err(ProposeError::UnsupportedFeatureLevel { needed, level });
         }
+        Ok(())
     }
 }

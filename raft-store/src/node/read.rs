@@ -3,15 +3,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 
-use super::RaftHandle;
+use super::Member;
 use crate::LogIndex;
 use crate::commit_log::ReadError;
-use crate::commit_log::format::{FRAME_HEADER_BYTES, Frame};
+use crate::commit_log::format::FRAME_HEADER_BYTES;
 use crate::segments::{Frames, Sources};
 use crate::state::StateStore;
 
@@ -39,28 +40,23 @@ pub struct RecordLocation {
     pub length: u32,
 }
 
-impl RaftHandle {
+impl Member {
     /// Returns the index of the first entry on the local disk. Earlier records must be fetched.
     pub fn log_start_index(&self) -> LogIndex {
-        LogIndex(self.member.log.log_start_index())
+        LogIndex(self.log.log_start_index())
     }
 
     /// Reads the records at `locations`, in order. Uncached records are read on a blocking thread,
     /// and records missing locally are fetched from the object store or a peer.
-    ///
-    /// # Errors
-    /// Each record can fail as in [`Self::read_record`].
     pub async fn read_records(
-        &self,
+        self: &Arc<Self>,
         locations: Vec<RecordLocation>,
     ) -> Vec<Result<Bytes, ReadError>> {
         let bodies: Option<Vec<Bytes>> =
             locations.iter().map(|location| self.cached_body(location.index.get())).collect();
         if let Some(bodies) = bodies {
-            return locations
-                .iter()
-                .zip(bodies)
-                .map(|(location, body)| extract_record(location, &body))
+            return std::iter::zip(&locations, &bodies)
+                .map(|(location, body)| extract_record(location, body))
                 .collect();
         }
         self.query_records(|_| ((), locations)).await.1
@@ -69,7 +65,7 @@ impl RaftHandle {
     /// Runs a query like [`Self::query_state`], then reads the records at the returned locations
     /// like [`Self::read_records`], on the same blocking thread.
     pub async fn query_records<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         query: impl FnOnce(&StateStore) -> (T, Vec<RecordLocation>) + Send + 'static,
     ) -> (T, Vec<Result<Bytes, ReadError>>) {
         let handle = self.clone();
@@ -90,8 +86,8 @@ impl RaftHandle {
         &self,
         query: impl FnOnce(&StateStore) -> T + Send + 'static,
     ) -> T {
-        let group = self.clone();
-        spawn_blocking_read(move || query(group.store())).await
+        let shared = self.shared.clone();
+        spawn_blocking_read(move || query(&shared.store)).await
     }
 
     /// Retries the failed reads in `records` from remote sources, with one shared deadline.
@@ -107,19 +103,12 @@ impl RaftHandle {
         }
         let indexes: Vec<_> = failed.keys().copied().collect();
         for batch in indexes.chunks(CONCURRENT_FETCHES_MAX) {
-            let mut reads = Vec::new();
-            for &index in batch {
-                reads.push(self.fetch_with_timeout(index..index + 1, 0, started));
-            }
+            let fetch = |&index: &u64| self.fetch_with_timeout(index..index + 1, 0, started);
+            let reads: Vec<_> = batch.iter().map(fetch).collect();
             for (index, obtained) in batch.iter().zip(futures::future::join_all(reads).await) {
                 for &slot in &failed[index] {
-                    let body = obtained
-                        .as_ref()
-                        .map(|frames| &frames[0].0.body)
-                        .map_err(ReadError::duplicate);
-                    let record = body.and_then(|body| extract_record(&locations[slot], body));
-                    // A slice would keep a whole object in memory.
-                    records[slot] = record.map(|bytes| Bytes::copy_from_slice(&bytes));
+                    let frames = obtained.as_ref().map_err(ReadError::duplicate);
+                    records[slot] = frames.and_then(|frames| copy_record(&locations[slot], frames));
                 }
             }
         }
@@ -133,9 +122,9 @@ impl RaftHandle {
         bytes_max: usize,
         started: tokio::time::Instant,
     ) -> Result<Frames, ReadError> {
-        let (segments, index) = (&self.member.segments, entries.start);
+        let (segments, index) = (&self.segments, entries.start);
         let (timeout, timeout_message) =
-            if self.member.config.tier_to.is_some() && index < segments.log.log_start_index() {
+            if self.config.tier_to.is_some() && index < segments.log.log_start_index() {
                 (OBJECT_TIMEOUT, segments.objects.timeout_message())
             } else {
                 (PEER_TIMEOUT, format!("timed out reading log entry {index} from peers"))
@@ -152,36 +141,29 @@ impl RaftHandle {
     ///
     /// # Errors
     /// See [`ReadError`]. A location outside its entry yields [`ReadError::Absent`].
-    pub fn read_record(&self, location: &RecordLocation) -> Result<Bytes, ReadError> {
+    pub fn read_record(self: &Arc<Self>, location: &RecordLocation) -> Result<Bytes, ReadError> {
         self.read_local(location).or_else(|_| {
             let index = location.index.get();
-            let frames = self.read_entries(index..index + 1, 0)?;
-            let (frame, _) = frames.first().ok_or(ReadError::Absent { index })?;
-            extract_record(location, &frame.body).map(|record| Bytes::copy_from_slice(&record))
+            copy_record(location, &self.read_entries(index..index + 1, 0)?)
         })
     }
 
     /// Returns about `bytes_max` of consecutive entries from the start of `entries`. Blocks the
     /// thread like [`Self::read_record`].
-    ///
-    /// # Errors
-    /// See [`ReadError`].
     pub fn read_entries(
-        &self,
+        self: &Arc<Self>,
         entries: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<(Frame, Bytes)>, ReadError> {
-        let (local, group) =
-            (self.member.log.read_range(entries.start, entries.end, bytes_max), self.clone());
-        let index = entries.start;
-        if local.is_ok() {
-            return local;
+    ) -> Result<Frames, ReadError> {
+        if let Ok(local) = self.log.read_range(entries.start, entries.end, bytes_max) {
+            return Ok(local);
         }
+        let (group, index) = (self.clone(), entries.start);
         // Use a task, because a timer on this thread would panic during runtime shutdown.
         let fetch = async move {
             group.fetch_with_timeout(entries, bytes_max, tokio::time::Instant::now()).await
         };
-        raftmq_env::task::block_on(self.member.runtime.spawn(fetch)).unwrap_or_else(|_| {
+        raftmq_env::task::block_on(self.runtime.spawn(fetch)).unwrap_or_else(|_| {
             Err(ReadError::Remote(format!("log entry {index} is not on this disk")))
         })
     }
@@ -198,8 +180,8 @@ impl RaftHandle {
             let first = location.index.get();
             let remaining = &indexes[indexes.partition_point(|index| *index < first)..];
             if remaining.len() > 1 && self.cached_body(first).is_none() {
-                for (index, frame) in remaining.iter().zip(self.member.log.read_batch(remaining)) {
-                    self.member.shared.entry_cache.add(*index, frame.slice(FRAME_HEADER_BYTES..));
+                for (index, frame) in remaining.iter().zip(self.log.read_batch(remaining)) {
+                    self.shared.entry_cache.add(*index, frame.slice(FRAME_HEADER_BYTES..));
                 }
             }
             self.read_local(location)
@@ -212,39 +194,41 @@ impl RaftHandle {
         if let Some(body) = self.cached_body(index) {
             return extract_record(location, &body);
         }
-        let body = self.member.log.read(index)?.slice(FRAME_HEADER_BYTES..);
-        self.member.shared.entry_cache.add(index, body.clone());
+        let body = self.log.read(index)?.slice(FRAME_HEADER_BYTES..);
+        self.shared.entry_cache.add(index, body.clone());
         extract_record(location, &body)
     }
 
     /// Returns the body of an entry from the in-memory log tail or the entry cache.
     fn cached_body(&self, index: u64) -> Option<Bytes> {
-        let newest = self.member.log.read_cached(index);
+        let newest = self.log.read_cached(index);
         let body = newest.map(|frame| frame.slice(FRAME_HEADER_BYTES..));
-        body.or_else(|| self.member.shared.entry_cache.get(index))
+        body.or_else(|| self.shared.entry_cache.get(index))
     }
 }
 
-pub(super) async fn spawn_blocking_read<T: Send + 'static>(
-    read: impl FnOnce() -> T + Send + 'static,
-) -> T {
+async fn spawn_blocking_read<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> T {
     // Acquiring cannot fail, because the semaphore is never closed.
     let permit = READ_PERMITS.acquire().await;
     let reading = raftmq_env::task::spawn_blocking(move || {
         let _permit = permit;
         read()
     });
-    match reading.await {
+    match reading.await.map_err(|error| error.try_into_panic()) {
         Ok(found) => found,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down and will drop this task.
-            Err(_) => std::future::pending().await,
-        },
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down and will drop this task.
+        Err(Err(_)) => std::future::pending().await,
     }
 }
 
-pub(super) fn extract_record(location: &RecordLocation, body: &Bytes) -> Result<Bytes, ReadError> {
+/// Copies a record out of the first of `frames`. A slice would keep a whole object in memory.
+fn copy_record(location: &RecordLocation, frames: &Frames) -> Result<Bytes, ReadError> {
+    let (frame, _) = frames.first().ok_or(ReadError::Absent { index: location.index.get() })?;
+    extract_record(location, &frame.body).map(|record| Bytes::copy_from_slice(&record))
+}
+
+fn extract_record(location: &RecordLocation, body: &Bytes) -> Result<Bytes, ReadError> {
     let start = location.offset as usize;
     let end = start + location.length as usize;
     if end > body.len() {

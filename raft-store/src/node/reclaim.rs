@@ -1,14 +1,13 @@
 //! Log compaction (Raft thesis §5): deletes the segment files that the replicated list of segments
 //! (the manifest) no longer marks as local, after building a snapshot that covers them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
 use raftmq_env::time::Instant;
 use raftmq_env::{fs, task};
 
-use super::{Member, Metrics, RaftHandle, match_index};
+use super::{Member, Metrics, match_index, wait_until};
 use crate::network::probe::fetch_status;
 use crate::state::manifest::State;
 use crate::types::TypeConfig;
@@ -25,24 +24,26 @@ const FOLLOWER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// quarter of the disk.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 
-impl RaftHandle {
+impl Member {
     /// Rewrites the segment files with unavailable entries that have expired or whose loss was
-    /// accepted, which makes the intact entries behind them readable. It waits for that briefly.
+    /// accepted, which makes the intact entries behind them readable. It waits for that briefly;
+    /// after a timeout, the repairs continue in the background.
     pub async fn retry_repairs(&self) {
-        let segments = &self.member.segments;
+        let Some(remaining) = self.start_repairs().await else { return };
+        wait_until(REPAIR_TIMEOUT, || self.segments.unavailable().len() <= remaining).await;
+    }
+
+    /// Starts the repairs of [`Self::retry_repairs`]. Returns the number of entry ranges that will
+    /// remain unavailable, or `None` if there is nothing to repair.
+    async fn start_repairs(&self) -> Option<usize> {
+        let segments = &self.segments;
         let remaining = self.unavailable_entries().await.len();
         if remaining >= segments.unavailable().len() {
-            return;
+            return None;
         }
         segments.objects.clear_read_failure();
         segments.request_scan();
-        let repaired = async {
-            while segments.unavailable().len() > remaining {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        // After the timeout, the repairs continue in the background.
-        let _ = tokio::time::timeout(REPAIR_TIMEOUT, repaired).await;
+        Some(remaining)
     }
 
     /// Builds a snapshot now and returns its last index.
@@ -52,36 +53,30 @@ impl RaftHandle {
     pub async fn snapshot(&self) -> Result<u64, String> {
         let applied = self.applied().index();
         self.wait_for_snapshot(applied, Duration::from_secs(60)).await?;
-        let snapshot = self.member.metrics().snapshot;
-        snapshot.filter(|id| id.index >= applied).map(|id| id.index).ok_or_else(|| {
-            "the snapshot is not ready after a minute; the build continues".to_owned()
-        })
+        let covered = self.metrics().snapshot.map(|id| id.index);
+        let late = "the snapshot is not ready after a minute; the build continues";
+        covered.filter(|index| *index >= applied).ok_or_else(|| late.to_owned())
     }
 
     /// Builds a snapshot of all applied entries, and returns it with a guard against deletion.
     pub(super) async fn fresh_snapshot(&self) -> Result<crate::snapshot::SnapshotFiles, String> {
         self.snapshot().await?;
-        let snapshots = self.member.snapshots.clone();
+        let snapshots = self.snapshots.clone();
         let newest = task::spawn_blocking(move || snapshots.pin_newest()).await;
-        let newest = newest.map_err(std::io::Error::other).and_then(|newest| newest);
         newest
             .map_err(|error| error.to_string())?
             .ok_or_else(|| "the group has no entries yet".to_owned())
     }
 
     /// Waits up to `timeout` for a snapshot that covers `index`, starting a build if necessary.
-    pub(super) async fn wait_for_snapshot(
-        &self,
-        index: u64,
-        timeout: Duration,
-    ) -> Result<(), String> {
+    async fn wait_for_snapshot(&self, index: u64, timeout: Duration) -> Result<(), String> {
         let covers = |metrics: &Metrics| metrics.snapshot.is_some_and(|id| id.index >= index);
-        if !covers(&self.member.metrics()) {
-            tokio::time::sleep(self.member.snapshots.pause()).await;
+        if !covers(&self.metrics()) {
+            tokio::time::sleep(self.snapshots.pause()).await;
         }
         // Another snapshot may have been built during the pause.
-        if !covers(&self.member.metrics()) {
-            let raft = &self.member.raft;
+        if !covers(&self.metrics()) {
+            let raft = &self.raft;
             raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             // The caller checks the result, so a timeout is not an error.
             let _ = raft.wait(Some(timeout)).metrics(covers, "snapshot built").await;
@@ -93,10 +88,9 @@ impl RaftHandle {
     /// [`SNAPSHOT_TIMEOUT`] for the snapshot. With `is_low_on_space`, only active snapshot readers
     /// can hold back the purge.
     async fn purge_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
-        let Member { log, snapshots, raft, .. } = &*self.member;
+        let Member { log, snapshots, raft, .. } = self;
         let needed_from = || {
-            let followers =
-                if is_low_on_space { u64::MAX } else { self.member.needed_by_followers() };
+            let followers = if is_low_on_space { u64::MAX } else { self.needed_by_followers() };
             snapshots.min_pinned_index(is_low_on_space).min(followers).min(index)
         };
         if log.first_unpurged_index() >= needed_from() {
@@ -104,18 +98,13 @@ impl RaftHandle {
         }
         self.wait_for_snapshot(needed_from().saturating_sub(1), SNAPSHOT_TIMEOUT).await?;
         // A guard taken after this point is on the newest snapshot, so this bound covers it.
-        let covered = self.member.metrics().snapshot.map_or(0, |id| id.index + 1);
+        let covered = self.metrics().snapshot.map_or(0, |id| id.index + 1);
         let end = covered.min(needed_from());
         if end > log.first_unpurged_index() {
             raft.trigger().purge_log(end - 1).await.map_err(|error| error.to_string())?;
             // Raft postpones the purge while replication reads the range; a later round then
             // deletes the files.
-            let purged = async {
-                while log.first_unpurged_index() < end {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-            };
-            let _ = tokio::time::timeout(Duration::from_millis(200), purged).await;
+            wait_until(Duration::from_millis(200), || log.first_unpurged_index() >= end).await;
         }
         Ok(())
     }
@@ -128,7 +117,8 @@ impl RaftHandle {
     /// Fails if Raft has stopped or the log has failed.
     pub async fn reclaim(&self, is_low_on_space: bool) -> Result<(), String> {
         self.purge_past_gaps().await?;
-        let first_file = self.member.log.log_start_index();
+        let log = &self.log;
+        let first_file = log.log_start_index();
         let (remote, mut end) = self
             .query_state(move |store| {
                 let (manifest, mut remote) = (store.manifest(), Vec::new());
@@ -144,10 +134,9 @@ impl RaftHandle {
                 (remote, end)
             })
             .await;
-        for segment in remote.iter().filter(|segment| self.member.log.has_file(segment.first_index))
-        {
+        for segment in &remote {
             // If the `tier_to` directory is not mounted, the local file is this node's only copy.
-            if self.check_uploaded(segment).await.is_err() {
+            if log.has_file(segment.first_index) && self.check_uploaded(segment).await.is_err() {
                 end = segment.first_index;
                 break;
             }
@@ -158,9 +147,9 @@ impl RaftHandle {
     /// Purges past unavailable entries, which Raft cannot replicate, so that a follower that needs
     /// them receives a snapshot instead.
     async fn purge_past_gaps(&self) -> Result<(), String> {
-        let raft_first = self.member.log.first_unpurged_index();
-        self.retry_repairs().await;
-        let unavailable = self.member.segments.missing_end();
+        let raft_first = self.log.first_unpurged_index();
+        self.start_repairs().await;
+        let unavailable = self.segments.missing_end();
         let end = self.query_state(move |store| {
             let mut end = raft_first.max(unavailable);
             while let Some(lost) = store.manifest().next_lost(end) {
@@ -172,7 +161,7 @@ impl RaftHandle {
     }
 
     async fn delete_files_before(&self, index: u64, is_low_on_space: bool) -> Result<(), String> {
-        let Member { log, snapshots, config, .. } = &*self.member;
+        let Member { log, snapshots, config, .. } = self;
         if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
             self.purge_before(index, is_low_on_space).await?;
             log.delete_before(index.min(log.first_unpurged_index()))
@@ -187,9 +176,7 @@ impl RaftHandle {
         // A join error means that the node is stopping.
         cleanup.await.unwrap_or(Ok(())).map_err(|error| error.to_string())
     }
-}
 
-impl Member {
     /// Records which followers have advanced. The leader calls this periodically.
     pub(super) fn track_followers(&self, metrics: &Metrics) {
         let mut followers = self.followers.lock();
@@ -209,11 +196,8 @@ impl Member {
         let (followers, raft_first) = (self.followers.lock(), self.log.first_unpurged_index());
         let advancing =
             followers.values().filter(|(_, at)| at.elapsed() < FOLLOWER_PROGRESS_TIMEOUT);
-        advancing
-            .map(|(index, _)| index + 1)
-            .filter(|next| *next >= raft_first)
-            .min()
-            .unwrap_or(u64::MAX)
+        let needed = advancing.map(|(index, _)| index + 1);
+        needed.filter(|next| *next >= raft_first).min().unwrap_or(u64::MAX)
     }
 
     /// Applies backpressure if `request` carries a backlog of committed entries. No further
@@ -222,10 +206,7 @@ impl Member {
     /// A learner receives the backlog at the transfer rate limit. A follower with a nearly full
     /// disk deletes the entries that the leader has expired, because it would otherwise learn of
     /// the expiry only at the end of the backlog.
-    pub(crate) async fn admit_backlog(
-        self: &Arc<Self>,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) {
+    pub(crate) async fn admit_backlog(&self, request: &AppendEntriesRequest<TypeConfig>) {
         let (Some(last), Some(committed)) = (request.entries.last(), request.leader_commit) else {
             return;
         };
@@ -252,14 +233,14 @@ impl Member {
     }
 
     /// Deletes the applied entries that the leader at `address` has expired.
-    async fn delete_expired_on_leader(self: &Arc<Self>, address: &str) -> Result<(), String> {
+    async fn delete_expired_on_leader(&self, address: &str) -> Result<(), String> {
         let leader = fetch_status(address).await?;
         // Another node may have taken over the address.
-        if leader.role != "leader" || leader.group_id != self.log.identity().group_id {
+        if leader.role != "leader" || leader.group_id != self.broker_group_id() {
             return Ok(());
         }
-        let end = leader.deleted_before.min(self.shared.applied().next_index());
-        RaftHandle { member: self.clone() }.delete_files_before(end, true).await
+        let end = leader.deleted_before.min(self.applied().next_index());
+        self.delete_files_before(end, true).await
     }
 }
 

@@ -72,50 +72,44 @@ pub(super) async fn open(config: &RaftConfig) -> Result<Opened, StartError> {
 }
 
 async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
-    let add_path = |error| files::with_path(&config.directory, error);
-    fs::create_dir_all(&config.directory).map_err(add_path)?;
-    let Some(lock) = files::lock_directory(&config.directory)? else {
-        return Err(StartError::InUse(config.directory.clone()));
-    };
-    if !offline::finish_recovery(&config.directory)? {
-        return Err(StartError::Restoring(config.directory.clone()));
+    let directory = &config.directory;
+    fs::create_dir_all(directory).map_err(|error| files::with_path(directory, error))?;
+    let lock =
+        files::lock_directory(directory)?.ok_or_else(|| StartError::InUse(directory.clone()))?;
+    if !offline::finish_recovery(directory)? {
+        return Err(StartError::Restoring(directory.clone()));
     }
-    remove_stray_files(&config.directory);
-    files::remove_if_exists(&config.directory.join(rebuild::REBUILD_DIR))?;
-    let incoming = Incoming::new(config.directory.join("incoming"));
-    finish_state_reset(&config.directory, &incoming)?;
-    ballast::release(&config.directory, fs::space(&config.directory)?)?;
-    let (free_bytes, disk_bytes) = fs::space(&config.directory)?;
+    remove_stray_files(directory);
+    files::remove_if_exists(&directory.join(rebuild::REBUILD_DIR))?;
+    let incoming = Incoming::new(directory.join("incoming"));
+    finish_state_reset(directory, &incoming)?;
+    ballast::release(directory, fs::space(directory)?)?;
+    let (free_bytes, disk_bytes) = fs::space(directory)?;
     if free_bytes < FREE_BYTES_MIN {
-        return Err(StartError::DiskFull(config.directory.clone()));
+        return Err(StartError::DiskFull(directory.clone()));
     }
-    let log_config = LogConfig {
-        directory: config.directory.join("log"),
+    let log = CommitLog::open(LogConfig {
+        directory: directory.join("log"),
         node_id: config.node_id,
         group_hash: group_hash(&config.cluster, &config.group),
         flush: config.flush,
         can_rejoin: config.members.len() > 1,
         on_fatal: config.on_fatal.clone(),
-    };
-    let log = CommitLog::open(log_config)?;
-    if is_log_on_separate_mount(&config.directory)? {
-        return Err(StartError::LogOnSeparateMount(config.directory.join("log")));
+    })?;
+    if is_log_on_separate_mount(directory)? {
+        return Err(StartError::LogOnSeparateMount(directory.join("log")));
     }
-    let snapshots = SnapshotDirectory::open(config.directory.join("snapshots"))?;
+    let snapshots = SnapshotDirectory::open(directory.join("snapshots"))?;
     finish_install(&log, &incoming, &snapshots).await?;
-    let state_dir = config.directory.join("state");
-    let all_state_dirs = [
-        group_file::live_state_dirs(&state_dir),
-        snapshots.newest()?.iter().map(|snapshot| snapshot.state_directory()).collect(),
-    ]
-    .concat();
+    let state_dir = directory.join("state");
+    let mut all_state_dirs = group_file::live_state_dirs(&state_dir);
+    all_state_dirs.extend(snapshots.newest().map(|snapshot| snapshot.state_directory()));
     if !log.can_rejoin() {
         // The log may be the misplaced part, and no peer has a copy of the state, so keep both.
-        let check = |state_dir: &PathBuf| group_file::check(state_dir, log.identity().group_id);
-        all_state_dirs
-            .iter()
-            .try_for_each(check)
-            .map_err(|error| StartError::GroupMismatch(error.to_string()))?;
+        for state_dir in &all_state_dirs {
+            group_file::check(state_dir, log.identity().group_id)
+                .map_err(|error| StartError::GroupMismatch(error.to_string()))?;
+        }
     } else if log.identity().group_id == 0
         && all_state_dirs.iter().any(|state_dir| group_file::read(state_dir) != 0)
     {
@@ -145,7 +139,7 @@ async fn try_open(config: &RaftConfig) -> Result<Opened, StartError> {
     // Raft fails if its snapshot is older than the log's start, but replaces a missing snapshot.
     snapshots.remove_before(log.purged())?;
     initialize_recovered_group(config, &log, &shared).await?;
-    ballast::ensure(&config.directory);
+    ballast::ensure(directory);
     let segment_bytes = config.segment_bytes.min(disk_bytes / SEGMENTS_PER_DISK);
     Ok(Opened { lock, log, incoming, snapshots, shared, segments, segment_bytes })
 }
@@ -282,26 +276,21 @@ impl StateRecovery<'_> {
                 let applied_next = shared.applied().next_index();
                 let log_server = StartupLogServer::new(config, &segments, applied_next);
                 let checking = Box::pin(first_unobtainable(&segments, applied_next));
-                match log_server.serve_during(checking).await {
-                    None => return Ok((shared, segments)),
-                    Some((index, reason)) if !log.can_rejoin() => {
-                        return Err(StartError::EntryLost { index, reason });
-                    }
-                    Some((index, reason)) => {
-                        tracing::error!(
-                            index,
-                            reason,
-                            "cannot apply a log entry; a later snapshot is required"
-                        );
-                        needed = index;
-                    }
+                let Some((index, reason)) = log_server.serve_during(checking).await else {
+                    return Ok((shared, segments));
+                };
+                if !log.can_rejoin() {
+                    return Err(StartError::EntryLost { index, reason });
                 }
+                tracing::error!(
+                    index,
+                    reason,
+                    "cannot apply a log entry; a later snapshot is required"
+                );
+                needed = index;
             } else if config.tier_to.is_some() {
-                needed = self
-                    .snapshots
-                    .newest()?
-                    .and_then(|own| own.last())
-                    .map_or(0, |own| own.index + 1);
+                let last = self.snapshots.newest().and_then(|snapshot| snapshot.last());
+                needed = last.map_or(0, |last| last.index + 1);
             }
             // The peer that has a state store may need this node's entries before it can start.
             let segments = Segments::new(&self.with_recorded_members(), log, objects, None);
@@ -314,10 +303,10 @@ impl StateRecovery<'_> {
     /// Returns the configuration extended by the last snapshot's members, which may be newer.
     fn with_recorded_members(&self) -> RaftConfig {
         let mut config = self.config.clone();
-        if let Ok(Some(Ok(last))) =
-            self.snapshots.newest().map(|last| last.map(|snapshot| snapshot.meta()))
+        if let Some(snapshot) = self.snapshots.newest()
+            && let Ok(meta) = snapshot.meta()
         {
-            let nodes = last.last_membership.membership().nodes();
+            let nodes = meta.last_membership.nodes();
             config.members.extend(nodes.map(|(id, node)| (*id, node.peer_address.clone())));
         }
         config
@@ -336,12 +325,8 @@ impl StateRecovery<'_> {
                 install::fetch(segments, incoming, snapshots, &offer).await?;
                 finish_install(log, incoming, snapshots).await
             };
-            match copy.await {
-                Ok(()) => return,
-                Err(error) => {
-                    tracing::error!(node_id, address, %error, "failed to copy a peer's state store")
-                }
-            }
+            let Err(error) = copy.await else { return };
+            tracing::error!(node_id, address, %error, "failed to copy a peer's state store");
         }
         tracing::error!("waiting for a peer with a usable state store; the log is left unchanged");
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -355,26 +340,22 @@ impl StateRecovery<'_> {
         let checked = group_file::live_state_dirs(state_dir).iter().try_for_each(check);
         let live = propagate_disk_full(checked.and_then(|()| SharedState::open(state_dir)))?;
         let applied = live.as_ref().ok().and_then(|live| live.applied().position);
-        let newest = snapshots.newest()?;
+        let mut snapshot = snapshots.newest();
         let is_newest =
-            applied.is_some() && applied >= newest.as_ref().and_then(|snapshot| snapshot.last());
+            applied.is_some() && applied >= snapshot.as_ref().and_then(|snapshot| snapshot.last());
         if is_newest && self.continue_after(applied, may_replay).await? {
             return Ok(Some(live?));
         }
         let mut reason =
             live.as_ref().err().map_or_else(|| "none exists".to_owned(), io::Error::to_string);
         // The snapshot shares hard-linked files with the live store, so it may be corrupt too.
-        let snapshot = match newest
-            .map(|snapshot| propagate_disk_full(snapshots.check(&snapshot).map(|()| snapshot)))
-            .transpose()?
+        if let Some(newest) = &snapshot
+            && let Err(error) = propagate_disk_full(snapshots.check(newest))?
         {
-            Some(Err(error)) => {
-                tracing::warn!(%error, "failed to read the last snapshot");
-                reason = error.to_string();
-                None
-            }
-            snapshot => snapshot.and_then(Result::ok),
-        };
+            tracing::warn!(%error, "failed to read the last snapshot");
+            reason = error.to_string();
+            snapshot = None;
+        }
         let position = snapshot.as_ref().and_then(|snapshot| snapshot.last());
         let is_usable = position.is_some() && self.continue_after(position, may_replay).await?;
         if !is_usable
@@ -461,10 +442,8 @@ async fn first_unobtainable(segments: &Segments, mut next: u64) -> Option<(u64, 
                     if frame.kind == format::FrameKind::Placeholder {
                         return Some((next, "its loss was accepted".to_owned()));
                     } else if format::is_recovery_end(&raw) {
-                        return Some((
-                            next,
-                            "it marks a recovery whose result is only in a snapshot".to_owned(),
-                        ));
+                        let reason = "it marks a recovery whose result is only in a snapshot";
+                        return Some((next, reason.to_owned()));
                     }
                     next += 1;
                 }

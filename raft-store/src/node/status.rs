@@ -3,9 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
+use openraft::ServerState;
 use raftmq_proto::raftmq as wire;
 
-use super::{Member, RaftHandle};
+use super::Member;
 use crate::feature_level;
 use crate::types::NodeId;
 
@@ -32,21 +33,21 @@ pub struct MemberInfo {
     pub replaces: NodeId,
 }
 
-impl RaftHandle {
+impl Member {
     /// Returns this node's view of the members, ordered by node id.
     pub fn members(&self) -> Vec<MemberInfo> {
-        let metrics = self.member.metrics();
+        let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let voters: Vec<u64> = membership.voter_ids().collect();
         let unreachable = match metrics.state {
-            openraft::ServerState::Leader => self.member.address_book.unreachable(),
-            _ => self.member.address_book.reported_unreachable(),
+            ServerState::Leader => self.address_book.unreachable(),
+            _ => self.address_book.reported_unreachable(),
         };
         // The leader lists itself as unreachable, which becomes true if it dies with no successor.
-        let known_alive = [Some(self.member.config.node_id), metrics.current_leader];
+        let known_alive = [Some(self.config.node_id), metrics.current_leader];
         let is_unreachable =
             |node_id: u64| unreachable.contains(&node_id) && !known_alive.contains(&Some(node_id));
-        let draining = self.member.address_book.draining();
+        let draining = self.address_book.draining();
         membership
             .nodes()
             .map(|(node_id, node)| MemberInfo {
@@ -66,24 +67,13 @@ impl RaftHandle {
     /// Returns the highest feature level (format version) that all members support, or this node's
     /// level if the membership is not known yet.
     pub fn feature_level(&self) -> u32 {
-        let metrics = self.member.server_metrics();
-        let known = feature_level::group_level(metrics.membership_config.membership());
-        known.unwrap_or(self.member.config.feature_level)
-    }
-
-    /// Returns the status of this node.
-    pub fn status(&self) -> wire::NodeStatusResponse {
-        self.member.status()
+        let metrics = self.server_metrics();
+        let known = feature_level::lowest(metrics.membership_config.membership());
+        known.map_or(self.config.feature_level, |node| node.feature_level)
     }
 
     /// Sets the problem that `source` reports in this node's status. An empty `text` clears it.
     pub fn set_problem(&self, source: &str, text: String) {
-        self.member.set_problem(source, text);
-    }
-}
-
-impl Member {
-    pub(super) fn set_problem(&self, source: &str, text: String) {
         let mut problems = self.problems.lock();
         if problems.get(source).map_or("", String::as_str) == text {
             return;
@@ -97,24 +87,24 @@ impl Member {
         }
     }
 
-    pub(crate) fn status(&self) -> wire::NodeStatusResponse {
+    /// Returns the status of this node.
+    pub fn status(&self) -> wire::NodeStatusResponse {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let node_id = self.config.node_id;
         let voter = membership.voter_ids().any(|id| id == node_id);
-        let applied = self.shared.applied();
+        let applied = self.applied();
         let last = self.log.last();
         // Raft's metrics start at term 0 and lag behind the persisted vote. Until they reach its
         // term, this node is not the leader and does not know the leader.
         let persisted_term = self.log.vote().map_or(0, |vote| vote.term);
         let is_stale = persisted_term > metrics.current_term;
         let role = match metrics.state {
-            openraft::ServerState::Leader if is_stale => "follower",
-            openraft::ServerState::Leader => "leader",
-            openraft::ServerState::Candidate => "candidate",
-            openraft::ServerState::Follower => "follower",
-            openraft::ServerState::Learner => "learner",
-            openraft::ServerState::Shutdown => "stopped",
+            ServerState::Leader if !is_stale => "leader",
+            ServerState::Leader | ServerState::Follower => "follower",
+            ServerState::Candidate => "candidate",
+            ServerState::Learner => "learner",
+            ServerState::Shutdown => "stopped",
         };
         // Zero means that the size is unknown.
         let (disk_free_bytes, disk_total_bytes) =
@@ -179,7 +169,7 @@ impl Member {
             .to_owned(),
             disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
                 as u64,
-            group_id: self.log.identity().group_id,
+            group_id: self.broker_group_id(),
             is_member: self.is_member(),
             run_id: self.run_id,
             is_joining: self.joining.load(Ordering::Acquire),

@@ -5,20 +5,19 @@ use std::io;
 use bytes::Bytes;
 use raftmq_proto::raftmq::StoredObject;
 
-use super::RaftHandle;
-use crate::segments;
-use crate::segments::Sources;
+use super::Member;
 use crate::segments::tiered::{NOT_CONFIGURED, OBJECT_BYTES, Operation};
+use crate::segments::{self, Sources};
 use crate::state::manifest::{SegmentRecord, State};
 
-impl RaftHandle {
+impl Member {
     /// Returns the most recent object store failure, or an error message if remote segments exist
     /// but `tier_to` is not set.
     pub fn tier_failure(&self) -> Option<String> {
-        if self.member.config.tier_to.is_none() && self.store().manifest().has_remote() {
+        if self.config.tier_to.is_none() && self.store().manifest().has_remote() {
             Some(NOT_CONFIGURED.to_owned())
         } else {
-            self.member.segments.objects.failure(|_| true)
+            self.segments.objects.failure(|_| true)
         }
     }
 
@@ -26,12 +25,12 @@ impl RaftHandle {
     pub fn tier_write_failure(&self) -> Option<String> {
         let is_upload =
             |operation| matches!(operation, Operation::Find | Operation::Write | Operation::Check);
-        self.member.segments.objects.failure(is_upload)
+        self.segments.objects.failure(is_upload)
     }
 
     /// Returns the most recent failure of a read from the object store.
     pub fn tier_read_failure(&self) -> Option<String> {
-        self.member.segments.objects.failure(|operation| operation == Operation::Read)
+        self.segments.objects.failure(|operation| operation == Operation::Read)
     }
 
     /// Uploads `segment` to this group's folder in the object store, and verifies it by reading it
@@ -42,7 +41,7 @@ impl RaftHandle {
     /// Fails if an entry is unavailable or an object store request fails.
     pub async fn upload(&self, segment: &SegmentRecord) -> io::Result<Vec<StoredObject>> {
         self.check_mounted(segment.first_index.saturating_sub(1)).await?;
-        let objects = &self.member.segments.objects;
+        let objects = &self.segments.objects;
         let (mut uploaded, mut unchecked) = (Vec::<StoredObject>::new(), None);
         loop {
             let first_index = uploaded.last().map_or(segment.first_index, |last| last.next_index);
@@ -72,7 +71,7 @@ impl RaftHandle {
         let (mut content, mut next_index) = (Vec::new(), first_index);
         while next_index < end && content.len() < OBJECT_BYTES {
             let budget = OBJECT_BYTES - content.len();
-            let obtained = self.member.segments.fetch(next_index..end, budget, Sources::All).await;
+            let obtained = self.segments.fetch(next_index..end, budget, Sources::All).await;
             let mut frames = obtained.map_err(io::Error::other)?;
             assert!(!frames.is_empty(), "the log ends within the sealed segment at {next_index}");
             // A peer sends whole chunks regardless of the budget.
@@ -100,10 +99,10 @@ impl RaftHandle {
         });
         let last = last.await.filter(|last| last.group_id == self.broker_group_id());
         let Some(last) = last else { return Ok(false) };
-        let found = self.member.segments.objects.check_exists(last).await;
+        let found = self.segments.objects.check_exists(last).await;
         // If the object is gone and no node has its entries, an operator can accept their loss,
         // which drops their messages.
-        found.inspect_err(|_| self.member.segments.request_repair(last.first_index))?;
+        found.inspect_err(|_| self.segments.repairs.schedule(last.first_index))?;
         Ok(true)
     }
 
@@ -111,7 +110,7 @@ impl RaftHandle {
     /// again if it is missing although the previous segment is present.
     pub(super) async fn check_uploaded(&self, segment: &SegmentRecord) -> io::Result<()> {
         let last = *segment.objects.last().expect("a remote segment has objects");
-        let objects = &self.member.segments.objects;
+        let objects = &self.segments.objects;
         let Err(error) = objects.check_exists(last).await else { return Ok(()) };
         if !self.check_mounted(segment.first_index.saturating_sub(1)).await? {
             return Err(error);
@@ -122,42 +121,31 @@ impl RaftHandle {
 
     /// Deletes the objects of the `expired` segments, except for objects written by another group,
     /// which may still be running.
-    ///
-    /// # Errors
-    /// Fails if an object store request fails.
     pub async fn delete_objects(&self, expired: &[SegmentRecord]) -> io::Result<()> {
         self.check_mounted(self.query_state(|store| store.manifest().first_index()).await).await?;
         for object in expired.iter().flat_map(|segment| &segment.objects) {
             if object.group_id == self.broker_group_id() {
-                self.member.segments.objects.delete(*object).await?;
+                self.segments.objects.delete(*object).await?;
             }
         }
         Ok(())
     }
 
-    /// Deletes this group's objects that the replicated list of segments will never reference, for
-    /// example because their segment expired during the upload. This lists all objects of the
-    /// group.
-    ///
-    /// # Errors
-    /// Fails if an object store request fails.
+    /// Lists all objects of this group, and deletes those that the replicated list of segments will
+    /// never reference, for example because their segment expired during the upload.
     pub async fn delete_orphans(&self) -> io::Result<()> {
-        let objects = &self.member.segments.objects;
+        let objects = &self.segments.objects;
         let mut listed = objects.list(self.broker_group_id()).await?;
         let orphans = self.query_state(move |store| {
             let (manifest, first_index) = (store.manifest(), store.manifest().first_index());
-            listed.retain(|listed| match manifest.segment(listed.first_index) {
+            listed.retain(|listed| {
+                let Some(SegmentRecord { objects, .. }) = manifest.segment(listed.first_index)
+                else {
+                    return listed.next_index <= first_index;
+                };
                 // A segment that is local or in another group's objects may still be uploaded.
-                Some(segment) => {
-                    let is_final = segment
-                        .objects
-                        .first()
-                        .is_some_and(|object| object.group_id == listed.group_id);
-                    let is_referenced =
-                        |object: &StoredObject| StoredObject { bytes: 0, ..*object } == *listed;
-                    is_final && !segment.objects.iter().any(is_referenced)
-                }
-                None => listed.next_index <= first_index,
+                objects.first().is_some_and(|object| object.group_id == listed.group_id)
+                    && !objects.iter().any(|object| StoredObject { bytes: 0, ..*object } == *listed)
             });
             listed
         });

@@ -26,6 +26,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(2);
 /// differ by less, because an append waits for between one and two flushes.
 const LATENCY_RATIO_MIN: u32 = 3;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn watch_disk(member: Arc<Member>) {
     loop {
@@ -49,18 +50,10 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
     }
 }
 
-impl Member {
-    /// Returns the effective flush latency, treating a full disk as a stalled disk.
-    pub(super) fn effective_flush_latency(&self, measured: Duration) -> Duration {
-        if self.disk_full_message().is_some() { measured.max(STALL_THRESHOLD) } else { measured }
-    }
-}
-
 /// Returns the voter with the longest log among the voters with a much faster disk. Returns `None`
 /// unless they form a quorum, because every commit would still wait for a slow disk.
 async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
-    let metrics = member.server_metrics();
-    let membership = metrics.membership_config.membership();
+    let membership = member.server_metrics().membership_config;
     let voters: Vec<NodeId> = membership.voter_ids().collect();
     let others = voters.iter().filter(|id| **id != member.config.node_id);
     let addresses = others.filter_map(|id| Some(membership.get_node(id)?.peer_address.clone()));
@@ -76,11 +69,6 @@ async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
     better.iter().max_by_key(|status| status.last_log_index).map(|status| status.node_id)
 }
 
-const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The key of this module's problem in the node status.
-const PROBLEM_SOURCE: &str = "disk";
-
 /// Deletes the ballast (a file that reserves disk space) when a write blocks on a full disk, and
 /// reports that in the node status.
 pub(super) async fn watch_free_space(member: Arc<Member>) {
@@ -95,11 +83,16 @@ pub(super) async fn watch_free_space(member: Arc<Member>) {
                 tracing::warn!(%error, "failed to delete the ballast file");
             }
         }
-        member.set_problem(PROBLEM_SOURCE, full.unwrap_or_default());
+        member.set_problem("disk", full.unwrap_or_default());
     }
 }
 
 impl Member {
+    /// Returns the effective flush latency, treating a full disk as a stalled disk.
+    pub(super) fn effective_flush_latency(&self, measured: Duration) -> Duration {
+        if self.disk_full_message().is_some() { measured.max(STALL_THRESHOLD) } else { measured }
+    }
+
     /// Returns a message for operators if a write is blocked on a full disk.
     pub(super) fn disk_full_message(&self) -> Option<String> {
         let store_is_waiting = self.shared.store.is_waiting_for_space.load(Ordering::Relaxed);

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use raftmq_env::fs;
 
-use crate::commit_log::format::{Frame, FrameKind, SegmentHeader};
+use crate::commit_log::format::{Frame, SegmentHeader};
 use crate::commit_log::{
     CORRUPT_COPY_EXTENSION, LogPosition, StagedSegment, format, inspect, segment,
 };
@@ -46,13 +46,11 @@ impl Part {
                 store.read(name).await.map(|bytes| format::salvage(&bytes.into(), *first_index))
             }
         };
-        match read {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            read => Ok(read?
-                .into_iter()
-                .filter(|(frame, _)| frame.kind != FrameKind::Placeholder)
-                .collect()),
-        }
+        let frames = match read {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            read => read?,
+        };
+        Ok(frames.into_iter().filter(|(frame, _)| !frame.is_placeholder()).collect())
     }
 }
 
@@ -74,9 +72,8 @@ impl Source {
 
     /// Creates a source from the log `directory`, ignoring segments of another node or group.
     pub(super) fn from_directory(directory: &Path) -> io::Result<Self> {
-        let parts = inspect::own_files(directory)?
-            .into_iter()
-            .map(|(first, path)| Part::Segment(first, path));
+        let files = inspect::own_files(directory)?;
+        let parts = files.into_iter().map(|(first, path)| Part::Segment(first, path));
         Ok(Self { is_committed: false, ..Self::committed(parts.collect()) })
     }
 
@@ -88,7 +85,7 @@ impl Source {
     async fn last(&self) -> io::Result<Option<LogPosition>> {
         for part in self.parts.iter().rev() {
             if let Some((last, _)) = part.read().await?.pop() {
-                return Ok(Some(LogPosition { term: last.term, index: last.index }));
+                return Ok(Some(last.position()));
             }
         }
         Ok(None)
@@ -162,11 +159,10 @@ impl Merge {
                 self.sources.iter().filter_map(|source| Some((source, source.frames.front()?)));
             let index = heads.clone().map(|(_, (frame, _))| frame.index).fold(next.index, u64::min);
             self.next_index = index + 1;
-            let mut candidates = heads.filter(|(_, (frame, _))| frame.index == index);
-            if let Some((_, entry)) =
-                candidates.find(|(source, _)| source.agrees_with(next.term, end.term))
-            {
-                return Ok(Some(entry.clone()));
+            for (source, entry) in heads {
+                if entry.0.index == index && source.agrees_with(next.term, end.term) {
+                    return Ok(Some(entry.clone()));
+                }
             }
         }
     }
@@ -198,11 +194,9 @@ impl LogWriter {
         }
         let (first_index, group_id) = (entries.start, self.group_id);
         let header = SegmentHeader { first_index, group_id, ..SegmentHeader::default() };
-        let (file, _) = match self.open.take() {
-            Some(open) => self.open.insert(open),
-            None => {
-                self.open.insert((StagedSegment::create(&self.directory, header)?, entries.clone()))
-            }
+        let (file, _) = match &mut self.open {
+            Some(open) => open,
+            none => none.insert((StagedSegment::create(&self.directory, header)?, entries.clone())),
         };
         file.fill_placeholders(entry.0.index, entries.end)?;
         file.append(&[entry])
@@ -220,6 +214,7 @@ impl LogWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commit_log::format::FrameKind;
 
     /// Merges logs given as the terms of their entries, where 0 is a corrupt or missing entry.
     async fn merged(logs: &[&[u64]]) -> Vec<u64> {

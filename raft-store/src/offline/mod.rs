@@ -134,9 +134,6 @@ impl Target {
     }
 
     /// Targets the directory of `survivor`. The commit moves its old data into a subdirectory.
-    ///
-    /// # Errors
-    /// Returns an error if the working directory cannot be created.
     pub fn replacing(survivor: &Survivor) -> io::Result<Self> {
         Self::begin(&survivor.directory, None)
     }
@@ -157,27 +154,18 @@ impl Target {
     /// # Errors
     /// Returns an error if `snapshot_id` or `name` is not a plain file name, or if the write fails.
     pub fn add_snapshot_file(&self, snapshot_id: &str, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let put = SnapshotDirectory::open(self.work_directory().join("snapshots"))?.put_file(
-            snapshot_id,
-            name,
-            bytes,
-        );
+        let snapshots = SnapshotDirectory::open(self.work_directory().join("snapshots"))?;
+        let put = snapshots.put_file(snapshot_id, name, bytes);
         put.map_err(|error| files::with_path(&self.directory, error))
     }
 
     /// Deletes everything that the recovery has written.
-    ///
-    /// # Errors
-    /// Returns an error if the working directory cannot be deleted.
     pub fn discard(&self) -> io::Result<()> {
         files::remove_if_exists(&self.work_directory())
     }
 
     /// Moves the new group into the data directory, and writes `origin` to the file `group-<id>`
     /// for operators. Returns the directory that holds the replaced data, if there was any.
-    ///
-    /// # Errors
-    /// Returns an error if a write, rename or sync fails.
     pub fn commit(self, report: &Report, origin: &str) -> io::Result<Option<PathBuf>> {
         let id = format!("{:016x}", report.group_id);
         files::write_durably(&self.directory.join(format!("group-{id}")), origin.as_bytes())?;
@@ -236,10 +224,9 @@ impl Recovery {
     /// `store`, in order. Add the snapshot with [`Target::add_snapshot_file`].
     pub fn add_backup(&mut self, store: &Arc<ObjectStore>, parts: Vec<(Range<u64>, String)>) {
         self.expected_end = parts.last().map_or(0, |(entries, _)| entries.end);
-        let parts = parts
-            .into_iter()
-            .map(|(entries, name)| Part::Object(entries.start, store.clone(), name));
-        self.sources.push(Source::committed(parts.collect()));
+        let to_part =
+            |(entries, name): (Range<u64>, _)| Part::Object(entries.start, store.clone(), name);
+        self.sources.push(Source::committed(parts.into_iter().map(to_part).collect()));
     }
 
     /// Adds the objects that group `group_id` wrote to `store`. Objects older than all other
@@ -262,16 +249,10 @@ impl Recovery {
         // From this index on, every copy of an entry is among the sources.
         let mut merged_from = if self.is_self_contained { 0 } else { u64::MAX };
         if let Some((store, group_id)) = &self.tier {
-            merged_from = self
-                .sources
-                .iter()
-                .filter_map(Source::first_index)
-                .fold(manifest.first_local(0), u64::min);
-            let objects = store
-                .list(*group_id)
-                .await?
-                .into_iter()
-                .filter(|object| object.next_index > merged_from);
+            let first_indexes = self.sources.iter().filter_map(Source::first_index);
+            merged_from = first_indexes.fold(manifest.first_local(0), u64::min);
+            let objects = store.list(*group_id).await?.into_iter();
+            let objects = objects.filter(|object| object.next_index > merged_from);
             let parts = objects.map(|object| {
                 Part::Object(object.first_index, store.clone(), object_name(&object))
             });
@@ -280,18 +261,14 @@ impl Recovery {
         let mut report = Report { group_id: new_group_id(), ..Report::default() };
         let mut writer = LogWriter::new(work.join("log"), report.group_id, self.is_dry_run);
         let gaps = self.replay(&mut replica, &mut writer, &mut report).await?;
-        let last = shared
-            .applied()
-            .position
-            .ok_or_else(|| io::Error::other("the sources hold no entries"))?;
+        let last = shared.applied().position;
+        let last = last.ok_or_else(|| io::Error::other("the sources hold no entries"))?;
         report.last_index = last.index;
         report.missing = self.localize_segments(&shared, &gaps, merged_from, &mut report).await?;
 
         // The last entry accepts the losses and seals (ends) the open segment.
-        let (last, body) = (
-            LogPosition { index: last.index + 1, ..last },
-            replica.machine.accept_loss(&report.missing),
-        );
+        let last = LogPosition { index: last.index + 1, ..last };
+        let body = replica.machine.accept_loss(&report.missing);
         let frames =
             format::decode_frames(format::encode_recovery_end(last.term, last.index, &body));
         let frame = frames.map_err(io::Error::other)?.remove(0);
@@ -301,8 +278,8 @@ impl Recovery {
         report.losses = replica.machine.losses(&shared.store, last.index);
         let mut batch = shared.batch();
         manifest.scan(0, |segment| {
-            if let Some(time_ms) =
-                self.retention_start_ms.filter(|_| segment.state() != State::Expired)
+            if let Some(time_ms) = self.retention_start_ms
+                && segment.state() != State::Expired
             {
                 batch.manifest_changes.push(Change::Put(SegmentRecord { time_ms, ..segment }));
             }

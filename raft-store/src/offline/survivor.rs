@@ -80,15 +80,8 @@ impl Survivor {
             }
         })?;
         if identity.is_some_and(|identity| !identity.is_member) {
-            let reason =
-                "the node was not admitted to its group yet and may lack entries".to_owned();
-            corruptions.push(Corruption {
-                path: log.clone(),
-                offset: 0,
-                corrupt_bytes: 0,
-                entries: 0..0,
-                reason,
-            });
+            let reason = "the node was not admitted to its group yet and may lack entries";
+            corruptions.push(Corruption::of_path(log, reason));
         }
         if membership.is_none() {
             // Retention has deleted the last membership entry, so use the snapshot's membership.
@@ -107,7 +100,7 @@ impl Survivor {
             group_hash: header.map(|header| header.group_hash),
             members: nodes.iter().map(|node| (node.node_id, node.peer_address.clone())).collect(),
             first_index: first_index.unwrap_or(0),
-            last: last.unwrap_or(LogPosition { term: 0, index: 0 }),
+            last: last.unwrap_or_default(),
             last_commands,
             bytes,
             corruptions,

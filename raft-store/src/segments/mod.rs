@@ -25,9 +25,10 @@ pub(crate) use self::peers::Peers;
 use self::repair::Repairs;
 pub(crate) use self::repair::{repair_forever, scrub_forever};
 pub(crate) use self::throttle::Throttle;
-use self::tiered::TieredStorage;
-use crate::commit_log::format::{FRAME_HEADER_BYTES, Frame, FrameKind};
-use crate::commit_log::{CommitLog, LogPosition, ReadError, format};
+use self::tiered::{ReadFailure, TieredStorage};
+pub(crate) use crate::commit_log::format::Frames;
+use crate::commit_log::format::{FRAME_HEADER_BYTES, Frame};
+use crate::commit_log::{CommitLog, ReadError, format};
 use crate::config::RaftConfig;
 use crate::state::StateStore;
 use crate::state::manifest::State;
@@ -35,9 +36,6 @@ use crate::state_machine::SharedState;
 
 /// The approximate size of one message of a bulk transfer.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
-
-/// Consecutive entries, each both decoded and encoded.
-pub(crate) type Frames = Vec<(Frame, Bytes)>;
 
 /// Whether [`Segments::fetch`] may send requests to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,13 +81,11 @@ impl FetchError {
 
 /// The location of an entry according to the segment manifest (the replicated list of segments).
 enum Location {
-    Expired {
-        before: u64,
-    },
-    Lost {
-        until: u64,
-        segment_end: u64,
-    },
+    /// Deleted by retention, like all entries before `before`.
+    Expired { before: u64 },
+    /// Declared lost by an operator, like the following entries up to `until` (exclusive).
+    Lost { until: u64, segment_end: u64 },
+    /// In this object of the object store.
     Remote(wire::StoredObject),
     /// On the replicas' disks. This includes entries that are not applied yet.
     Local,
@@ -122,7 +118,7 @@ pub(crate) struct Segments {
     shared: Option<Arc<SharedState>>,
     /// The directory in which repairs write replacement files.
     staging: PathBuf,
-    repairs: Repairs,
+    pub(crate) repairs: Repairs,
 }
 
 impl Segments {
@@ -190,11 +186,10 @@ impl Segments {
             let until = local_gap_end(&self.log, index, &local_error).min(end);
             return self.fetch_from_peers(index..end, sources, until, local_error).await;
         };
-        let read = self.objects.read(object, index, self.shared.clone()).await;
-        let (until, text) = match read {
+        let (until, text) = match self.objects.read(object, index, self.shared.clone()).await {
             Ok(frames) => return Ok(take_consecutive(&frames, index..end, bytes_max)),
-            Err(tiered::ReadFailure::Missing { until, text }) => (until, text),
-            Err(tiered::ReadFailure::Unreachable(text)) => {
+            Err(ReadFailure::Missing { until, text }) => (until, text),
+            Err(ReadFailure::Unreachable(text)) => {
                 return Err(FetchError::Unreachable(text));
             }
         };
@@ -265,12 +260,9 @@ impl Segments {
             return None;
         }
         let log = self.log.clone();
-        let read = move || {
-            log.file_after(index)
-                .and_then(|first_index| log.position(first_index).ok())
-                .or(log.last())
-        };
-        task::spawn_blocking(read).await.ok()?.map(wire::LogId::from)
+        let read =
+            move || log.file_after(index).and_then(|first| log.position(first).ok()).or(log.last());
+        task::spawn_blocking(read).await.ok()?
     }
 
     /// Handles a peer's request for entries. Entries before `committed_next` are known to be
@@ -286,36 +278,26 @@ impl Segments {
         if request.only_local && self.with_store(is_not_local).await == Some(true) {
             return Ok(expired_chunk(index + 1));
         }
-        if let Some(following) = request.following.map(LogPosition::from) {
-            let local =
-                self.log.fetch_range(following.index, following.index.saturating_add(1), 0).await;
-            if local.is_ok_and(|local| {
-                local.first().is_some_and(|(frame, _)| frame.term == following.term)
-            }) {
-                end = end.max(following.index + 1);
-            }
+        if let Some(following) = request.following
+            && let Ok(local) =
+                self.log.fetch_range(following.index, following.index.saturating_add(1), 0).await
+            && local.first().is_some_and(|(frame, _)| frame.term == following.term)
+        {
+            end = end.max(following.index + 1);
         }
         let range = request.first_index..request.next_index.min(end);
-        let mut frames = match self.fetch(range, CHUNK_BYTES, Sources::NoPeers).await {
+        let frames = match self.fetch(range, CHUNK_BYTES, Sources::NoPeers).await {
             Ok(frames) => frames,
             Err(FetchError::Expired { before }) => return Ok(expired_chunk(before)),
             Err(FetchError::Missing { until, .. }) => return Ok(empty_chunk(until)),
             Err(FetchError::Unreachable(text)) => return Err(io::Error::other(text)),
         };
         // Omit placeholders: a peer that has not applied the loss would mistake them for entries.
-        if let Some(lost) =
-            frames.iter().position(|(frame, _)| frame.kind == FrameKind::Placeholder)
-        {
-            let until = frames[lost].0.index + 1;
-            frames.truncate(lost);
-            if frames.is_empty() {
-                return Ok(empty_chunk(until));
-            }
-        }
-        Ok(if frames.is_empty() {
-            empty_chunk(request.next_index)
-        } else {
-            self.throttled_chunk(&frames).await
+        let count = frames.iter().take_while(|(frame, _)| !frame.is_placeholder()).count();
+        Ok(match frames.first() {
+            None => empty_chunk(request.next_index),
+            Some((lost, _)) if count == 0 => empty_chunk(lost.index + 1),
+            Some(_) => self.throttled_chunk(&frames[..count]).await,
         })
     }
 
@@ -357,7 +339,7 @@ fn local_gap_end(log: &CommitLog, index: u64, error: &ReadError) -> u64 {
     use format::FrameError::{Foreign, Missing, Unreadable};
     match error {
         ReadError::Absent { .. }
-        | ReadError::Corrupt { error: Missing { .. }, .. }
+        | ReadError::Corrupt { error: Missing(_), .. }
         | ReadError::Corrupt { error: Foreign | Unreadable, offset: 0, .. } => {
             log.file_after(index).unwrap_or(u64::MAX)
         }

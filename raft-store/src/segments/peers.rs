@@ -16,8 +16,7 @@ use super::Throttle;
 use crate::ballast::has_space_for;
 use crate::commit_log::CommitLog;
 use crate::config::RaftConfig;
-use crate::network;
-use crate::network::{PEER_MESSAGE_BYTES_MAX, RaftClient, TargetIdentity};
+use crate::network::{self, PEER_MESSAGE_BYTES_MAX, RaftClient, TargetIdentity};
 use crate::state_machine::SharedState;
 use crate::types::NodeId;
 

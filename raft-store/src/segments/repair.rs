@@ -19,7 +19,7 @@ use raftmq_env::{fs, task};
 use tokio::sync::Notify;
 
 use super::{CHUNK_BYTES, FetchError, Frames, Location, Segments, Sources, take_consecutive};
-use crate::commit_log::format::{Frame, FrameError, FrameKind};
+use crate::commit_log::format::FrameError;
 use crate::commit_log::{ReadError, StagedSegment};
 use crate::files::remove_if_exists;
 use crate::state::manifest::State;
@@ -36,7 +36,7 @@ const SCRUB_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The work queue of the repair task.
 #[derive(Default)]
-pub(super) struct Repairs {
+pub(crate) struct Repairs {
     /// Repairs, keyed by the index of an unreadable entry.
     pending: Mutex<BTreeMap<u64, Repair>>,
     /// The numbers of requested and completed comparisons of the files with the manifest.
@@ -72,7 +72,8 @@ impl Repair {
 }
 
 impl Repairs {
-    pub(super) fn schedule(&self, index: u64) {
+    /// Schedules a repair, which also determines whether any source has the entry at `index`.
+    pub(crate) fn schedule(&self, index: u64) {
         let mut pending = self.pending.lock();
         let is_scheduled = pending.range(..=index).next_back().is_some_and(|(first, repair)| {
             *first == index
@@ -89,10 +90,8 @@ impl Repairs {
         let is_due =
             |repair: &Repair| repair.failed.is_none_or(|(at, backoff)| at.elapsed() >= backoff);
         let pending = self.pending.lock();
-        pending
-            .iter()
-            .find(|(_, repair)| is_due(repair))
-            .map(|(index, repair)| (*index, repair.clone()))
+        let (index, repair) = pending.iter().find(|(_, repair)| is_due(repair))?;
+        Some((*index, repair.clone()))
     }
 }
 
@@ -106,10 +105,8 @@ impl Segments {
     /// Returns whether missing entries may still arrive. Entries that no reachable peer has count
     /// only for about a minute, so that a dead node can be replaced.
     pub(crate) fn is_fetching(&self) -> bool {
-        let Repairs {
-            scans_requested: surveys_requested, scans_done: surveys_done, pending, ..
-        } = &self.repairs;
-        surveys_done.load(Ordering::Acquire) < surveys_requested.load(Ordering::Acquire)
+        let Repairs { scans_requested, scans_done, pending, .. } = &self.repairs;
+        scans_done.load(Ordering::Acquire) < scans_requested.load(Ordering::Acquire)
             || pending.lock().values().any(Repair::may_succeed)
     }
 
@@ -122,25 +119,15 @@ impl Segments {
     pub(crate) fn unavailable(&self) -> Vec<Range<u64>> {
         let pending = self.repairs.pending.lock();
         let missing = pending.values().flat_map(|repair| &repair.missing);
-        missing
-            .filter(|missing| missing.is_confirmed)
-            .map(|missing| missing.entries.clone())
-            .collect()
+        let confirmed = missing.filter(|missing| missing.is_confirmed);
+        confirmed.map(|missing| missing.entries.clone()).collect()
     }
 
     /// Returns the index after the last entry that no reachable source had.
     pub(crate) fn missing_end(&self) -> u64 {
         let pending = self.repairs.pending.lock();
-        pending
-            .values()
-            .filter_map(|repair| Some(repair.missing.last()?.entries.end))
-            .max()
-            .unwrap_or(0)
-    }
-
-    /// Schedules a repair, which determines whether any source has the entry at `index`.
-    pub(crate) fn request_repair(&self, index: u64) {
-        self.repairs.schedule(index);
+        let last_ranges = pending.values().filter_map(|repair| repair.missing.last());
+        last_ranges.map(|missing| missing.entries.end).max().unwrap_or(0)
     }
 
     /// Describes failed repairs for the node status.
@@ -224,7 +211,10 @@ impl Segments {
         // Free the disk space of leftover staging files, which new entries may need.
         let staging = self.staging.clone();
         task::spawn_blocking(move || remove_if_exists(&staging)).await??;
-        let is_corrupt = matches!(error, ReadError::Corrupt { error, .. } if !matches!(error, FrameError::Missing { .. }));
+        let is_corrupt = match error {
+            ReadError::Corrupt { error, .. } => !matches!(error, FrameError::Missing(_)),
+            _ => false,
+        };
         if is_corrupt && missing.as_ref().is_ok_and(Vec::is_empty) {
             metrics::counter!("raftmq_log_damaged_segments_total").increment(1);
             metrics::counter!("raftmq_log_repaired_segments_total").increment(1);
@@ -272,8 +262,7 @@ impl Segments {
                 }
                 Ok(frames) => frames,
                 Err(FetchError::Missing { until, is_confirmed, .. }) => {
-                    let later =
-                        salvaged.partition_point(|(frame, _): &(Frame, _)| frame.index < next);
+                    let later = salvaged.partition_point(|(frame, _)| frame.index < next);
                     let until =
                         salvaged.get(later).map_or(until, |(frame, _)| frame.index.min(until));
                     match missing.last_mut() {
@@ -288,13 +277,11 @@ impl Segments {
                     next = until;
                     take_consecutive(salvaged, next..entries.end, CHUNK_BYTES)
                 }
-                // If the entries have expired, the local manifest will show that on a later
-                // attempt.
+                // If the entries have expired, a later attempt will see that in the local manifest.
                 Err(error) => return Err(io::Error::other(error)),
             };
             next += frames.len() as u64;
-            count +=
-                frames.iter().filter(|(frame, _)| frame.kind != FrameKind::Placeholder).count();
+            count += frames.iter().filter(|(frame, _)| !frame.is_placeholder()).count();
             if let Some((staged, segment_end)) = target.filter(|_| !frames.is_empty()) {
                 self.peers.reserve(frames.iter().map(|(_, raw)| raw.len()).sum())?;
                 let staged = staged.clone();
@@ -356,9 +343,8 @@ pub(crate) async fn scrub_forever(segments: Arc<Segments>, interval: Duration) {
     let mut next = rand::random_range(0..=segments.log.next_index());
     loop {
         let pause = scrub_pause(interval, segments.log.disk_bytes());
-        let Some(file) =
-            segments.log.closed_segments().into_iter().find(|range| range.start >= next)
-        else {
+        let file = segments.log.closed_segments().into_iter().find(|range| range.start >= next);
+        let Some(file) = file else {
             next = 0;
             tokio::time::sleep(pause).await;
             continue;

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use lru::LruCache;
@@ -19,7 +20,6 @@ use tokio::sync::Semaphore;
 
 use super::{Frames, Throttle};
 use crate::commit_log::format;
-use crate::commit_log::format::FrameKind;
 use crate::objects::{ObjectStore, object_name};
 use crate::state::manifest::Manifest;
 use crate::state_machine::SharedState;
@@ -159,17 +159,13 @@ impl TieredStorage {
         }
         let frames = fetch.await?;
         let next = frames.get(frames.partition_point(|(frame, _)| frame.index < index));
-        match next.map_or(object.next_index, |(frame, _)| frame.index) {
-            until if until == index => Ok(frames),
-            until => {
-                let text = format!(
-                    "log entry {index} is corrupt in {} in {}",
-                    object_name(&object),
-                    self.url()
-                );
-                Err(ReadFailure::Missing { until, text })
-            }
+        let until = next.map_or(object.next_index, |(frame, _)| frame.index);
+        if until == index {
+            return Ok(frames);
         }
+        let name = object_name(&object);
+        let text = format!("log entry {index} is corrupt in {name} in {}", self.url());
+        Err(ReadFailure::Missing { until, text })
     }
 
     /// Prefetches while unread objects fill at most half of the cache, so that readers at different
@@ -189,23 +185,18 @@ impl TieredStorage {
     /// sequential: the first read of an object whose predecessor was read.
     fn fetch(self: &Arc<Self>, object: StoredObject, is_read: bool) -> (Fetch, bool) {
         let (mut cache, key) = (self.cache.lock(), (object.group_id, object.first_index));
-        let (frames, is_first) = match cache
-            .get_mut(&key)
-            .filter(|cached| cached.object == object && cached.is_usable())
-        {
-            Some(cached) => {
+        let (frames, is_first) = match cache.get_mut(&key) {
+            Some(cached) if cached.object == object && cached.is_usable() => {
                 let is_first = is_read && !cached.is_read;
                 cached.is_read |= is_read;
                 (cached.frames.clone(), is_first)
             }
-            None => {
+            _ => {
                 let frames = self.clone().download(object).boxed().shared();
                 // Spawn the download so that it progresses even if no reader awaits it.
                 task::spawn(frames.clone());
-                cache.put(
-                    key,
-                    CacheEntry { object, started: Instant::now(), is_read, frames: frames.clone() },
-                );
+                let started = Instant::now();
+                cache.put(key, CacheEntry { object, started, is_read, frames: frames.clone() });
                 let mut sum: u64 = cache.iter().map(|(_, cached)| cached.object.bytes).sum();
                 while sum > self.cache_bytes_max && cache.len() > 1 {
                     sum -= cache.pop_lru().map_or(sum, |(_, oldest)| oldest.object.bytes);
@@ -234,20 +225,14 @@ impl TieredStorage {
                 }
                 _ => ReadFailure::Unreachable(error.to_string()),
             })?;
-        frames.retain(|(frame, _)| {
-            frame.kind != FrameKind::Placeholder && frame.index < object.next_index
-        });
+        frames.retain(|(frame, _)| !frame.is_placeholder() && frame.index < object.next_index);
         metrics::counter!("raftmq_tier_read_bytes_total").increment(bytes);
         self.throttle.acquire(bytes).await;
         Ok(Arc::new(frames))
     }
 
     /// Uploads `content` as `object`. The caller must then verify it with [`Self::verify`].
-    pub(crate) async fn write(
-        &self,
-        object: StoredObject,
-        content: bytes::Bytes,
-    ) -> io::Result<()> {
+    pub(crate) async fn write(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
         self.throttle.acquire(object.bytes).await;
         let write = move |objects: Arc<ObjectStore>| async move {
             objects.write(&object_name(&object), &content).await
@@ -256,11 +241,7 @@ impl TieredStorage {
     }
 
     /// Reads `object` back and compares it with `content`, because it will become the only copy.
-    pub(crate) async fn verify(
-        &self,
-        object: StoredObject,
-        content: bytes::Bytes,
-    ) -> io::Result<()> {
+    pub(crate) async fn verify(&self, object: StoredObject, content: Bytes) -> io::Result<()> {
         let name = object_name(&object);
         let check = move |objects: Arc<ObjectStore>| async move {
             if objects.read(&name).await? == content {
@@ -315,9 +296,8 @@ impl TieredStorage {
         for object in self.list(group_id).await? {
             if (object.first_index..object.next_index).contains(&index) {
                 index = object.next_index;
-                self.discovered
-                    .lock()
-                    .insert(index, StoredObject { bytes: OBJECT_BYTES as u64, ..object });
+                let object = StoredObject { bytes: OBJECT_BYTES as u64, ..object };
+                self.discovered.lock().insert(index, object);
             }
         }
         Ok(index)
@@ -401,9 +381,8 @@ fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObje
     let mut ahead = Vec::new();
     manifest.scan(object.next_index, |segment| {
         let continues = !segment.objects.is_empty();
-        ahead.extend(
-            segment.objects.into_iter().filter(|later| later.first_index >= object.next_index),
-        );
+        let objects = segment.objects.into_iter();
+        ahead.extend(objects.filter(|later| later.first_index >= object.next_index));
         continues && ahead.len() < PREFETCH_MAX
     });
     ahead.truncate(PREFETCH_MAX);
@@ -415,6 +394,7 @@ fn objects_after(manifest: Manifest<'_>, object: StoredObject) -> Vec<StoredObje
 mod tests {
     use super::*;
     use crate::commit_log::LogPosition;
+    use crate::commit_log::format::FrameKind;
     use crate::state::manifest::{Change, SegmentRecord};
 
     const OBJECTS: u64 = 20;

@@ -12,8 +12,7 @@ use raftmq_proto::raftmq as wire;
 
 use super::{STATE_DIRECTORY, SnapshotFiles, write_manifest};
 use crate::files::{remove_file_if_exists, remove_if_exists, write_durably};
-use raftmq_env::fs;
-use raftmq_env::fs::File;
+use raftmq_env::fs::{self, File};
 
 const COMPLETE: &str = "COMPLETE";
 const ID: &str = "ID";
@@ -42,13 +41,16 @@ impl Incoming {
     /// Returns the fully received snapshot, or `None` if there is none or it is corrupt.
     pub(crate) fn received(&self) -> io::Result<Option<ReceivedSnapshot>> {
         let bytes = match fs::read(self.directory.join(COMPLETE)) {
-            Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
+            bytes => bytes?,
         };
         let incoming = wire::IncomingSnapshot::decode(&bytes[..]).ok();
         let incoming = incoming.and_then(|incoming| incoming.verified().ok());
-        let Some(incoming) = incoming.filter(|incoming| self.has_all_files(incoming)) else {
+        let has_all_files = |incoming: &wire::IncomingSnapshot| {
+            let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
+            files.all(|file| self.has(file).unwrap_or(false))
+        };
+        let Some(incoming) = incoming.filter(has_all_files) else {
             tracing::warn!("received snapshot is corrupt; ignoring it");
             return Ok(None);
         };
@@ -57,19 +59,13 @@ impl Incoming {
         Ok(Some(ReceivedSnapshot { files, keep_before: incoming.keep_before }))
     }
 
-    /// Returns whether all files of the snapshot still exist.
-    fn has_all_files(&self, incoming: &wire::IncomingSnapshot) -> bool {
-        let mut files = incoming.manifest.iter().flat_map(|manifest| &manifest.files);
-        files.all(|file| self.has(file).unwrap_or(false))
-    }
-
     /// Deletes the staging directory.
     pub(crate) fn remove(&self) -> io::Result<()> {
         if fs::metadata(&self.directory).is_err() {
             return Ok(());
         }
         // Delete the marker first, because the next startup trusts it.
-        remove_file_if_exists(&self.directory.join(COMPLETE))?;
+        self.unmark_complete()?;
         File::open(&self.directory)?.sync_all()?;
         remove_if_exists(&self.directory)
     }
@@ -97,8 +93,7 @@ impl Incoming {
         last.is_some_and(|last| last <= applied)
     }
 
-    /// Starts receiving `offer`. Existing files are reused only for the same sender and snapshot
-    /// id.
+    /// Starts receiving `offer`. Existing files are reused only for the same sender and snapshot.
     pub(crate) fn begin(&self, offer: &wire::SnapshotOffer) -> io::Result<()> {
         let id = format!("{}/{}", offer.source_address, offer.snapshot_id);
         self.unmark_complete()?;
@@ -134,44 +129,23 @@ impl Incoming {
     }
 
     /// Marks the snapshot as complete. All its files must have been received.
-    pub(crate) fn finish(
-        &self,
-        offer: &wire::SnapshotOffer,
-        keep_before: u64,
-    ) -> io::Result<SnapshotFiles> {
+    pub(crate) fn finish(&self, offer: &wire::SnapshotOffer, keep_before: u64) -> io::Result<()> {
         File::open(self.directory.join(STATE_DIRECTORY))?.sync_all()?;
-        let snapshot = self.describe(offer)?;
-        write_manifest(&self.directory, &snapshot.manifest)?;
-        let complete = wire::IncomingSnapshot {
-            manifest: Some(snapshot.manifest.clone()),
-            keep_before,
-            crc32c: 0,
-        };
-        write_durably(&self.directory.join(COMPLETE), &complete.with_checksum().encode_to_vec())?;
-        Ok(snapshot)
+        let manifest = self.describe(offer).manifest;
+        write_manifest(&self.directory, &manifest)?;
+        let complete = wire::IncomingSnapshot { manifest: Some(manifest), keep_before, crc32c: 0 };
+        write_durably(&self.directory.join(COMPLETE), &complete.with_checksum().encode_to_vec())
     }
 
     /// Returns the snapshot that `offer` describes, whether or not its files have been received.
-    pub(crate) fn describe(&self, offer: &wire::SnapshotOffer) -> io::Result<SnapshotFiles> {
-        let membership = wire::Membership::decode(offer.membership.clone());
-        let manifest = wire::SnapshotManifest {
-            last_log_id: offer.last_log_id,
-            membership: Some(wire::StoredMembership {
-                log_id: offer.membership_log_id,
-                membership: Some(membership.map_err(io::Error::other)?),
-            }),
-            files: offer.files.clone(),
-            crc32c: 0,
-        };
-        Ok(SnapshotFiles::new(self.directory.clone(), manifest))
+    pub(crate) fn describe(&self, offer: &wire::SnapshotOffer) -> SnapshotFiles {
+        SnapshotFiles::new(self.directory.clone(), offer.manifest.clone().unwrap_or_default())
     }
 }
 
 /// Rejects a file name from a peer or a backup that could escape the directory.
 pub(super) fn safe_name(name: &str) -> io::Result<&str> {
-    let plain = !name.is_empty()
-        && name != "."
-        && name != ".."
+    let plain = !matches!(name, "" | "." | "..")
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if plain { Ok(name) } else { Err(io::Error::other(format!("invalid file name {name:?}"))) }
 }
@@ -204,7 +178,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let incoming = Incoming::new(directory.path().join("incoming"));
         let file = wire::SnapshotFile { name: "1.sst".to_owned(), size_bytes: 0 };
-        let offer = wire::SnapshotOffer { files: vec![file.clone()], ..Default::default() };
+        let manifest = wire::SnapshotManifest { files: vec![file.clone()], ..Default::default() };
+        let offer = wire::SnapshotOffer { manifest: Some(manifest), ..Default::default() };
         incoming.begin(&offer).unwrap();
         incoming.finish_file(&file, incoming.create_part().unwrap()).unwrap();
         incoming.finish(&offer, 0).unwrap();

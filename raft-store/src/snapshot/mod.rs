@@ -10,8 +10,7 @@
 
 mod incoming;
 
-use std::io;
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,11 +29,10 @@ use crate::files::{
     create_directory, is_disk_full, remove_file_if_exists, remove_if_exists, write_durably,
 };
 use crate::state::{StateStore, group_file};
-use crate::types;
-use crate::types::TypeConfig;
+use crate::types::{self, TypeConfig};
 use raftmq_env::fs::File;
 use raftmq_env::time::Instant;
-use raftmq_env::{KvStore, fs};
+use raftmq_env::{KvStore, fs, task};
 
 /// When disk space is low, only readers that were active within this time pin the log.
 const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +72,7 @@ impl SnapshotFiles {
 
     /// Returns the position of the last entry that the snapshot includes.
     pub(crate) fn last(&self) -> Option<LogPosition> {
-        self.manifest.last_log_id.map(LogPosition::from)
+        self.manifest.last_log_id
     }
 
     pub(crate) fn has_file(&self, name: &str) -> bool {
@@ -112,29 +110,18 @@ impl SnapshotFiles {
 
     /// Returns the offer with which a peer can fetch this snapshot from `source_address`.
     pub(crate) fn offer(&self, source_address: String) -> wire::SnapshotOffer {
-        let snapshot_id = self.id();
-        let wire::SnapshotManifest { last_log_id, membership, files, .. } = self.manifest.clone();
-        let membership = membership.unwrap_or_default();
-        wire::SnapshotOffer {
-            snapshot_id,
-            last_log_id,
-            membership: membership.membership.unwrap_or_default().encode_to_vec().into(),
-            membership_log_id: membership.log_id,
-            files,
-            source_address,
-            ..Default::default()
-        }
+        let (snapshot_id, manifest) = (self.id(), Some(self.manifest.clone()));
+        wire::SnapshotOffer { snapshot_id, manifest, source_address, ..Default::default() }
     }
 
     pub(crate) fn meta(&self) -> io::Result<SnapshotMetaOf<TypeConfig>> {
         let membership = self.manifest.membership.clone().unwrap_or_default();
         Ok(SnapshotMetaOf::<TypeConfig> {
-            last_log_id: self.manifest.last_log_id.map(types::log_id_from_wire),
+            last_log_id: self.manifest.last_log_id.map(types::from_position),
             last_membership: types::stored_membership_from_wire(membership)?,
         })
     }
 
-    /// Converts to openraft's snapshot type.
     pub(crate) fn into_snapshot(self) -> io::Result<SnapshotOf<TypeConfig, Self>> {
         Ok(SnapshotOf::<TypeConfig, _> { meta: self.meta()?, snapshot: self })
     }
@@ -168,28 +155,23 @@ impl SnapshotFiles {
 
     /// Reads all RocksDB files without copying them. Fails if one is corrupt or missing.
     pub(crate) fn check(&self) -> io::Result<()> {
-        KvStore::check(&self.directory.join(STATE_DIRECTORY))
+        KvStore::check(&self.state_directory())
     }
 }
 
 /// Returns the complete snapshots in `directory`, oldest first, without modifying it.
 pub(crate) fn list_snapshots(directory: &Path) -> Vec<SnapshotFiles> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|item| item.path());
-    let mut all: Vec<_> = paths
-        .filter(|path| !is_building(path))
-        .filter_map(|path| SnapshotFiles::load(&path))
-        .collect();
+    let published = paths.filter(|path| !is_building(path));
+    let mut all: Vec<_> = published.filter_map(|path| SnapshotFiles::load(&path)).collect();
     all.sort_by_key(|files| last_index(&files.manifest));
     all
 }
 
 /// Returns the RocksDB directories of the snapshots in `directory` that have all their files.
 pub(crate) fn state_directories(directory: &Path) -> Vec<PathBuf> {
-    list_snapshots(directory)
-        .iter()
-        .filter(|snapshot| snapshot.has_all_files())
-        .map(SnapshotFiles::state_directory)
-        .collect()
+    let complete = list_snapshots(directory).into_iter().filter(SnapshotFiles::has_all_files);
+    complete.map(|snapshot| snapshot.state_directory()).collect()
 }
 
 /// Clones the RocksDB directory `from` into a writable copy at `to`. Immutable SST files are
@@ -221,9 +203,6 @@ pub struct SnapshotDirectory {
 
 impl SnapshotDirectory {
     /// Opens `directory`, creating it if missing, and deletes unfinished builds.
-    ///
-    /// # Errors
-    /// Returns an error if the directory cannot be created or cleaned up.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
         for item in fs::read_dir(&directory)? {
@@ -256,17 +235,14 @@ impl SnapshotDirectory {
     }
 
     /// Returns the newest snapshot with a new guard.
-    pub(crate) fn pin_newest(&self) -> io::Result<Option<SnapshotFiles>> {
+    pub(crate) fn pin_newest(&self) -> Option<SnapshotFiles> {
         // Without the lock, a newer snapshot could replace the newest before it is pinned.
         let _lock = self.publishing.lock();
-        Ok(self.newest()?.map(|snapshot| {
-            let guard = Arc::new(Guard {
-                snapshot: snapshot.clone(),
-                last_read: Mutex::new(Instant::now()),
-            });
-            self.guards.lock().push(Arc::downgrade(&guard));
-            SnapshotFiles { guard: Some(guard), ..snapshot }
-        }))
+        let snapshot = self.newest()?;
+        let last_read = Mutex::new(Instant::now());
+        let guard = Arc::new(Guard { snapshot: snapshot.clone(), last_read });
+        self.guards.lock().push(Arc::downgrade(&guard));
+        Some(SnapshotFiles { guard: Some(guard), ..snapshot })
     }
 
     /// Returns the pinned snapshot with this id, sharing its newest guard.
@@ -291,7 +267,7 @@ impl SnapshotDirectory {
         if self.list_complete()?.len() < 2 {
             return Ok(());
         }
-        self.newest()?.map_or(Ok(()), |newest| self.remove_all_but(&newest.directory))
+        self.newest().map_or(Ok(()), |newest| self.remove_all_but(&newest.directory))
     }
 
     /// Writes the file `name` of snapshot `id`. The caller must write the manifest last.
@@ -302,8 +278,8 @@ impl SnapshotDirectory {
     }
 
     /// Returns the newest complete snapshot, without a guard.
-    pub(crate) fn newest(&self) -> io::Result<Option<SnapshotFiles>> {
-        Ok(list_snapshots(&self.directory).pop())
+    pub(crate) fn newest(&self) -> Option<SnapshotFiles> {
+        list_snapshots(&self.directory).pop()
     }
 
     /// Returns a builder for a snapshot of `store`, whose entries are in `log`.
@@ -331,7 +307,7 @@ impl SnapshotDirectory {
     /// Deletes all snapshots that end before `position`. Two exist if a follower was fetching one.
     pub(crate) fn remove_before(&self, position: Option<LogPosition>) -> io::Result<()> {
         for files in list_snapshots(&self.directory) {
-            if files.manifest.last_log_id.map(LogPosition::from) < position {
+            if files.last() < position {
                 fs::remove_dir_all(&files.directory)?;
             }
         }
@@ -343,8 +319,7 @@ impl SnapshotDirectory {
         for path in self.list_complete()? {
             if let Err(error) = group_file::check(&path.join(STATE_DIRECTORY), group_id) {
                 tracing::error!(%error, "deleting a snapshot that failed the group id check");
-                // Delete the manifest first, or a crash could leave a snapshot without a broker
-                // group id.
+                // Delete the manifest first, or a crash could leave a snapshot without a group id.
                 remove_file_if_exists(&path.join(MANIFEST))?;
                 File::open(&path)?.sync_all()?;
                 fs::remove_dir_all(path)?;
@@ -378,8 +353,7 @@ impl SnapshotDirectory {
                 let to = building.join(STATE_DIRECTORY).join(&file.name);
                 fs::hard_link(files.path_of(&file.name), to)?;
             }
-            write_manifest(&building, &files.manifest)?;
-            self.publish(&building, &target)?;
+            self.publish(&building, &files.manifest)?;
         }
         self.remove_all_but(&target)?;
         Ok(SnapshotFiles::new(target, files.manifest.clone()))
@@ -395,10 +369,14 @@ impl SnapshotDirectory {
         Ok(state_directory)
     }
 
-    fn publish(&self, building: &Path, target: &Path) -> io::Result<()> {
-        remove_if_exists(target)?;
-        fs::rename(building, target)?;
-        File::open(&self.directory)?.sync_all()
+    /// Writes `manifest`, durably renames `building` to the snapshot's id and returns the new path.
+    fn publish(&self, building: &Path, manifest: &wire::SnapshotManifest) -> io::Result<PathBuf> {
+        write_manifest(building, manifest)?;
+        let target = self.directory.join(snapshot_name(manifest));
+        remove_if_exists(&target)?;
+        fs::rename(building, &target)?;
+        File::open(&self.directory)?.sync_all()?;
+        Ok(target)
     }
 
     fn remove_all_but(&self, kept: &Path) -> io::Result<()> {
@@ -423,93 +401,12 @@ impl SnapshotDirectory {
         }
         Ok(directories)
     }
-}
 
-/// Builds a snapshot while entries continue to be applied. Its log position is only known once the
-/// checkpoint exists, and it is published only when fully durable.
-pub struct SnapshotBuilder {
-    snapshots: SnapshotDirectory,
-    building: PathBuf,
-    log: Option<CommitLog>,
-    store: Arc<StateStore>,
-}
-
-impl SnapshotBuilder {
-    pub(crate) async fn build(&self) -> io::Result<SnapshotFiles> {
-        let started = Instant::now();
-        // Flush the log before and after the checkpoint: neither the live state store, which the
-        // checkpoint flushes, nor the snapshot may refer to entries that a power failure can lose.
-        self.flush_log().await?;
-        let (store, building) = (self.store.clone(), self.building.clone());
-        let checkpoint_task = move || create_checkpoint(&store, &building);
-        let checkpointed = raftmq_env::task::spawn_blocking(checkpoint_task).await;
-        let manifest = checkpointed.map_err(io::Error::other)??;
-        self.flush_log().await?;
-        let (snapshots, building) = (self.snapshots.clone(), self.building.clone());
-        let has_peers = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
-        let group_id = self.log.as_ref().map_or(0, |log| log.identity().group_id);
-        let finish = move || {
-            group_file::write(&building.join(STATE_DIRECTORY), group_id)?;
-            if !has_peers {
-                snapshots.replace_links_with_copies(&building.join(STATE_DIRECTORY))?;
-            }
-            snapshots.finish(&building, manifest)
-        };
-        let finished = raftmq_env::task::spawn_blocking(finish).await.map_err(io::Error::other)?;
-        self.snapshots.record_build(started.elapsed());
-        finished
-    }
-
-    async fn flush_log(&self) -> io::Result<()> {
-        match &self.log {
-            Some(log) => log.flush().await,
-            None => Ok(()),
-        }
-    }
-}
-
-/// Creates a checkpoint of `store` in `building` and returns its manifest, without the file list.
-fn create_checkpoint(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
-    remove_if_exists(building)?;
-    fs::create_dir_all(building)?;
-    let (applied, membership) = store.checkpoint(&building.join(STATE_DIRECTORY))?;
-    Ok(wire::SnapshotManifest {
-        last_log_id: applied.position.map(wire::LogId::from),
-        membership: Some(types::stored_membership_to_wire(&membership)),
-        files: Vec::new(),
-        crc32c: 0,
-    })
-}
-
-impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    type SnapshotData = SnapshotFiles;
-
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFiles>> {
-        let files = loop {
-            match self.build().await {
-                // An error would stop Raft, so use the previous snapshot until space is available.
-                Err(error) if is_disk_full(&error) => {
-                    tracing::warn!("disk full; failed to build a snapshot");
-                    remove_if_exists(&self.building)?;
-                    tokio::time::sleep(DISK_FULL_BACKOFF).await;
-                    if let Some(last) = self.snapshots.newest()? {
-                        return last.into_snapshot();
-                    }
-                }
-                built => break built?,
-            }
-        };
-        metrics::counter!("raftmq_snapshots_built_total").increment(1);
-        files.into_snapshot()
-    }
-}
-
-impl SnapshotDirectory {
     /// Replaces the hard links in `state_directory` with copies, so that a single bad sector cannot
     /// corrupt both the live store and the snapshot of a node without peers. Earlier copies are
     /// reused.
     fn replace_links_with_copies(&self, state_directory: &Path) -> io::Result<()> {
-        let last = self.newest()?;
+        let last = self.newest();
         let part = state_directory.join("part");
         let items = fs::read_dir(state_directory)?.collect::<io::Result<Vec<_>>>()?;
         for item in items {
@@ -545,7 +442,7 @@ impl SnapshotDirectory {
         // A newer snapshot may have been installed during the build.
         let is_newer =
             |snapshot: &SnapshotFiles| last_index(&snapshot.manifest) > last_index(&manifest);
-        if let Some(installed) = self.newest()?.filter(is_newer) {
+        if let Some(installed) = self.newest().filter(is_newer) {
             remove_if_exists(building)?;
             return Ok(installed);
         }
@@ -564,6 +461,7 @@ impl SnapshotDirectory {
         self.seal(&building, manifest).map(drop)
     }
 
+    /// Lists the files of `building` in `manifest` and publishes the snapshot.
     fn seal(
         &self,
         building: &Path,
@@ -576,10 +474,83 @@ impl SnapshotDirectory {
             manifest.files.push(wire::SnapshotFile { name, size_bytes });
         }
         manifest.files.sort_by(|one, other| one.name.cmp(&other.name));
-        write_manifest(building, &manifest)?;
-        let target = self.directory.join(snapshot_name(&manifest));
-        self.publish(building, &target)?;
-        Ok(SnapshotFiles::new(target, manifest))
+        Ok(SnapshotFiles::new(self.publish(building, &manifest)?, manifest))
+    }
+}
+
+/// Builds a snapshot while entries continue to be applied. Its log position is only known once the
+/// checkpoint exists, and it is published only when fully durable.
+pub struct SnapshotBuilder {
+    snapshots: SnapshotDirectory,
+    building: PathBuf,
+    log: Option<CommitLog>,
+    store: Arc<StateStore>,
+}
+
+impl SnapshotBuilder {
+    pub(crate) async fn build(&self) -> io::Result<SnapshotFiles> {
+        let started = Instant::now();
+        // Flush the log before and after the checkpoint: neither the live state store, which the
+        // checkpoint flushes, nor the snapshot may refer to entries that a power failure can lose.
+        self.flush_log().await?;
+        let (store, building) = (self.store.clone(), self.building.clone());
+        let manifest = task::spawn_blocking(move || create_checkpoint(&store, &building)).await??;
+        self.flush_log().await?;
+        let (snapshots, building) = (self.snapshots.clone(), self.building.clone());
+        let has_peers = self.log.as_ref().is_none_or(CommitLog::can_rejoin);
+        let group_id = self.log.as_ref().map_or(0, |log| log.identity().group_id);
+        let finish = move || {
+            group_file::write(&building.join(STATE_DIRECTORY), group_id)?;
+            if !has_peers {
+                snapshots.replace_links_with_copies(&building.join(STATE_DIRECTORY))?;
+            }
+            snapshots.finish(&building, manifest)
+        };
+        let finished = task::spawn_blocking(finish).await?;
+        self.snapshots.record_build(started.elapsed());
+        finished
+    }
+
+    async fn flush_log(&self) -> io::Result<()> {
+        match &self.log {
+            Some(log) => log.flush().await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Creates a checkpoint of `store` in `building` and returns its manifest, without the file list.
+fn create_checkpoint(store: &StateStore, building: &Path) -> io::Result<wire::SnapshotManifest> {
+    remove_if_exists(building)?;
+    fs::create_dir_all(building)?;
+    let (applied, membership) = store.checkpoint(&building.join(STATE_DIRECTORY))?;
+    Ok(wire::SnapshotManifest {
+        last_log_id: applied.position,
+        membership: Some(types::stored_membership_to_wire(&membership)),
+        ..Default::default()
+    })
+}
+
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = SnapshotFiles;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotFiles>> {
+        let files = loop {
+            match self.build().await {
+                // An error would stop Raft, so use the previous snapshot until space is available.
+                Err(error) if is_disk_full(&error) => {
+                    tracing::warn!("disk full; failed to build a snapshot");
+                    remove_if_exists(&self.building)?;
+                    tokio::time::sleep(DISK_FULL_BACKOFF).await;
+                    if let Some(last) = self.snapshots.newest() {
+                        return last.into_snapshot();
+                    }
+                }
+                built => break built?,
+            }
+        };
+        metrics::counter!("raftmq_snapshots_built_total").increment(1);
+        files.into_snapshot()
     }
 }
 
@@ -675,7 +646,7 @@ mod tests {
         for index in [10, 20, 30] {
             store.write(store.batch(0), LogPosition { term: 1, index }).unwrap();
             snapshots.builder(None, &store).build().await.unwrap();
-            readers.push(snapshots.pin_newest().unwrap().unwrap());
+            readers.push(snapshots.pin_newest().unwrap());
         }
         assert!(readers.iter().all(SnapshotFiles::has_all_files));
         assert_eq!(snapshots.min_pinned_index(false), 11);

@@ -31,11 +31,8 @@ pub(crate) fn check(state_dir: &Path, group_id: u64) -> io::Result<()> {
     if found == group_id || found == 0 || group_id == 0 {
         return Ok(());
     }
-    Err(io::Error::other(format!(
-        "{} belongs to another group, {}",
-        state_dir.display(),
-        format_id(found)
-    )))
+    let text = format!("{} belongs to another group, {}", state_dir.display(), format_id(found));
+    Err(io::Error::other(text))
 }
 
 /// Durably writes the group id into the state store of a new snapshot.
@@ -58,7 +55,8 @@ pub(crate) fn write_if_missing(directory: &Path, group_id: u64) {
 
 /// Returns the live state store directories, or none if `directory` cannot be read.
 pub(crate) fn live_state_dirs(directory: &Path) -> Vec<PathBuf> {
-    crate::state::directories(directory).unwrap_or_default()
+    let generations = super::generations(directory).unwrap_or_default();
+    generations.into_iter().map(|number| super::generation_path(directory, number)).collect()
 }
 
 #[cfg(test)]

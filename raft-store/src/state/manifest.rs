@@ -208,10 +208,10 @@ impl Editor<'_> {
                 (existing.end, range.start.min(existing.start)..range.end.max(existing.end));
         }
         batch.put(&key(LOST, range.end), &range.start.to_be_bytes());
-        for segment in
-            self.within(range).into_iter().filter(|segment| segment.state() != State::Expired)
-        {
-            self.put(SegmentRecord { state: State::Lost.into(), ..segment });
+        for segment in self.within(range) {
+            if segment.state() != State::Expired {
+                self.put(SegmentRecord { state: State::Lost.into(), ..segment });
+            }
         }
     }
 }

@@ -22,8 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::manifest::{Change, Manifest};
 use crate::commit_log::LogPosition;
 use crate::files::{is_disk_full, remove_if_exists, retry_on_disk_full};
-use crate::types;
-use crate::types::StoredMembership;
+use crate::types::{self, StoredMembership};
 use raftmq_env::sync::{RwLock, RwLockReadGuard};
 use raftmq_env::{KvBatch, KvStore, fs};
 
@@ -158,9 +157,6 @@ impl Batch {
 
 impl StateStore {
     /// Opens the newest generation of the store in `directory`, or creates an empty store.
-    ///
-    /// # Errors
-    /// Returns the error of the file system or RocksDB.
     pub fn open(directory: &Path) -> io::Result<Self> {
         remove_if_exists(&directory.with_extension(DISCARDED_EXTENSION))?;
         fs::create_dir_all(directory)?;
@@ -240,9 +236,6 @@ impl StateStore {
     }
 
     /// Writes `batch` and the applied `position` atomically. Blocks while the disk is full.
-    ///
-    /// # Errors
-    /// Returns the RocksDB error if the write fails for another reason.
     pub fn write(&self, batch: Batch, position: LogPosition) -> io::Result<Applied> {
         self.write_with_membership(batch, position, None)
     }
@@ -257,15 +250,9 @@ impl StateStore {
         let changes = std::mem::take(&mut batch.manifest_changes);
         manifest::write(self.manifest(), changes, &mut batch);
         let Batch { state_hash, open_segment, .. } = batch;
-        let numbers = [
-            position.term,
-            position.index,
-            state_hash,
-            open_segment.first_index,
-            open_segment.bytes,
-        ];
-        let applied = numbers.map(u64::to_be_bytes).concat();
-        batch.writes.put(APPLIED_KEY, &applied);
+        let OpenSegment { first_index, bytes } = open_segment;
+        let applied = [position.term, position.index, state_hash, first_index, bytes];
+        batch.writes.put(APPLIED_KEY, applied.map(u64::to_be_bytes).as_flattened());
         if let Some(membership) = membership {
             let bytes = types::stored_membership_to_wire(membership).encode_to_vec();
             batch.writes.put(MEMBERSHIP_KEY, &bytes);
@@ -303,9 +290,6 @@ impl StateStore {
     }
 
     /// Flushes all writes to disk.
-    ///
-    /// # Errors
-    /// Returns the RocksDB error if the flush fails.
     pub fn flush(&self) -> io::Result<()> {
         expect_open(&self.db()).flush()
     }
@@ -324,15 +308,11 @@ impl StateStore {
 
 fn decode_applied(value: Option<Vec<u8>>) -> Applied {
     let Some(bytes) = value else { return Applied::default() };
-    let number = |offset: usize| {
-        let mut value = [0; 8];
-        value.copy_from_slice(&bytes[offset..offset + 8]);
-        u64::from_be_bytes(value)
-    };
+    let number = |field: usize| u64::from_be_bytes(bytes.as_chunks().0[field]);
     Applied {
-        position: Some(LogPosition { term: number(0), index: number(8) }),
-        state_hash: number(16),
-        open_segment: OpenSegment { first_index: number(24), bytes: number(32) },
+        position: Some(LogPosition { term: number(0), index: number(1) }),
+        state_hash: number(2),
+        open_segment: OpenSegment { first_index: number(3), bytes: number(4) },
     }
 }
 
@@ -343,10 +323,7 @@ fn decode_membership(value: Option<Vec<u8>>) -> io::Result<StoredMembership> {
 }
 
 fn expect_open<'a>(db: &'a RwLockReadGuard<'_, Option<KvStore>>) -> &'a KvStore {
-    match db.as_ref() {
-        Some(db) => db,
-        None => panic!("the state store is closed"),
-    }
+    db.as_ref().expect("the state store is closed")
 }
 
 /// Returns the generation numbers in `directory`, oldest first. Only the newest is in use.
@@ -357,14 +334,6 @@ fn generations(directory: &Path) -> io::Result<Vec<u64>> {
     }
     generations.sort_unstable();
     Ok(generations)
-}
-
-/// Returns the paths of all generations in `directory`.
-pub(crate) fn directories(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(generations(directory)?
-        .into_iter()
-        .map(|number| generation_path(directory, number))
-        .collect())
 }
 
 fn generation_path(directory: &Path, generation: u64) -> PathBuf {

@@ -1,9 +1,8 @@
 //! A FIFO cache of entries read from segment files, because adjacent records are usually read next.
 //! The newest entries are cached separately, in `commit_log::view`.
 
-use std::collections::{HashMap, VecDeque};
-
 use bytes::Bytes;
+use lru::LruCache;
 use raftmq_env::sync::Mutex;
 
 /// The cache capacity. It must hold the largest send batch, which is consumed in many reads.
@@ -11,39 +10,30 @@ const BYTES_MAX: usize = 20 << 20;
 /// The memory overhead of one cached entry.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 
-/// Entry bodies by log index.
-#[derive(Default)]
-pub(crate) struct EntryCache(Mutex<Entries>);
-
-#[derive(Default)]
-struct Entries {
-    bodies: HashMap<u64, Bytes>,
-    /// The cached indexes in insertion order.
-    order: VecDeque<u64>,
-    bytes: usize,
-}
+/// Entry bodies by log index, and their total size.
+pub(crate) struct EntryCache(Mutex<(LruCache<u64, Bytes>, usize)>);
 
 impl EntryCache {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new((LruCache::unbounded(), 0)))
+    }
+
     pub(crate) fn add(&self, index: u64, body: Bytes) {
-        let mut entries = self.0.lock();
-        entries.bytes += ENTRY_OVERHEAD_BYTES + body.len();
-        if let Some(replaced) = entries.bodies.insert(index, body) {
-            entries.bytes -= ENTRY_OVERHEAD_BYTES + replaced.len();
-            return;
-        }
-        entries.order.push_back(index);
-        while entries.bytes > BYTES_MAX {
-            let oldest = entries.order.pop_front().and_then(|index| entries.bodies.remove(&index));
-            entries.bytes -= oldest.map_or(0, |body| ENTRY_OVERHEAD_BYTES + body.len());
+        let size = |body: &Bytes| ENTRY_OVERHEAD_BYTES + body.len();
+        let (bodies, bytes) = &mut *self.0.lock();
+        *bytes += size(&body);
+        *bytes -= bodies.put(index, body).as_ref().map_or(0, size);
+        while *bytes > BYTES_MAX {
+            *bytes -= bodies.pop_lru().map_or(*bytes, |(_, oldest)| size(&oldest));
         }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.0.lock().bytes
+        self.0.lock().1
     }
 
     pub(crate) fn get(&self, index: u64) -> Option<Bytes> {
-        self.0.lock().bodies.get(&index).cloned()
+        self.0.lock().0.peek(&index).cloned()
     }
 }
 
@@ -53,7 +43,7 @@ mod tests {
 
     #[test]
     fn cache_evicts_oldest_entries_over_the_byte_limit() {
-        let cache = EntryCache::default();
+        let cache = EntryCache::new();
         let mib = Bytes::from(vec![0; 1 << 20]);
         for index in 0..100 {
             cache.add(index, mib.clone());
@@ -62,9 +52,9 @@ mod tests {
         assert_eq!(cache.get(99), Some(mib));
         assert_eq!(cache.get(99 - 20), None);
         assert!(cache.get(99 - 18).is_some());
-        assert!(cache.0.lock().bytes <= BYTES_MAX);
+        assert!(cache.bytes() <= BYTES_MAX);
         // An entry that exceeds the capacity is not cached.
         cache.add(100, vec![0; BYTES_MAX].into());
-        assert_eq!((cache.get(100), cache.0.lock().bytes), (None, 0));
+        assert_eq!((cache.get(100), cache.bytes()), (None, 0));
     }
 }

@@ -50,13 +50,10 @@ pub struct SharedState {
 
 impl SharedState {
     /// Opens the state store in `directory`.
-    ///
-    /// # Errors
-    /// Returns the error of [`StateStore::open`].
     pub fn open(directory: &Path) -> io::Result<Self> {
         let store = Arc::new(StateStore::open(directory)?);
         let (entry_cache, applied, directory) =
-            (EntryCache::default(), RwLock::default(), directory.to_owned());
+            (EntryCache::new(), RwLock::default(), directory.to_owned());
         let shared = Self { store, entry_cache, applied, directory };
         shared.reload();
         Ok(shared)
@@ -158,11 +155,8 @@ impl<M: Apply + ?Sized> Replica<M> {
             EntryPayload::Normal(Body { commands, seals, .. }) => {
                 let bytes = (FRAME_HEADER_BYTES + commands.len()) as u64;
                 shared.store.record_entry(bytes)?;
-                batch.add_entry(
-                    position.index,
-                    bytes,
-                    seals.then(|| self.machine.time_ms(&commands)),
-                );
+                let seals_at_ms = seals.then(|| self.machine.time_ms(&commands));
+                batch.add_entry(position.index, bytes, seals_at_ms);
                 let mut write = |batch| written = Some(shared.write(batch, position, None));
                 self.machine.apply(position, &commands, &shared.store, batch, &mut write)
             }
@@ -244,8 +238,7 @@ impl StateMachine {
                 entry.log_id
             );
             match (&entry.payload, &self.log) {
-                // Each leader starts its term with a blank entry; the broker group id is known by
-                // then.
+                // Each leader starts its term with a blank entry; the group id is known by then.
                 (EntryPayload::Blank, Some(log)) => {
                     group_file::write_if_missing(&self.shared.directory, log.identity().group_id)
                 }
@@ -316,19 +309,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         &mut self,
     ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotFiles>>> {
         let purged = self.log.as_ref().and_then(CommitLog::purged);
-        let newest = self.snapshots.pin_newest();
         let is_usable =
             |snapshot: &SnapshotFiles| snapshot.has_all_files() && snapshot.last() >= purged;
-        let newest = match (newest, &self.log) {
-            (Ok(Some(newest)), _) if is_usable(&newest) => Some(newest),
-            // Raft stops if there is no snapshot for a follower that lacks purged entries.
-            (_, Some(log)) if purged.is_some() => {
-                tracing::warn!("no readable snapshot; building a new one");
-                self.snapshots.rebuild(log, &self.shared.store).await?;
-                self.snapshots.pin_newest()?
-            }
-            (newest, _) => newest?.filter(is_usable),
-        };
+        let mut newest = self.snapshots.pin_newest().filter(is_usable);
+        // Raft stops if there is no snapshot for a follower that lacks purged entries.
+        if let (None, Some(log), Some(_)) = (&newest, &self.log, purged) {
+            tracing::warn!("no readable snapshot; building a new one");
+            self.snapshots.rebuild(log, &self.shared.store).await?;
+            newest = self.snapshots.pin_newest();
+        }
         newest.map(SnapshotFiles::into_snapshot).transpose()
     }
 }
@@ -425,6 +414,6 @@ mod tests {
         }
         drop(guards);
         machine.snapshots.remove_before(Some(LogPosition { term: 1, index: 2 })).unwrap();
-        assert!(machine.snapshots.pin_newest().unwrap().is_none());
+        assert!(machine.snapshots.pin_newest().is_none());
     }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn read_file(
     node: &Node,
     request: wire::ReadSnapshotFileRequest,
 ) -> Result<ResponseStream<wire::SnapshotFileChunk>, Status> {
-    node.raft.read_backup_file(&request)
+    node.raft.read_snapshot_file(&request)
 }
 
 pub async fn read_log(

@@ -70,9 +70,8 @@ pub async fn broker_groups(
     _: wire::ListBrokerGroupsRequest,
 ) -> Result<wire::ListClusterResponse, Status> {
     let route = node.route_without_topics();
-    let cluster_id = route.cluster_id;
     let local = wire::BrokerGroup {
-        cluster_id,
+        cluster_id: route.cluster_id,
         name: route.group,
         group_id: route.group_id,
         leader_peer_address: route.leader_peer_address,
@@ -80,10 +79,8 @@ pub async fn broker_groups(
         is_draining: route.is_draining,
     };
     let others = node.other_broker_groups(Default::default()).await.unwrap_or_default();
-    Ok(wire::ListClusterResponse {
-        groups: std::iter::once(local).chain(others).collect(),
-        cluster_id,
-    })
+    let groups = std::iter::once(local).chain(others).collect();
+    Ok(wire::ListClusterResponse { groups, cluster_id: route.cluster_id })
 }
 
 /// Sets the replication lag of each follower from the leader's matched indexes.
@@ -147,14 +144,15 @@ pub async fn add_node(
 ) -> Result<wire::AddNodeResponse, Status> {
     let replaced = Some(request.replaced_node_id).filter(|node_id| *node_id != 0);
     let added = node.raft.add_node(&request.peer_address, replaced, request.has_begun).await;
-    let added = added.map_err(|error| match error {
-        // The new node is busy or restarting. The membership change continues, so a retry is safe.
-        ChangeError::Unreachable { .. } if request.has_begun => {
-            Status::unavailable(error.to_string())
-        }
-        error => membership_error_status(&error),
-    });
-    let AddNodeProgress { node_id, done, lag_entries, log_entries } = added?;
+    let AddNodeProgress { node_id, done, lag_entries, log_entries } =
+        added.map_err(|error| match error {
+            // The new node is busy or restarting. The membership change continues, so a retry is
+            // safe.
+            ChangeError::Unreachable(..) if request.has_begun => {
+                Status::unavailable(error.to_string())
+            }
+            error => membership_error_status(error),
+        })?;
     Ok(wire::AddNodeResponse { node_id, done, lag_entries, log_entries })
 }
 
@@ -162,24 +160,20 @@ pub(crate) async fn remove_node(
     node: &Node,
     request: wire::RemoveNodeRequest,
 ) -> Result<wire::RemoveNodeResponse, Status> {
-    node.raft
-        .remove_node(request.node_id)
-        .await
-        .map_err(|error| membership_error_status(&error))?;
+    node.raft.remove_node(request.node_id).await.map_err(membership_error_status)?;
     Ok(wire::RemoveNodeResponse {})
 }
 
-fn membership_error_status(error: &ChangeError) -> Status {
+fn membership_error_status(error: ChangeError) -> Status {
     let text = error.to_string();
     match error {
         ChangeError::NotLeader | ChangeError::Busy | ChangeError::Raft(_) => {
             Status::unavailable(text)
         }
         ChangeError::Unknown(_) => Status::not_found(text),
-        ChangeError::InProgress(_)
-        | ChangeError::Unreachable { .. }
-        | ChangeError::Unusable { .. }
-        | ChangeError::NoQuorum { .. } => Status::failed_precondition(text),
+        ChangeError::Rejected(_) | ChangeError::Unreachable(..) => {
+            Status::failed_precondition(text)
+        }
     }
 }
 

@@ -10,7 +10,9 @@ use raftmq_proto::ids::{QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::{group_not_found, propose, read_if_present, run_blocking, validate_limit};
+use super::{
+    group_not_found, invalid_argument, propose, read_if_present, run_blocking, validate_limit,
+};
 use crate::api_types;
 use crate::consume::lite_topics;
 use crate::node::Node;
@@ -78,8 +80,8 @@ pub async fn redrive(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
-    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
+    let Some(page) = scan_page(node, &request).await? else { return Ok(Default::default()) };
+    let topic_id = page.topic_id.get();
     let lite = if request.dry_run { None } else { Some(lite_queues(node, &page.matches).await?) };
     let to_redriven = |found: &MatchedDeadLetter| {
         let target = redrive_target(node, found, lite.as_ref())?;
@@ -91,54 +93,26 @@ pub async fn redrive(
         })
     };
     let messages: Vec<_> = page.matches.iter().filter_map(to_redriven).collect();
-    let command = |messages| Command::Redrive(wire::Redrive { topic_id: topic_id.get(), messages });
-    page.execute(node, topic_id, &messages, &request, command).await
+    let command = |messages| Command::Redrive(wire::Redrive { topic_id, messages });
+    page.execute(node, &messages, &request, command).await
 }
 
 pub(crate) async fn purge(
     node: &Node,
     request: wire::DeadLettersRequest,
 ) -> Result<wire::DeadLettersResponse, Status> {
-    let Some(dead_queue) = dead_letter_queue(node, &request)? else { return Ok(empty_response()) };
-    let (topic_id, page) = (dead_queue.topic_id, scan_page(node, dead_queue, &request).await?);
+    let Some(page) = scan_page(node, &request).await? else { return Ok(Default::default()) };
+    let topic_id = page.topic_id.get();
     let position =
         |found: &MatchedDeadLetter| wire::QueueOffset::new(DEAD_LETTER_QUEUE, found.offset);
     let messages: Vec<_> = page.matches.iter().map(position).collect();
-    let command = |messages| Command::Discard(wire::Discard { topic_id: topic_id.get(), messages });
-    page.execute(node, topic_id, &messages, &request, command).await
+    let command = |messages| Command::Discard(wire::Discard { topic_id, messages });
+    page.execute(node, &messages, &request, command).await
 }
 
 /// The only queue of a dead-letter topic. With one queue, a single offset serves as the page
 /// cursor.
 const DEAD_LETTER_QUEUE: QueueId = QueueId(0);
-
-struct DeadLetterQueue {
-    topic_id: TopicId,
-    queue: Queue,
-}
-
-/// Returns the dead-letter queue of the requested consumer group, or `None` if the group exists but
-/// has no dead-letter topic.
-fn dead_letter_queue(
-    node: &Node,
-    request: &wire::DeadLettersRequest,
-) -> Result<Option<DeadLetterQueue>, Status> {
-    let state = node.state.read();
-    let name = names::dead_letter_topic(&request.group);
-    match (state.topic(&name), state.group(&request.group)) {
-        // Dead letters outlive their consumer group.
-        (Some(topic), _) => {
-            let queue = topic.queues.first().copied().unwrap_or_default();
-            Ok(Some(DeadLetterQueue { topic_id: topic.id(), queue }))
-        }
-        (None, Some(_)) => Ok(None),
-        (None, None) => Err(group_not_found(&request.group)),
-    }
-}
-
-fn empty_response() -> wire::DeadLettersResponse {
-    wire::DeadLettersResponse::default()
-}
 
 /// Returns the queue to redrive a dead letter to: the topic that currently has the original name,
 /// and the queue that a new send would choose. In a dry run `lite` is `None`; the queue of a lite
@@ -159,10 +133,8 @@ fn redrive_target(
         return Some(TopicQueue::new(topic_id, *lite.get(&topic_id)?.get(name)?));
     }
     let priority = topic.is_priority_topic().then_some(found.priority);
-    Some(TopicQueue::new(
-        topic.id(),
-        produce::choose_queue(&topic.record, found.message_group_hash, priority),
-    ))
+    let queue_id = produce::choose_queue(&topic.record, found.message_group_hash, priority);
+    Some(TopicQueue::new(topic.id(), queue_id))
 }
 
 /// Queue IDs of lite topics, by parent topic ID and lite topic name.
@@ -174,10 +146,10 @@ async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQue
     let mut names: BTreeMap<TopicId, BTreeSet<String>> = BTreeMap::new();
     {
         let state = node.state.read();
-        for (letter, lite_topic) in
-            found.iter().filter_map(|letter| Some((letter, letter.lite_topic.as_ref()?)))
-        {
-            if let Some(topic) = state.topic(&letter.origin).filter(|topic| topic.is_lite()) {
+        for letter in found {
+            if let Some(lite_topic) = &letter.lite_topic
+                && let Some(topic) = state.topic(&letter.origin).filter(|topic| topic.is_lite())
+            {
                 names.entry(topic.id()).or_default().insert(lite_topic.clone());
             }
         }
@@ -196,6 +168,8 @@ async fn lite_queues(node: &Node, found: &[MatchedDeadLetter]) -> Result<LiteQue
 
 /// One scanned page of a dead-letter queue.
 struct Page {
+    /// The dead-letter topic.
+    topic_id: TopicId,
     matches: Vec<MatchedDeadLetter>,
     scanned_count: u64,
     next_offset: Option<QueueOffset>,
@@ -212,39 +186,40 @@ struct MatchedDeadLetter {
     lite_topic: Option<String>,
 }
 
+/// Scans the requested page of a consumer group's dead-letter queue. Returns `None` if the group
+/// exists but has no dead-letter topic.
 async fn scan_page(
     node: &Node,
-    dead_queue: DeadLetterQueue,
     request: &wire::DeadLettersRequest,
-) -> Result<Page, Status> {
+) -> Result<Option<Page>, Status> {
+    let (topic_id, queue) = {
+        let state = node.state.read();
+        // Dead letters outlive their consumer group.
+        match state.topic(&names::dead_letter_topic(&request.group)) {
+            Some(topic) => (topic.id(), topic.queues.first().copied().unwrap_or_default()),
+            None if state.group(&request.group).is_some() => return Ok(None),
+            None => return Err(group_not_found(&request.group)),
+        }
+    };
     let count = validate_limit("count", request.count, PAGE_DEFAULT, PAGE_MAX)? as usize;
     let filter = request.filter.as_ref().map_or(Ok(Filter::All), api_types::parse_filter);
-    let filter = filter.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let (from, topic) =
-        (QueueOffset(request.from_offset).max(dead_queue.queue.min), request.topic.clone());
-    let to =
-        request.to_offset.map_or(QueueOffset::MAX, QueueOffset).min(dead_queue.queue.max).max(from);
+    let filter = filter.map_err(invalid_argument)?;
+    let (from, topic) = (QueueOffset(request.from_offset).max(queue.min), request.topic.clone());
+    let to = request.to_offset.map_or(QueueOffset::MAX, QueueOffset).min(queue.max).max(from);
     run_blocking(node, move |node| {
         let mut entries = Vec::new();
         let store = node.raft.store();
-        state::index_entries(
-            store,
-            dead_queue.topic_id,
-            DEAD_LETTER_QUEUE,
-            from,
-            to,
-            |offset, entry| {
-                entries.push((offset, entry));
-                entries.len() <= count
-            },
-        );
+        state::index_entries(store, topic_id, DEAD_LETTER_QUEUE, from, to, |offset, entry| {
+            entries.push((offset, entry));
+            entries.len() <= count
+        });
         let next_offset =
             if entries.len() > count { entries.pop().map(|(offset, _)| offset) } else { None };
-        let mut found = Vec::new();
+        let mut matches = Vec::new();
         for (offset, entry) in &entries {
-            found.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
+            matches.extend(read_if_matching(node, *offset, entry, &topic, &filter)?);
         }
-        Ok(Page { matches: found, scanned_count: entries.len() as u64, next_offset })
+        Ok(Some(Page { topic_id, matches, scanned_count: entries.len() as u64, next_offset }))
     })
     .await
 }
@@ -280,14 +255,13 @@ impl Page {
     async fn execute<T: Clone>(
         &self,
         node: &Node,
-        topic_id: TopicId,
         messages: &[T],
         request: &wire::DeadLettersRequest,
         command: impl Fn(Vec<T>) -> Command,
     ) -> Result<wire::DeadLettersResponse, Status> {
         // Each message is removed from its queue, may be added to another, and is removed from
         // every consumer group that reads the dead-letter topic.
-        let changes = 2 + node.state.read().consumer_states.for_topic(topic_id).count();
+        let changes = 2 + node.state.read().consumer_states.for_topic(self.topic_id).count();
         let mut done_count: u64 = 0;
         for batch in messages.chunks((CHANGES_MAX / changes).max(1)) {
             done_count += if request.dry_run {
@@ -327,12 +301,17 @@ mod tests {
         propose(&node, &Command::Send(send)).await.unwrap();
         let applied = || node.raft.applied().position.unwrap().index;
         let before = applied();
-        let page = Page { matches: Vec::new(), scanned_count: 600, next_offset: None };
+        let page = Page {
+            topic_id: TopicId(1),
+            matches: Vec::new(),
+            scanned_count: 600,
+            next_offset: None,
+        };
         let all: Vec<_> =
             (0..600).map(|offset| wire::QueueOffset { queue_id: 0, offset }).collect();
         let request = wire::DeadLettersRequest::default();
         let command = |messages| Command::Discard(wire::Discard { topic_id: 1, messages });
-        let response = page.execute(&node, TopicId(1), &all, &request, command).await.unwrap();
+        let response = page.execute(&node, &all, &request, command).await.unwrap();
         assert_eq!(response.done_count, 600);
         assert!(applied() - before >= 3);
         raft.shutdown().await;

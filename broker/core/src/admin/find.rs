@@ -17,7 +17,7 @@ use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 use tonic::Status;
 
 use super::{
-    check_lost, check_response_size, lite, read_if_present, run_blocking, topic_not_found,
+    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking,
     validate_limit,
 };
 use crate::api_types;
@@ -38,21 +38,28 @@ pub async fn find(
     node: &Node,
     request: wire::FindMessagesRequest,
 ) -> Result<wire::FindMessagesResponse, Status> {
+    let queue_id = request.queue_id.map(QueueId);
     let (record, queues) = {
         let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        let topic = find_topic(&state, &request.topic)?;
         let needs_lite_topic = topic.is_lite() && request.lite_topic.is_empty();
         let queues = if needs_lite_topic && !matches!(request.by, Some(By::Stored(_))) {
             // A query by ID or key searches all lite topics.
             Vec::new()
         } else {
-            lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?
+            lite::select_queues(topic, &request.lite_topic, queue_id)?
         };
         (topic.record.clone(), queues)
     };
-    let work =
-        move |node: &Node| Search::new(node, &record, &queues, &request)?.run(request.by.as_ref());
-    run_blocking(node, work).await
+    let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
+    let by = request
+        .by
+        .ok_or_else(|| Status::invalid_argument("specify a message ID, key or time range"))?;
+    run_blocking(node, move |node| {
+        let bytes = Cell::new(0);
+        Search { node, topic: &record, queues: &queues, count, queue_id, bytes }.run(&by)
+    })
+    .await
 }
 
 struct Search<'a> {
@@ -66,32 +73,14 @@ struct Search<'a> {
     bytes: Cell<usize>,
 }
 
-impl<'a> Search<'a> {
-    fn new(
-        node: &'a Node,
-        topic: &'a wire::TopicRecord,
-        queues: &'a [(QueueId, Queue)],
-        request: &wire::FindMessagesRequest,
-    ) -> Result<Self, Status> {
-        let count = validate_limit("count", request.count, 1, COUNT_MAX)? as usize;
-        let (queue_id, bytes) = (request.queue_id.map(QueueId), Cell::new(0));
-        Ok(Self { node, topic, queues, count, queue_id, bytes })
-    }
-
-    fn run(&self, by: Option<&By>) -> Result<wire::FindMessagesResponse, Status> {
+impl Search<'_> {
+    fn run(&self, by: &By) -> Result<wire::FindMessagesResponse, Status> {
         let (messages, truncated) = match by {
-            Some(By::MessageId(id)) => (self.by_id(id)?, false),
-            Some(By::Key(key)) => self.by_key(key)?,
-            Some(By::Stored(range)) => (self.by_time(range)?, false),
-            None => {
-                return Err(Status::invalid_argument("specify a message ID, key or time range"));
-            }
+            By::MessageId(id) => (self.by_id(id)?, false),
+            By::Key(key) => self.by_key(key)?,
+            By::Stored(range) => (self.by_time(range)?, false),
         };
         Ok(wire::FindMessagesResponse { messages, cut: truncated })
-    }
-
-    fn topic_id(&self) -> TopicId {
-        self.topic.id()
     }
 
     fn includes_queue(&self, queue_id: QueueId) -> bool {
@@ -101,14 +90,14 @@ impl<'a> Search<'a> {
     }
 
     fn index_entry(&self, queue_id: QueueId, offset: QueueOffset) -> Option<IndexEntry> {
-        state::index_entry(self.node.raft.store(), self.topic_id(), queue_id, offset)
+        state::index_entry(self.node.raft.store(), self.topic.id(), queue_id, offset)
     }
 
     fn by_id(&self, message_id: &str) -> Result<Vec<wire::FoundMessage>, Status> {
         let store = self.node.raft.store();
         let id = message_id.as_bytes();
         let mut found = Vec::new();
-        for dedup_entry in key_index::by_message_id(store, self.topic_id(), id) {
+        for dedup_entry in key_index::by_message_id(store, self.topic.id(), id) {
             if found.len() >= self.count {
                 break;
             }
@@ -151,7 +140,7 @@ impl<'a> Search<'a> {
                 }
                 None => found.set_whereabouts(Whereabouts::Gone),
             }
-        } else if let Some(half) = key_index::half_message(store, self.topic_id(), message_id) {
+        } else if let Some(half) = key_index::half_message(store, self.topic.id(), message_id) {
             found.set_whereabouts(Whereabouts::Half);
             found.checks = half.checks;
             found.next_ms = half.timer.map_or(0, |timer| timer.due_ms);
@@ -161,7 +150,7 @@ impl<'a> Search<'a> {
                 self.attach_pending(&mut found, &entry)?;
             }
         } else {
-            let ended = key_index::transaction_outcome(store, self.topic_id(), message_id);
+            let ended = key_index::transaction_outcome(store, self.topic.id(), message_id);
             found.set_whereabouts(match ended.as_ref().map(wire::TransactionOutcomeRecord::how) {
                 Some(Outcome::RolledBack) => Whereabouts::RolledBack,
                 Some(Outcome::GivenUp) => Whereabouts::GivenUp,
@@ -177,7 +166,7 @@ impl<'a> Search<'a> {
     fn latest_for_key(&self, key: &str) -> Option<(QueueId, QueueOffset, IndexEntry)> {
         let _state = self.node.state.read();
         let (queue_id, offset) =
-            key_index::latest_by_key(self.node.raft.store(), self.topic_id(), key)?;
+            key_index::latest_by_key(self.node.raft.store(), self.topic.id(), key)?;
         Some((queue_id, offset, self.index_entry(queue_id, offset)?))
     }
 
@@ -191,7 +180,7 @@ impl<'a> Search<'a> {
         }
         let store = self.node.raft.store();
         let (mut found, mut truncated, mut failure) = (Vec::new(), false, None);
-        key_index::by_key(store, self.topic_id(), key_hash(key), KEY_SCAN_MAX, |positions| {
+        key_index::by_key(store, self.topic.id(), key_hash(key), KEY_SCAN_MAX, |positions| {
             truncated |= positions.len() >= KEY_SCAN_MAX;
             let mut entries: Vec<(QueueId, QueueOffset, IndexEntry)> = positions
                 .into_iter()
@@ -223,16 +212,13 @@ impl<'a> Search<'a> {
                 ControlFlow::Continue(())
             }
         });
-        match failure {
-            Some(status) => Err(status),
-            None => Ok((found, truncated)),
-        }
+        failure.map_or(Ok((found, truncated)), Err)
     }
 
     fn by_time(&self, range: &wire::TimeRange) -> Result<Vec<wire::FoundMessage>, Status> {
         let store = self.node.raft.store();
         let from = |&(queue_id, queue): &(QueueId, Queue)| {
-            let min = state::offset_at(store, self.topic_id(), queue_id, queue, range.from_ms);
+            let min = state::offset_at(store, self.topic.id(), queue_id, queue, range.from_ms);
             (queue_id, Queue { min, ..queue })
         };
         let mut remaining: BTreeMap<QueueId, Queue> = self.queues.iter().map(from).collect();
@@ -270,7 +256,7 @@ impl<'a> Search<'a> {
         let mut entries = Vec::new();
         for (&queue_id, &Queue { min, max, .. }) in queues {
             let mut taken = 0;
-            state::index_entries(store, self.topic_id(), queue_id, min, max, |offset, entry| {
+            state::index_entries(store, self.topic.id(), queue_id, min, max, |offset, entry| {
                 let wanted = (to_ms == 0 || entry.stored_ms < to_ms) && taken < count;
                 if wanted {
                     taken += 1;
@@ -296,7 +282,7 @@ impl<'a> Search<'a> {
         let Some(message) = self.read(entry)? else { return Ok(None) };
         let queued = QueuedMessage::new(message, queue_id, offset, entry);
         let message = api_types::queued(queued, &api_types::resource(&self.topic.name));
-        let copies = copies(self.node, (self.topic_id(), queue_id, offset), entry);
+        let copies = copies(self.node, (self.topic.id(), queue_id, offset), entry);
         Ok(Some(wire::FoundMessage {
             whereabouts: Whereabouts::InQueue.into(),
             message: Some(message),
@@ -349,7 +335,7 @@ impl<'a> Search<'a> {
     ) -> Vec<wire::GroupState> {
         let (state, store) = (&self.node.state, self.node.raft.store());
         let consumed =
-            state.read().consumer_states.ids_for_topic(self.topic_id()).collect::<Vec<_>>();
+            state.read().consumer_states.ids_for_topic(self.topic.id()).collect::<Vec<_>>();
         state.flat_map_in_steps(&consumed, |state, ids| {
             let group = state.groups.get(&ids.group)?.name.clone();
             let cursor = state.consumer_states.get(ids)?.cursor(queue_id)?;
@@ -359,18 +345,17 @@ impl<'a> Search<'a> {
                         == [offset]
             };
             let mut reported = wire::GroupState { group, ..Default::default() };
-            match cursor.inflight.get(&offset) {
+            let delivery_state = match cursor.inflight.get(&offset) {
                 Some(Delivery::Inflight(record)) => {
-                    reported.set_state(group_state::State::InFlight);
                     (reported.attempt, reported.until_ms) = (record.attempt, record.visible_at_ms);
+                    group_state::State::InFlight
                 }
-                Some(Delivery::Deferred { .. }) => reported.set_state(group_state::State::HeldBack),
-                None if is_blocked() => reported.set_state(group_state::State::HeldBack),
-                None if offset < cursor.next_offset => {
-                    reported.set_state(group_state::State::Consumed);
-                }
-                None => reported.set_state(group_state::State::NotReached),
-            }
+                Some(Delivery::Deferred { .. }) => group_state::State::HeldBack,
+                None if is_blocked() => group_state::State::HeldBack,
+                None if offset < cursor.next_offset => group_state::State::Consumed,
+                None => group_state::State::NotReached,
+            };
+            reported.set_state(delivery_state);
             Some(reported)
         })
     }

@@ -6,7 +6,10 @@ use raftmq_proto::raftmq::start::Kind;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::{group_not_found, log_time_ms, propose_metadata_change, run_blocking, validate_limit};
+use super::{
+    group_not_found, invalid_argument, log_time_ms, propose_metadata_change, run_blocking,
+    validate_limit,
+};
 use crate::node::Node;
 use raftmq_state as state;
 use raftmq_state::command::Command;
@@ -24,8 +27,7 @@ pub async fn create(
     node: &Node,
     request: wire::CreateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
-    names::validate_new_consumer_group(&request.name)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    names::validate_new_consumer_group(&request.name).map_err(invalid_argument)?;
     check_start(request.start.as_ref())?;
     check_backoff(request.backoff.as_ref())?;
     let attempts = request.max_attempts;
@@ -49,27 +51,23 @@ pub async fn update(
     node: &Node,
     request: wire::UpdateGroupRequest,
 ) -> Result<wire::ConsumerGroup, Status> {
-    let wire::UpdateGroupRequest {
-        name,
-        receive_rate_max,
-        max_attempts,
-        backoff,
-        lite_subscriptions_max,
-    } = request;
-    if max_attempts == Some(0) {
+    if request.max_attempts == Some(0) {
         return Err(Status::invalid_argument("the number of attempts must be at least 1"));
     }
-    if let Some(attempts) = max_attempts {
-        validate_limit("max_attempts", attempts, ATTEMPTS_DEFAULT, ATTEMPTS_MAX)?;
-    }
+    validate_limit("max_attempts", request.max_attempts.unwrap_or(0), 0, ATTEMPTS_MAX)?;
     // An empty backoff selects the default.
-    check_backoff(backoff.as_ref().filter(|backoff| **backoff != wire::Backoff::default()))?;
+    check_backoff(
+        request.backoff.as_ref().filter(|backoff| **backoff != wire::Backoff::default()),
+    )?;
     let update = wire::UpdateGroup {
-        name,
-        receive_rate_max,
-        max_attempts,
-        backoff,
-        lite_subscriptions_max: lite_subscriptions_max.map(lite_subscriptions).transpose()?,
+        name: request.name,
+        receive_rate_max: request.receive_rate_max,
+        max_attempts: request.max_attempts,
+        backoff: request.backoff,
+        lite_subscriptions_max: request
+            .lite_subscriptions_max
+            .map(lite_subscriptions)
+            .transpose()?,
     };
     match propose_metadata_change(node, &Command::UpdateGroup(update)).await? {
         CommandReply::Group(group) => Ok(to_wire(&group)),
@@ -77,13 +75,9 @@ pub async fn update(
     }
 }
 
-fn lite_subscriptions(max: u32) -> Result<u32, Status> {
-    validate_limit(
-        "lite_subscriptions_max",
-        max,
-        LITE_SUBSCRIPTIONS_DEFAULT,
-        LITE_TOPICS_MAX as u32,
-    )
+fn lite_subscriptions(value: u32) -> Result<u32, Status> {
+    let max = LITE_TOPICS_MAX as u32;
+    validate_limit("lite_subscriptions_max", value, LITE_SUBSCRIPTIONS_DEFAULT, max)
 }
 
 fn check_start(start: Option<&wire::Start>) -> Result<(), Status> {
@@ -158,20 +152,14 @@ pub async fn describe(
     let (group_id, group, consumed) = {
         let state = node.state.read();
         let group = state.group(name).ok_or_else(|| group_not_found(name))?;
-        (
-            group.id(),
-            to_wire(group),
-            state.consumer_states.ids_for_group(group.id()).collect::<Vec<_>>(),
-        )
+        let consumed: Vec<_> = state.consumer_states.ids_for_group(group.id()).collect();
+        (group.id(), Some(to_wire(group)), consumed)
     };
     let filters = node.state.flat_map_in_steps(&consumed, |state, ids| {
-        let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
+        let subscriptions = state.consumer_states.get(ids)?.subscriptions.iter();
         Some(wire::TopicFilters {
             topic: state.topics.get(&ids.topic)?.record.name.clone(),
-            expressions: subscriptions
-                .iter()
-                .map(|subscription| subscription.expression.clone())
-                .collect(),
+            expressions: subscriptions.map(|filter| filter.expression.clone()).collect(),
         })
     });
     let now_ms = log_time_ms(node);
@@ -202,17 +190,8 @@ pub async fn describe(
         })
     });
     let unreadable = || node.raft.tier_read_failure().filter(|_| has_remote_backlog);
-    let blocked_reason =
-        node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
-    let group = Some(group);
-    Ok(wire::DescribeGroupResponse {
-        group,
-        progress,
-        clients,
-        refused: blocked_reason,
-        filters,
-        expired,
-    })
+    let refused = node.disk_budget.delivery_block_reason().or_else(unreadable).unwrap_or_default();
+    Ok(wire::DescribeGroupResponse { group, progress, clients, refused, filters, expired })
 }
 
 /// Returns a consumer group's progress in each queue of a topic, paired with the topic ID. Lite
@@ -235,10 +214,8 @@ fn topic_progress(node: &Node, ids: GroupTopic) -> Vec<(TopicId, wire::QueueProg
         });
         if is_done {
             if topic.is_lite() {
-                queues.push((
-                    ids.topic,
-                    wire::QueueProgress { topic: topic.record.name.clone(), ..lite },
-                ));
+                lite.topic = topic.record.name.clone();
+                queues.push((ids.topic, lite));
             }
             return queues;
         }

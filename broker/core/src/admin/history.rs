@@ -14,7 +14,7 @@ use raftmq_raft_store::commit_log::format::FrameKind;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use super::{find, run_blocking, topic_not_found};
+use super::{data_loss, find, find_topic, run_blocking};
 use crate::log::history::{History, Names, QueuePosition};
 use crate::node::Node;
 use raftmq_state as state;
@@ -37,11 +37,7 @@ pub async fn history(
     node: &Node,
     request: wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {
-    let topic_id = {
-        let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
-        topic.id()
-    };
+    let topic_id = find_topic(&node.state.read(), &request.topic)?.id();
     let names = Names::from_state(&node.state);
     let Ok(permit) = SCAN_PERMITS.try_acquire() else {
         let text = "too many concurrent message history queries on this node; retry later";
@@ -62,16 +58,13 @@ fn read(
     request: &wire::MessageHistoryRequest,
 ) -> Result<wire::MessageHistoryResponse, Status> {
     let (queue_id, offset) = (request.queue_id(), request.offset());
-    let entry =
-        state::index_entry(node.raft.store(), topic_id, queue_id, offset).ok_or_else(|| {
-            let topic = &request.topic;
-            Status::not_found(format!(
-                "no message at offset {offset} in queue {queue_id} of {topic}"
-            ))
-        })?;
+    let Some(entry) = state::index_entry(node.raft.store(), topic_id, queue_id, offset) else {
+        let text =
+            format!("no message at offset {offset} in queue {queue_id} of {}", request.topic);
+        return Err(Status::not_found(text));
+    };
     let position = QueuePosition { topic_id, queue_id, offset, entry };
-    let message_id =
-        node.read(&entry).map_err(|error| data_loss(&error))?.into_message().message_id;
+    let message_id = node.read(&entry).map_err(data_loss)?.into_message().message_id;
     let send_info = find_send(node, &names, &position)?;
     let mut positions = find::copies(node, (topic_id, queue_id, offset), &entry);
     positions.push(position);
@@ -98,10 +91,10 @@ struct SendInfo {
 /// (copies to the tail of the log).
 fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<SendInfo, Status> {
     let mut location = (position.entry.log_index, position.entry.offset);
-    let event = |kind: Kind| wire::HistoryEvent { kind: kind.into(), ..Default::default() };
+    let mut event = wire::HistoryEvent { kind: Kind::Stored.into(), ..Default::default() };
     loop {
+        event.log_index = location.0.get();
         let Some((time_ms, commands)) = commands_at(node, location.0)? else {
-            let event = wire::HistoryEvent { log_index: location.0.get(), ..event(Kind::Stored) };
             return Ok(SendInfo { event, position: None });
         };
         let mut relocated_from = None;
@@ -114,12 +107,8 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                         continue;
                     };
                     let position = original_position(node, send.topic_id, location, position);
-                    let mut stored = wire::HistoryEvent {
-                        log_index: location.0.get(),
-                        time_ms,
-                        ..event(Kind::Stored)
-                    };
-                    stored.place = Some(match &position {
+                    event.time_ms = time_ms;
+                    event.place = Some(match &position {
                         Some(position) => names.position(position),
                         None => wire::MessagePlace {
                             topic: names.topic(send.topic_id),
@@ -129,10 +118,10 @@ fn find_send(node: &Node, names: &Names, position: &QueuePosition) -> Result<Sen
                     });
                     match message.visibility {
                         Visibility::Immediate | Visibility::Compacted { .. } => (),
-                        Visibility::Delayed(due_ms) => stored.until_ms = due_ms,
-                        Visibility::OnCommit(_) => stored.half = true,
+                        Visibility::Delayed(due_ms) => event.until_ms = due_ms,
+                        Visibility::OnCommit(_) => event.half = true,
                     }
-                    return Ok(SendInfo { event: stored, position });
+                    return Ok(SendInfo { event, position });
                 }
                 Command::Relocate(relocate) => {
                     let relocated =
@@ -187,10 +176,10 @@ fn commands_at(node: &Node, log_index: LogIndex) -> Result<Option<(u64, Vec<Comm
     let frames = match node.raft.read_entries(log_index.get()..log_index.get() + 1, 1) {
         Ok(frames) => frames,
         Err(ReadError::Absent { .. }) => return Ok(None),
-        Err(error) => return Err(data_loss(&error)),
+        Err(error) => return Err(data_loss(error)),
     };
     let decoded = frames.first().map(|(frame, _)| command::decode_entry(&frame.body));
-    decoded.transpose().map_err(|error| data_loss(&error))
+    decoded.transpose().map_err(data_loss)
 }
 
 /// Feeds the log entries from `from` to the last applied entry into `history`. Marks the response
@@ -212,8 +201,7 @@ fn scan(
         if response.cut {
             break;
         }
-        let frames =
-            node.raft.read_entries(next..end, CHUNK_BYTES).map_err(|error| data_loss(&error))?;
+        let frames = node.raft.read_entries(next..end, CHUNK_BYTES).map_err(data_loss)?;
         if frames.is_empty() {
             // A snapshot installation or retention has removed the entries during the scan.
             response.cut = true;
@@ -228,17 +216,13 @@ fn scan(
             }
             let (time_ms, commands) =
                 command::decode_entry_filtered(&frame.body, |kind| kind != SEND)
-                    .map_err(|error| data_loss(&error))?;
+                    .map_err(data_loss)?;
             response.read_until_ms = response.read_until_ms.max(time_ms);
             history.replay_entry(LogIndex(frame.index), time_ms, &commands);
         }
     }
     response.events = history.into_events();
     Ok(response)
-}
-
-fn data_loss(error: &dyn std::error::Error) -> Status {
-    Status::data_loss(error.to_string())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use raftmq_proto::names::shell_quote;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::{topic_not_found, validate_limit};
+use super::{find_topic, validate_limit};
 use crate::node::Node;
 use raftmq_state::{LiteTopic, Queue, State, Topic};
 
@@ -22,7 +22,7 @@ pub async fn list(
     let (mut lite_topics, mut next_name) = (Vec::new(), request.from_name.clone());
     loop {
         let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
+        let topic = find_topic(&state, &request.topic)?;
         if !topic.is_lite() {
             let text = format!("topic {} is not of type LITE", request.topic);
             return Err(Status::failed_precondition(text));
@@ -86,10 +86,7 @@ fn describe(state: &State, topic: &Topic, queue_id: QueueId, lite: &LiteTopic) -
             commit_offset: cursor.commit_offset().get(),
             inflight_count: cursor.inflight.len() as u64,
             subscriber_count: consumer_state.lite.subscriber_count(queue_id) as u64,
-            client_ids: subscribers
-                .take(CLIENTS_MAX)
-                .map(|client_id| client_id.to_string())
-                .collect(),
+            client_ids: subscribers.take(CLIENTS_MAX).map(|id| id.to_string()).collect(),
         })
     });
     wire::LiteTopic {

@@ -20,17 +20,19 @@ pub(crate) async fn list(
     node: &Node,
     _: wire::ListLossesRequest,
 ) -> Result<wire::ListLossesResponse, Status> {
-    let unavailable = node.raft.unavailable_entries().await.into_iter();
-    let unavailable = unavailable
-        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end })
-        .collect();
+    let unavailable = unavailable_ranges(node).await;
     let accepted =
         node.raft.query_state(|store| state::losses(store, LogIndex(0), RECORDS_MAX)).await;
-    Ok(wire::ListLossesResponse {
-        unavailable,
-        accepted,
-        lost_messages: node.state.read().lost_messages,
-    })
+    let lost_messages = node.state.read().lost_messages;
+    Ok(wire::ListLossesResponse { unavailable, accepted, lost_messages })
+}
+
+/// Returns the ranges of log entries that no replica has.
+async fn unavailable_ranges(node: &Node) -> Vec<wire::IndexRange> {
+    let ranges = node.raft.unavailable_entries().await.into_iter();
+    ranges
+        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end })
+        .collect()
 }
 
 /// Removes the messages that were stored in the given ranges of log entries, and returns the
@@ -43,20 +45,15 @@ pub async fn accept(
     node: &Node,
     request: wire::AcceptLossRequest,
 ) -> Result<wire::ListLossesResponse, Status> {
-    let unavailable = node.raft.unavailable_entries().await;
-    let is_unavailable =
-        |range: &wire::IndexRange| unavailable.contains(&(range.first_index..range.next_index));
-    if let Some(range) = request.ranges.iter().find(|range| !is_unavailable(range)) {
+    let mut ranges = unavailable_ranges(node).await;
+    if let Some(range) = request.ranges.iter().find(|range| !ranges.contains(range)) {
         return Err(Status::failed_precondition(format!(
             "log entries from {} up to but excluding {} are not listed as unavailable, so a copy \
              may exist; run `raftmq cluster losses` again",
             range.first_index, range.next_index
         )));
     }
-    let ranges = unavailable
-        .into_iter()
-        .map(|range| wire::IndexRange { first_index: range.start, next_index: range.end });
-    let ranges: Vec<_> = ranges.filter(|range| request.ranges.contains(range)).collect();
+    ranges.retain(|range| request.ranges.contains(range));
     if !ranges.is_empty() {
         tracing::warn!(?ranges, "an admin accepted the loss of log entries");
         let command = Command::AcceptLoss(wire::AcceptLoss { ranges, limit: REMOVED_MAX });

@@ -7,7 +7,7 @@ use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
 use super::{
-    check_lost, check_response_size, lite, read_if_present, run_blocking, topic_not_found,
+    check_lost, check_response_size, find_topic, lite, read_if_present, run_blocking,
     validate_limit,
 };
 use crate::api_types;
@@ -24,11 +24,9 @@ pub async fn peek(
 ) -> Result<wire::PeekMessagesResponse, Status> {
     let (topic_id, queues) = {
         let state = node.state.read();
-        let topic = state.topic(&request.topic).ok_or_else(|| topic_not_found(&request.topic))?;
-        (
-            topic.id(),
-            lite::select_queues(topic, &request.lite_topic, request.queue_id.map(QueueId))?,
-        )
+        let topic = find_topic(&state, &request.topic)?;
+        let queue_id = request.queue_id.map(QueueId);
+        (topic.id(), lite::select_queues(topic, &request.lite_topic, queue_id)?)
     };
     run_blocking(node, move |node| read(node, topic_id, &queues, &request)).await
 }

@@ -33,7 +33,7 @@ use crate::node::Node;
 use crate::request::RequestError;
 use crate::tasks::metadata_sync::new_id;
 use raftmq_state::command::Command;
-use raftmq_state::{ApplyError, CommandReply, IndexEntry};
+use raftmq_state::{ApplyError, CommandReply, IndexEntry, State, Topic};
 
 /// The maximum total size of the messages in one response.
 const MESSAGE_BYTES_MAX: usize = 60 << 20;
@@ -103,7 +103,7 @@ fn read_if_present(node: &Node, entry: &IndexEntry) -> Result<Option<Record>, St
     match node.read(entry) {
         Ok(message) => Ok(Some(message)),
         Err(ReadError::Absent { .. }) => Ok(None),
-        Err(error) => Err(Status::data_loss(error.to_string())),
+        Err(error) => Err(data_loss(error)),
     }
 }
 
@@ -127,8 +127,7 @@ fn check_lost(lost: usize) -> Result<(), Status> {
 
 /// Returns the timestamp that a log entry would get if it were proposed now.
 fn log_time_ms(node: &Node) -> u64 {
-    let applied_ms = node.state.read().time_ms;
-    clock::not_before(applied_ms)
+    clock::not_before(node.state.read().time_ms)
 }
 
 /// Validates the numeric request field `name` against `max`. A value of 0 selects `default`.
@@ -138,6 +137,18 @@ pub fn validate_limit(name: &str, value: u32, default: u32, max: u32) -> Result<
         value if value <= max => Ok(value),
         value => Err(Status::invalid_argument(format!("{name} {value} exceeds the maximum {max}"))),
     }
+}
+
+fn invalid_argument(error: impl std::error::Error) -> Status {
+    Status::invalid_argument(error.to_string())
+}
+
+fn data_loss(error: impl std::error::Error) -> Status {
+    Status::data_loss(error.to_string())
+}
+
+fn find_topic<'a>(state: &'a State, name: &str) -> Result<&'a Topic, Status> {
+    state.topic(name).ok_or_else(|| topic_not_found(name))
 }
 
 /// Returns a `NOT_FOUND` status that tells the user how to create the topic.

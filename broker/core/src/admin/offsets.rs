@@ -38,11 +38,10 @@ pub async fn reset(
     if !request.dry_run {
         let target =
             |queue: &wire::ResetQueue| wire::QueueOffset::new(queue.queue_id(), queue.to_offset());
-        let targets = queues.iter().map(target).collect();
         let reset = wire::SetOffsets {
             group_id: ids.group.get(),
             topic_id: ids.topic.get(),
-            queues: targets,
+            queues: queues.iter().map(target).collect(),
         };
         // Discard offset commits buffered from pulls, which would be applied after the reset.
         node.pull_commits.take(ids);

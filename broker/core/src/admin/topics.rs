@@ -6,10 +6,14 @@ use raftmq_proto::route::QUEUES_DEFAULT;
 use raftmq_proto::{names, raftmq as wire, route};
 use tonic::{Code, Status};
 
-use super::{propose, propose_metadata_change, run_blocking, topic_not_found, validate_limit};
+use super::{
+    find_topic, invalid_argument, propose, propose_metadata_change, run_blocking, topic_not_found,
+    validate_limit,
+};
 use crate::node::Node;
 use crate::node::cluster_view::NAME_SERVER_TIMEOUT;
 use crate::peers::request_with_timeout;
+use crate::tasks::metadata_sync::new_id;
 use raftmq_state as state;
 use raftmq_state::command::Command;
 use raftmq_state::{CommandReply, Topic};
@@ -19,8 +23,7 @@ const QUEUES_MAX: u32 = 1024;
 const LITE_TOPICS_MAX: u32 = 10_000_000;
 
 pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wire::Topic, Status> {
-    names::validate_new_topic(&request.name)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    names::validate_new_topic(&request.name).map_err(invalid_argument)?;
     let message_types = normalize_message_types(&request.message_types)?;
     if request.compacted && message_types != [i32::from(MessageType::Normal)] {
         let text = "a compacted topic accepts only NORMAL messages; remove the other types";
@@ -30,13 +33,10 @@ pub async fn create(node: &Node, request: wire::CreateTopicRequest) -> Result<wi
     check_lite(&message_types, request.lite_topics_max > 0 || request.lite_expiration_ms > 0)?;
     check_name_available(node, &request.name).await?;
     let is_ordered = route::is_ordered(&message_types, request.compacted);
+    let queue_count =
+        validate_limit("queue_count", request.queue_count, QUEUES_DEFAULT, QUEUES_MAX)?;
     let command = Command::CreateTopic(wire::CreateTopic {
-        queue_count: validate_limit(
-            "queue_count",
-            request.queue_count,
-            QUEUES_DEFAULT,
-            QUEUES_MAX,
-        )?,
+        queue_count,
         message_types,
         name: request.name,
         retention_ms: request.retention_ms,
@@ -66,11 +66,8 @@ async fn check_name_available(node: &Node, topic: &str) -> Result<(), Status> {
     let request =
         wire::ListClusterRequest { ordered_topic: topic.to_owned(), ..Default::default() };
     if let Some(other) = node.other_broker_groups(request).await.unwrap_or_default().first() {
-        let leader = if other.leader_peer_address.is_empty() {
-            ", which has no leader; start its nodes"
-        } else {
-            ""
-        };
+        let is_leaderless = other.leader_peer_address.is_empty();
+        let leader = if is_leaderless { ", which has no leader; start its nodes" } else { "" };
         let broker_group = &other.name;
         let text = format!("topic {topic} already exists in broker group {broker_group}{leader}");
         return Err(Status::already_exists(text));
@@ -119,8 +116,7 @@ async fn update_local(
         lite_expiration_ms: request.lite_expiration_ms,
     };
     check_not_moved(node, &update.name)?;
-    let topic = node.state.read().topic(&update.name).map(|topic| topic.record.clone());
-    let topic = topic.ok_or_else(|| topic_not_found(&update.name))?;
+    let topic = find_topic(&node.state.read(), &update.name)?.record.clone();
     let retention_ms = update.retention_ms.unwrap_or(0);
     check_retention(node, &topic.message_types, topic.compacted, retention_ms)?;
     let has_lite_limits = update.lite_topics_max.is_some() || update.lite_expiration_ms.is_some();
@@ -141,11 +137,7 @@ async fn update_local(
             // One command adds a limited number of queues, so repeat it until all exist.
             CommandReply::Topic(topic)
                 if queue_count.is_some_and(|count| topic.queue_count < count) => {}
-            CommandReply::Topic(topic) => {
-                let state = node.state.read();
-                let count = state.topics.get(&topic.id()).map_or(0, |topic| topic.lite.len());
-                return Ok(to_wire(&topic, count));
-            }
+            CommandReply::Topic(topic) => return Ok(changed_topic_to_wire(node, &topic)),
             other => panic!("unexpected reply to UpdateTopic: {other:?}"),
         }
     }
@@ -255,14 +247,12 @@ pub async fn delete(
     node: &Node,
     request: wire::DeleteTopicRequest,
 ) -> Result<wire::DeleteTopicResponse, Status> {
-    let deleted = match check_not_moved(node, &request.name) {
-        Ok(()) => {
-            let delete = wire::DeleteTopic { name: request.name.clone() };
-            propose_metadata_change(node, &Command::DeleteTopic(delete)).await
-        }
-        Err(moved) => Err(moved),
+    let deleted = async {
+        check_not_moved(node, &request.name)?;
+        let delete = wire::DeleteTopic { name: request.name.clone() };
+        propose_metadata_change(node, &Command::DeleteTopic(delete)).await
     };
-    refine_not_found(node, &request.name, deleted).await?;
+    refine_not_found(node, &request.name, deleted.await).await?;
     Ok(wire::DeleteTopicResponse {})
 }
 
@@ -271,8 +261,7 @@ pub(crate) async fn undelete(
     request: wire::UndeleteTopicRequest,
 ) -> Result<wire::Topic, Status> {
     let wire::UndeleteTopicRequest { name, deleted_name } = request;
-    names::validate_new_topic(&name)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    names::validate_new_topic(&name).map_err(invalid_argument)?;
     let deleted_name = if deleted_name.is_empty() { name.clone() } else { deleted_name };
     let deleted = node.state.read().last_deleted(|topic| topic.name == deleted_name);
     let Some(deleted) = deleted else {
@@ -294,19 +283,16 @@ pub(crate) async fn undelete(
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
     // A topic created since the deletion may have inherited the UID. Reusing it would make other
     // broker groups treat the restore as a rename of that topic.
-    let is_in_use = !node
-        .state
-        .filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()))
-        .is_empty();
-    let id = if is_in_use { crate::tasks::metadata_sync::new_id() } else { deleted.uid };
+    let same_uid =
+        node.state.filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()));
+    let id = if same_uid.is_empty() { deleted.uid } else { new_id() };
     let version = wire::MetadataVersion { id, ..Default::default() };
     match propose(node, &Command::Versioned(Box::new(undelete), version)).await? {
         CommandReply::Topic(topic) => {
             if route::is_ordered(&topic.message_types, topic.compacted) {
                 node.wait_for_topic_listed(&topic.name).await;
             }
-            let state = node.state.read();
-            Ok(to_wire(&topic, state.topics.get(&topic.id()).map_or(0, |topic| topic.lite.len())))
+            Ok(changed_topic_to_wire(node, &topic))
         }
         other => panic!("unexpected reply to UndeleteTopic: {other:?}"),
     }
@@ -323,14 +309,11 @@ async fn refine_not_found<T>(
     }
     let request = wire::ListClusterRequest { ordered_topic: name.to_owned(), ..Default::default() };
     let others = node.other_broker_groups(request).await.unwrap_or_default();
-    match others.iter().find(|other| other.leader_peer_address.is_empty()) {
-        Some(other) => {
-            let text =
-                format!("topic {name} is in broker group {}, which has no leader", other.name);
-            Err(Status::unavailable(text))
-        }
-        None => result,
-    }
+    let Some(other) = others.iter().find(|other| other.leader_peer_address.is_empty()) else {
+        return result;
+    };
+    let text = format!("topic {name} is in broker group {}, which has no leader", other.name);
+    Err(Status::unavailable(text))
 }
 
 /// Rejects a topic that has moved to another broker group. Only that group can modify it.
@@ -363,7 +346,7 @@ pub async fn describe(
     check_not_moved(node, name)?;
     let groups = node.consumer_groups(name);
     let state = node.state.read();
-    let topic = state.topic(name).ok_or_else(|| topic_not_found(name))?;
+    let topic = find_topic(&state, name)?;
     let queues = topic.queues.iter().zip(0..).map(|(queue, queue_id)| wire::QueueRange {
         queue_id,
         min_offset: queue.min.get(),
@@ -376,6 +359,11 @@ pub async fn describe(
         groups: groups.into_iter().collect(),
         refused: node.disk_budget.send_block_reason().unwrap_or_default(),
     })
+}
+
+/// Converts the record from a command's reply, and adds the topic's current lite topic count.
+fn changed_topic_to_wire(node: &Node, topic: &wire::TopicRecord) -> wire::Topic {
+    to_wire(topic, node.state.read().topics.get(&topic.id()).map_or(0, |topic| topic.lite.len()))
 }
 
 fn topic_to_wire(topic: &Topic) -> wire::Topic {

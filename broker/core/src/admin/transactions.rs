@@ -6,7 +6,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 use tonic::Status;
 
-use super::{log_time_ms, run_blocking, topic_not_found, validate_limit};
+use super::{find_topic, log_time_ms, run_blocking, validate_limit};
 use crate::node::Node;
 use raftmq_state as state;
 
@@ -23,18 +23,13 @@ pub async fn list(
     let count = validate_limit("count", request.count, COUNT_DEFAULT, COUNT_MAX)? as usize;
     let topic_id = match request.topic.as_str() {
         "" => None,
-        name => {
-            let state = node.state.read();
-            Some(state.topic(name).ok_or_else(|| topic_not_found(name))?.record.id())
-        }
+        name => Some(find_topic(&node.state.read(), name)?.id()),
     };
     let now_ms = log_time_ms(node);
     run_blocking(node, move |node| {
         let (oldest, total_count) = oldest_half_messages(node, topic_id, count);
-        let to_wire = |(key, half): (&(u64, TopicId, Vec<u8>), &wire::HalfMessageRecord)| {
-            transaction(node, now_ms, key, half)
-        };
-        let transactions = oldest.iter().map(to_wire).collect();
+        let transactions =
+            oldest.iter().map(|(key, half)| transaction(node, now_ms, key, half)).collect();
         Ok(wire::ListTransactionsResponse { transactions, total_count })
     })
     .await
@@ -85,11 +80,8 @@ fn transaction(
 /// ended or the message is unreadable, so that the other transactions are still listed.
 fn born_host(node: &Node, half: &wire::HalfMessageRecord) -> Option<String> {
     let (_, entry) = state::timer(node.raft.store(), half.timer.as_ref()?)?;
-    match node.read(&entry) {
-        Ok(message) => Some(message.into_message().born_host),
-        Err(error) => {
-            tracing::error!(%error, "failed to read a half message");
-            None
-        }
-    }
+    let message = node
+        .read(&entry)
+        .inspect_err(|error| tracing::error!(%error, "failed to read a half message"));
+    Some(message.ok()?.into_message().born_host)
 }

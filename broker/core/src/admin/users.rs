@@ -6,15 +6,14 @@ use raftmq_proto::limits::{POLICIES_MAX, SECRET_KEY_BYTES_MAX, SECRET_KEY_BYTES_
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Status;
 
-use super::propose_metadata_change;
+use super::{apply_error_status, invalid_argument, propose_metadata_change};
 use crate::node::Node;
 use raftmq_state::ApplyError;
 use raftmq_state::acl::{AccessControl, validate_policy, validate_resource};
 use raftmq_state::command::Command;
 
 pub async fn create(node: &Node, request: wire::CreateUserRequest) -> Result<wire::User, Status> {
-    names::validate_user(&request.name)
-        .map_err(|error| Status::invalid_argument(error.to_string()))?;
+    names::validate_user(&request.name).map_err(invalid_argument)?;
     check_secret(request.secret.as_ref())?;
     if !request.is_super && !current_acl(node).has_super_user() {
         let text = "the first user must be a super user, so that it can create other users; add \
@@ -63,9 +62,8 @@ pub async fn list(
     node: &Node,
     _: wire::ListUsersRequest,
 ) -> Result<wire::ListUsersResponse, Status> {
-    Ok(wire::ListUsersResponse {
-        users: current_acl(node).users().map(|user| to_wire(user)).collect(),
-    })
+    let users = current_acl(node).users().map(|user| to_wire(user)).collect();
+    Ok(wire::ListUsersResponse { users })
 }
 
 pub async fn update_policies(
@@ -119,15 +117,14 @@ fn check_not_last_super_user(node: &Node, name: &str) -> Result<(), Status> {
 
 fn find_user(node: &Node, name: &str) -> Result<wire::UserRecord, Status> {
     let user = current_acl(node).user(name).map(|user| (**user).clone());
-    user.ok_or_else(|| super::apply_error_status(ApplyError::UserNotFound(name.to_owned())))
+    user.ok_or_else(|| apply_error_status(ApplyError::UserNotFound(name.to_owned())))
 }
 
 /// Writes a user record. Fails if the user has been modified since `user.revision`.
 async fn put(node: &Node, user: wire::UserRecord) -> Result<wire::User, Status> {
     let response = to_wire(&user);
-    let replaces = user.revision;
-    propose_metadata_change(node, &Command::PutUser(wire::PutUser { user: Some(user), replaces }))
-        .await?;
+    let put = wire::PutUser { replaces: user.revision, user: Some(user) };
+    propose_metadata_change(node, &Command::PutUser(put)).await?;
     Ok(response)
 }
 

@@ -202,9 +202,7 @@ impl ResponsePermit {
         usage.by_client.update(&self.client_id, before, bytes);
         usage.all.update(self.connection, before, bytes);
     }
-}
 
-impl ResponsePermit {
     /// Wraps `message` in a gRPC response that holds this permit until it is sent. See
     /// [`raftmq_transport::hold_until_sent`].
     pub fn into_response<T>(self: Arc<Self>, message: T) -> tonic::Response<T> {

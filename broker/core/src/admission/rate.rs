@@ -114,8 +114,8 @@ impl<Id: Eq + Hash> Buckets<Id> {
 impl Bucket {
     fn refill(&mut self, now: Instant) {
         let elapsed = now.saturating_duration_since(self.refilled_at);
-        let (rate, burst) = (f64::from(self.rate_max), f64::from(self.rate_max));
-        self.tokens = (self.tokens + elapsed.as_secs_f64() * rate).min(burst);
+        let rate = f64::from(self.rate_max);
+        self.tokens = (self.tokens + elapsed.as_secs_f64() * rate).min(rate);
         self.refilled_at = now;
     }
 

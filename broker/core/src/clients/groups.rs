@@ -14,11 +14,8 @@ const FILTER_DEBOUNCE: Duration = Duration::from_secs(1);
 impl ClientRegistry {
     fn member_ids(&self, group: &str) -> Vec<String> {
         let index = self.index.lock();
-        index
-            .grpc_members(group)
-            .chain(index.remoting_members(group))
-            .map(|(id, _)| id.clone())
-            .collect()
+        let grpc = index.members_in(&index.grpc_by_group, group);
+        grpc.chain(index.remoting_members(group)).map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the clients of a consumer group with their IDs.
@@ -69,7 +66,7 @@ impl ClientRegistry {
             let index = self.index.lock();
             match group {
                 "" => index.by_producer_group.0.values().flatten().cloned().collect(),
-                producer_group => index.by_producer_group.get(producer_group).cloned().collect(),
+                _ => index.by_producer_group.0.get(group).cloned().unwrap_or_default(),
             }
         };
         let copy = |id: String| {

@@ -6,6 +6,7 @@
 //! free capacity. If that is not enough, the new client is rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::Hash;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -52,6 +53,12 @@ pub(super) fn host(address: &str) -> &str {
 }
 
 impl Client {
+    pub(super) fn new(profile: Profile, sources: HeartbeatSources) -> Self {
+        let (streams, peer_reports, published_topics, hosts) = Default::default();
+        let last_seen = Instant::now();
+        Self { profile, last_seen, streams, peer_reports, published_topics, hosts, sources }
+    }
+
     /// Returns whether the client belongs to a user other than `user`. Returns `false` if either
     /// user is absent, because access control is then disabled, possibly only on the forwarding
     /// node.
@@ -64,20 +71,12 @@ impl Client {
     }
 
     pub(crate) fn is_alive(&self) -> bool {
+        let is_recent = |reported_at: &Instant| reported_at.elapsed() < HEARTBEAT_TTL;
         self.is_connected()
             || match self.profile.kind {
-                ClientKind::Classic => self
-                    .peer_reports
-                    .values()
-                    .any(|reported_at| reported_at.elapsed() < HEARTBEAT_TTL),
+                ClientKind::Classic => self.peer_reports.values().any(is_recent),
                 _ => self.last_seen.elapsed() < LIVENESS_TIMEOUT,
             }
-    }
-
-    /// Returns whether this is a live remoting client that takes part in the client-side rebalance
-    /// of `group`.
-    pub(super) fn uses_client_rebalance(&self, group: &str) -> bool {
-        self.profile.kind == ClientKind::Classic && !self.has_pop_flag(group) && self.is_alive()
     }
 
     /// Returns whether the client is alive and consumes from `group` with pop.
@@ -107,7 +106,7 @@ pub(super) struct ClientIndex {
     /// The gRPC members of each consumer group.
     pub(super) grpc_by_group: IdIndex,
     /// The IDs of the clients that each other node has reported.
-    by_reporting_node: BTreeMap<u64, BTreeSet<String>>,
+    by_reporting_node: IdIndex<u64>,
     /// The gRPC producers of each topic.
     pub(super) by_topic: IdIndex,
     /// The remoting clients of each producer group.
@@ -125,8 +124,8 @@ pub(super) fn index_entry_bytes(id: &str, topic: &str) -> usize {
 }
 
 /// Returns the estimated total memory usage of a client.
-fn client_bytes(id: &str, profile: &Profile, topics: &BTreeSet<String>) -> usize {
-    let published = topics.iter().map(|topic| index_entry_bytes(id, topic));
+fn client_bytes(id: &str, Client { profile, published_topics, .. }: &Client) -> usize {
+    let published = published_topics.iter().map(|topic| index_entry_bytes(id, topic));
     // The indexes store each name twice more, together with the client ID.
     let names = profile.groups.keys().chain(&profile.producer_groups);
     let indexed = names.map(|name| index_entry_bytes(id, name));
@@ -138,26 +137,22 @@ pub(super) fn has_capacity(usage: &BytesByOwner<String>, client: &Profile, more:
     usage.bytes + usage.get(&host(&client.address).to_owned()) + more <= PROFILE_BYTES_MAX
 }
 
-/// A secondary index from a topic or group name to client IDs.
+/// A secondary index from a key, such as a topic or group name, to client IDs.
 #[derive(Default)]
-pub(super) struct IdIndex(pub(super) HashMap<String, BTreeSet<String>>);
+pub(super) struct IdIndex<K = String>(pub(super) HashMap<K, BTreeSet<String>>);
 
-impl IdIndex {
-    pub(super) fn insert(&mut self, name: &str, id: &str) {
-        self.0.entry(name.to_owned()).or_default().insert(id.to_owned());
+impl<K: Eq + Hash> IdIndex<K> {
+    pub(super) fn insert(&mut self, key: K, id: &str) {
+        self.0.entry(key).or_default().insert(id.to_owned());
     }
 
-    fn remove(&mut self, name: &str, id: &str) {
-        if let Some(ids) = self.0.get_mut(name) {
+    fn remove(&mut self, key: &K, id: &str) {
+        if let Some(ids) = self.0.get_mut(key) {
             ids.remove(id);
             if ids.is_empty() {
-                self.0.remove(name);
+                self.0.remove(key);
             }
         }
-    }
-
-    pub(super) fn get(&self, name: &str) -> impl Iterator<Item = &String> {
-        self.0.get(name).into_iter().flatten()
     }
 }
 
@@ -169,7 +164,7 @@ impl ClientIndex {
             rebalancing_by_group: IdIndex::default(),
             pop_by_group: IdIndex::default(),
             grpc_by_group: IdIndex::default(),
-            by_reporting_node: BTreeMap::new(),
+            by_reporting_node: IdIndex::default(),
             by_topic: IdIndex::default(),
             by_producer_group: IdIndex::default(),
             connections: BTreeMap::new(),
@@ -178,10 +173,9 @@ impl ClientIndex {
     }
 
     pub(super) fn remove(&mut self, id: &str) -> Option<Client> {
-        let client = self.by_id.pop(id)?;
-        self.remove_from_indexes(id, &client.profile, &client.published_topics);
+        let client = self.take(id)?;
         client.published_topics.iter().for_each(|topic| self.by_topic.remove(topic, id));
-        client.peer_reports.keys().for_each(|node_id| self.remove_report(*node_id, id));
+        client.peer_reports.keys().for_each(|node_id| self.by_reporting_node.remove(node_id, id));
         Some(client)
     }
 
@@ -192,32 +186,21 @@ impl ClientIndex {
         if let Some(node_id) = via_node {
             client.peer_reports.remove(&node_id);
             client.sources.remove(&HeartbeatSource::Node(node_id));
+            self.by_reporting_node.remove(&node_id, id);
         }
-        let is_alive = client.is_alive();
-        if let Some(node_id) = via_node {
-            self.remove_report(node_id, id);
-        }
-        if is_alive {
-            return BTreeSet::new();
-        }
-        let client = self.remove(id);
-        client.map_or_else(BTreeSet::new, |client| client.profile.groups.into_keys().collect())
+        if client.is_alive() { BTreeSet::new() } else { self.evict(id) }
+    }
+
+    /// Removes a client and returns the consumer groups that lose it as a member.
+    pub(super) fn evict(&mut self, id: &str) -> BTreeSet<String> {
+        self.remove(id).into_iter().flat_map(|client| client.profile.groups.into_keys()).collect()
     }
 
     /// Records another node's report that the client is connected to it.
     pub(super) fn record_report(&mut self, node_id: u64, id: &str) {
         let Some(client) = self.by_id.peek_mut(id) else { return };
         if client.peer_reports.insert(node_id, Instant::now()).is_none() {
-            self.by_reporting_node.entry(node_id).or_default().insert(id.to_owned());
-        }
-    }
-
-    fn remove_report(&mut self, node_id: u64, id: &str) {
-        if let Some(ids) = self.by_reporting_node.get_mut(&node_id) {
-            ids.remove(id);
-            if ids.is_empty() {
-                self.by_reporting_node.remove(&node_id);
-            }
+            self.by_reporting_node.insert(node_id, id);
         }
     }
 
@@ -228,39 +211,36 @@ impl ClientIndex {
         node_id: u64,
         last: Bound<&String>,
     ) -> Vec<(String, Instant)> {
-        let Some(ids) = self.by_reporting_node.get(&node_id) else { return Vec::new() };
+        let Some(ids) = self.by_reporting_node.0.get(&node_id) else { return Vec::new() };
         let reported_at = |id: &String| self.by_id.peek(id)?.peer_reports.get(&node_id).copied();
         let rest = ids.range::<String, _>((last, Bound::Unbounded)).take(BATCH_SIZE);
         rest.filter_map(|id| Some((id.clone(), reported_at(id)?))).collect()
     }
 
-    pub(super) fn add_to_indexes(
-        &mut self,
-        id: &str,
-        profile: &Profile,
-        topics: &BTreeSet<String>,
-    ) {
-        let bytes = client_bytes(id, profile, topics);
+    /// Stores a client as the most recently seen one, and indexes its profile.
+    pub(super) fn insert(&mut self, id: &str, client: Client) {
+        let (profile, bytes) = (&client.profile, client_bytes(id, &client));
         self.profile_bytes.update(&host(&profile.address).to_owned(), 0, bytes);
         for (group, member) in &profile.groups {
             if profile.kind == ClientKind::Classic {
                 self.update_cached_filters(group, member);
             }
-            self.group_index(profile.kind, member).insert(group, id);
+            self.group_index(profile.kind, member).insert(group.clone(), id);
         }
-        profile.producer_groups.iter().for_each(|group| self.by_producer_group.insert(group, id));
+        for group in &profile.producer_groups {
+            self.by_producer_group.insert(group.clone(), id);
+        }
         for connection in profile.connection_labels() {
             *self.connections.entry(connection).or_default() += 1;
         }
+        self.by_id.put(id.to_owned(), client);
     }
 
-    pub(super) fn remove_from_indexes(
-        &mut self,
-        id: &str,
-        profile: &Profile,
-        topics: &BTreeSet<String>,
-    ) {
-        let bytes = client_bytes(id, profile, topics);
+    /// Reverses [`Self::insert`]. The client's published topics and the reports of other nodes stay
+    /// indexed, so that it can be inserted again with a new profile.
+    pub(super) fn take(&mut self, id: &str) -> Option<Client> {
+        let client = self.by_id.pop(id)?;
+        let (profile, bytes) = (&client.profile, client_bytes(id, &client));
         self.profile_bytes.update(&host(&profile.address).to_owned(), bytes, 0);
         for (group, member) in &profile.groups {
             if profile.kind == ClientKind::Classic {
@@ -277,6 +257,7 @@ impl ClientIndex {
                 }
             }
         }
+        Some(client)
     }
 
     /// Returns the next batch of connection counts, starting from `last`.
@@ -338,13 +319,8 @@ impl ClientIndex {
 
     /// Evicts the least recently seen clients, if they are dead, until the given client fits.
     /// Returns whether it fits.
-    pub(super) fn evict_to_fit(
-        &mut self,
-        id: &str,
-        profile: &Profile,
-        topics: &BTreeSet<String>,
-    ) -> bool {
-        let bytes = client_bytes(id, profile, topics);
+    pub(super) fn evict_to_fit(&mut self, id: &str, client: &Client) -> bool {
+        let (profile, bytes) = (&client.profile, client_bytes(id, client));
         while self.by_id.len() >= CLIENTS_MAX || !has_capacity(&self.profile_bytes, profile, bytes)
         {
             let oldest = self.by_id.peek_lru().filter(|(_, client)| !client.is_alive());
@@ -357,7 +333,8 @@ impl ClientIndex {
     /// Returns whether the group consumes with pop. If the group also has live members that use
     /// client-side rebalancing, the mode of the earliest member wins.
     pub(super) fn uses_pop(&self, group: &str) -> bool {
-        let candidates = self.grpc_members(group).chain(self.members_in(&self.pop_by_group, group));
+        let grpc = self.members_in(&self.grpc_by_group, group);
+        let candidates = grpc.chain(self.members_in(&self.pop_by_group, group));
         let pop_members = candidates.filter(|(_, client)| client.uses_pop(group));
         // The search walks the members of the mode that joined later, which usually has few or
         // none.
@@ -370,34 +347,24 @@ impl ClientIndex {
     }
 
     /// Returns the live remoting members of `group` that use client-side rebalancing.
-    pub(super) fn rebalancing_members<'a>(
-        &'a self,
-        group: &'a str,
-    ) -> impl Iterator<Item = (&'a String, &'a Client)> {
+    pub(super) fn rebalancing_members(
+        &self,
+        group: &str,
+    ) -> impl Iterator<Item = (&String, &Client)> {
         let members = self.members_in(&self.rebalancing_by_group, group);
-        members.filter(move |(_, client)| client.uses_client_rebalance(group))
+        members.filter(|(_, client)| client.is_alive())
     }
 
-    pub(super) fn remoting_members<'a>(
-        &'a self,
-        group: &str,
-    ) -> impl Iterator<Item = (&'a String, &'a Client)> + use<'a> {
+    pub(super) fn remoting_members(&self, group: &str) -> impl Iterator<Item = (&String, &Client)> {
         self.members_in(&self.rebalancing_by_group, group)
             .chain(self.members_in(&self.pop_by_group, group))
     }
 
-    fn members_in<'a>(
+    pub(super) fn members_in<'a>(
         &'a self,
         ids: &'a IdIndex,
         group: &str,
     ) -> impl Iterator<Item = (&'a String, &'a Client)> + use<'a> {
         ids.0.get(group).into_iter().flatten().filter_map(|id| Some((id, self.by_id.peek(id)?)))
-    }
-
-    pub(super) fn grpc_members<'a>(
-        &'a self,
-        group: &str,
-    ) -> impl Iterator<Item = (&'a String, &'a Client)> {
-        self.grpc_by_group.get(group).filter_map(|id| Some((id, self.by_id.peek(id)?)))
     }
 }

@@ -18,7 +18,7 @@ mod notify;
 mod profile;
 mod sources;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -89,18 +89,14 @@ impl ClientListProgress {
 
 impl ClientRegistry {
     pub(crate) fn new(memory: Arc<MemoryBudget>) -> Self {
-        let (index, started) = (Mutex::new(ClientIndex::new()), Instant::now());
-        let next_id = AtomicU64::new(0);
-        let (changed, client_lists) =
-            (watch::Sender::default(), watch::Sender::new(ClientListProgress::new(0)));
         Self {
-            index,
+            index: Mutex::new(ClientIndex::new()),
             memory,
-            started,
-            next_id,
+            started: Instant::now(),
+            next_id: AtomicU64::new(0),
             filter_signals: (0..FILTER_SIGNALS).map(|_| watch::Sender::default()).collect(),
-            changed,
-            client_lists,
+            changed: watch::Sender::default(),
+            client_lists: watch::Sender::new(ClientListProgress::new(0)),
             pending_queries: Mutex::default(),
         }
     }
@@ -208,44 +204,28 @@ impl ClientRegistry {
             }
             return Ok(BTreeSet::new());
         }
-        let previous = index.by_id.pop(id);
-        if let Some(previous) = &previous {
-            index.remove_from_indexes(id, &previous.profile, &previous.published_topics);
-        }
-        let no_topics = BTreeSet::new();
-        let publishes = previous.as_ref().map_or(&no_topics, |previous| &previous.published_topics);
-        if !index.evict_to_fit(id, &profile, publishes) {
-            if let Some(previous) = previous {
-                index.add_to_indexes(id, &previous.profile, &previous.published_topics);
-                index.by_id.put(id.to_owned(), previous);
+        let (mut client, previous) = match index.take(id) {
+            Some(client) => (Client { profile, ..client }, Some(client.profile)),
+            None => (Client::new(profile, sources), None),
+        };
+        if !index.evict_to_fit(id, &client) {
+            if let Some(profile) = previous {
+                index.insert(id, Client { profile, ..client });
             }
             let (count, bytes) = (index.by_id.len(), index.profile_bytes.bytes);
             return Err(RequestError::over_limit(Limit::Clients { count, bytes }));
         }
-        index.add_to_indexes(id, &profile, publishes);
-        let no_groups = BTreeMap::new();
-        let old = previous.as_ref().map_or(&no_groups, |previous| &previous.profile.groups);
-        let new = &profile.groups;
+        let old = previous.map(|profile| profile.groups).unwrap_or_default();
+        let new = &client.profile.groups;
         let changed =
             old.keys().chain(new.keys()).filter(|group| old.get(*group) != new.get(*group));
         let changed: BTreeSet<String> = changed.cloned().collect();
-        if profile.kind == ClientKind::Classic {
+        if client.profile.kind == ClientKind::Classic {
             changed.iter().for_each(|group| self.filter_signal(group).send_replace(()));
         }
-        let mut client = match previous {
-            Some(previous) => Client { profile, last_seen: Instant::now(), ..previous },
-            None => Client {
-                profile,
-                last_seen: Instant::now(),
-                streams: Vec::new(),
-                peer_reports: BTreeMap::new(),
-                published_topics: BTreeSet::new(),
-                hosts: BTreeSet::new(),
-                sources,
-            },
-        };
+        client.last_seen = Instant::now();
         add_host(&mut client.hosts, &client.profile.address);
-        index.by_id.put(id.to_owned(), client);
+        index.insert(id, client);
         if let Some(node_id) = via_node {
             index.record_report(node_id, id);
         }
@@ -257,20 +237,14 @@ impl ClientRegistry {
     /// # Errors
     /// Returns [`RequestError::ForeignClient`] if the ID belongs to a live client of another user.
     pub fn touch(&self, id: &str, user: Option<&str>) -> Result<(), RequestError> {
-        match self.index.lock().by_id.get_mut(id) {
-            Some(client) if client.is_foreign(user) => {
-                if client.is_alive() {
-                    Err(RequestError::ForeignClient(id.to_owned()))
-                } else {
-                    Ok(())
-                }
-            }
-            Some(client) => {
+        if let Some(client) = self.index.lock().by_id.get_mut(id) {
+            if !client.is_foreign(user) {
                 client.last_seen = Instant::now();
-                Ok(())
+            } else if client.is_alive() {
+                return Err(RequestError::ForeignClient(id.to_owned()));
             }
-            None => Ok(()),
         }
+        Ok(())
     }
 
     /// Records the source of a heartbeat, which allows that host to terminate the client.
@@ -307,7 +281,7 @@ impl ClientRegistry {
     /// do not list.
     pub fn record_published_topics(&self, id: &str, topics: impl IntoIterator<Item = String>) {
         let mut index = self.index.lock();
-        let ClientIndex { by_id, by_topic: of_topic, profile_bytes, .. } = &mut *index;
+        let ClientIndex { by_id, by_topic, profile_bytes, .. } = &mut *index;
         let Some(client) = by_id.get_mut(id) else { return };
         for topic in topics {
             let bytes = index_entry_bytes(id, &topic);
@@ -315,7 +289,7 @@ impl ClientRegistry {
                 && has_capacity(profile_bytes, &client.profile, bytes);
             if fits && !client.published_topics.contains(&topic) {
                 profile_bytes.update(&host(&client.profile.address).to_owned(), 0, bytes);
-                of_topic.insert(&topic, id);
+                by_topic.insert(topic.clone(), id);
                 client.published_topics.insert(topic);
             }
         }
@@ -449,18 +423,11 @@ impl ClientRegistry {
             && client.last_seen.elapsed() >= IDLE_TIMEOUT
         {
             let (id, is_connected) = (id.clone(), client.is_connected());
-            if is_connected {
+            if !is_connected {
+                changed_groups.extend(index.evict(&id));
+            } else if let Some(client) = index.by_id.get_mut(&id) {
                 // An open stream proves that the client is alive.
-                if let Some(client) = index.by_id.get_mut(&id) {
-                    client.last_seen = Instant::now();
-                }
-            } else {
-                changed_groups.extend(
-                    index
-                        .remove(&id)
-                        .into_iter()
-                        .flat_map(|client| client.profile.groups.into_keys()),
-                );
+                client.last_seen = Instant::now();
             }
         }
         changed_groups

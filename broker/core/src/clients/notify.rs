@@ -37,10 +37,7 @@ impl ClientRegistry {
     ) -> bool {
         let first = self.next_id.fetch_add(1, Ordering::Relaxed) as usize;
         let streams = self.streams(recipient, first, is_eligible);
-        let mut streams = streams.iter();
-        streams.any(|(id, address, stream)| {
-            self.try_enqueue(id, address, stream, notification.clone())
-        })
+        streams.iter().any(|target| self.try_enqueue(target, notification.clone()))
     }
 
     /// Returns the candidate streams for a recipient. For a topic or producer group, returns up to
@@ -103,34 +100,25 @@ impl ClientRegistry {
 
     /// Notifies the locally connected remoting members of `groups` that their group has changed.
     pub fn notify_members(&self, groups: &BTreeSet<String>) {
-        let mut streams = Vec::new();
+        let mut targets = Vec::new();
         {
             let index = self.index.lock();
             for group in groups {
                 for (id, client) in index.remoting_members(group) {
-                    let address = &client.profile.address;
-                    let senders = client.streams.iter();
-                    streams.extend(
-                        senders.map(|(_, sender)| {
-                            (group, id.clone(), address.clone(), sender.clone())
-                        }),
-                    );
+                    for (_, stream) in &client.streams {
+                        let target = (id.clone(), client.profile.address.clone(), stream.clone());
+                        targets.push((group, target));
+                    }
                 }
             }
         }
-        for (group, id, address, stream) in streams {
+        for (group, target) in targets {
             // If the stream is full, the client's periodic rebalance catches up within 20 s.
-            self.try_enqueue(&id, &address, &stream, Notification::MembersChanged(group.clone()));
+            self.try_enqueue(&target, Notification::MembersChanged(group.clone()));
         }
     }
 
-    fn try_enqueue(
-        &self,
-        id: &str,
-        address: &str,
-        stream: &mpsc::Sender<QueuedNotification>,
-        notification: Notification,
-    ) -> bool {
+    fn try_enqueue(&self, (id, address, stream): &Target, notification: Notification) -> bool {
         let permit = self.memory.response_permit(id, address);
         let has_capacity = permit.has_capacity();
         permit.resize(notification.bytes());
@@ -147,8 +135,7 @@ impl ClientRegistry {
 
     /// Detaches a stream and returns whether the client has no streams left on this node.
     pub fn stream_closed(&self, id: &str, number: u64) -> bool {
-        let mut known = self.index.lock();
-        known.by_id.get_mut(id).is_none_or(|client| {
+        self.index.lock().by_id.get_mut(id).is_none_or(|client| {
             client.streams.retain(|(open, _)| *open != number);
             client.streams.is_empty()
         })

@@ -106,11 +106,10 @@ impl BrokerRequest for ChangeInvisible {
             visible_at_ms: now_ms + self.invisible.as_millis() as u64,
             suspended: self.suspend,
         });
-        match node.proposer.propose(&command).await? {
+        match node.proposer.propose(&command).await?.into_result()? {
             CommandReply::InvisibleTimeChanged { nonce } => {
                 Ok(handle::encode(&wire::Receipt { nonce, ..receipt }, node.raft.broker_group_id()))
             }
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
             other => panic!("unexpected reply to an invisible time change: {other:?}"),
         }
     }
@@ -140,13 +139,9 @@ impl BrokerRequest for ForwardToDeadLetter {
         let receipt = decode_receipt(node, ids, &self.receipt_handle)?;
         let command =
             Command::DeadLetter(wire::DeadLetter { receipt: Some(receipt), exhausted: false });
-        match node.proposer.propose(&command).await? {
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
-            _ => {
-                count_dead_letter(node, ids);
-                Ok(())
-            }
-        }
+        node.proposer.propose(&command).await?.into_result()?;
+        count_dead_letter(node, ids);
+        Ok(())
     }
 }
 
@@ -176,16 +171,11 @@ impl BrokerRequest for ClientTermination {
         loop {
             // Avoid a log entry if the client holds nothing. That is the usual case, and many
             // clients may shut down at once.
-            let count = node
-                .state
-                .read()
-                .consumer_states
-                .releasable_count(client_id)
-                .min(RELEASE_BATCH_MAX);
+            let count = node.state.read().consumer_states.releasable_count(client_id);
             if count == 0 {
                 return Ok(());
             }
-            let command = command::encode(&command).with_changes(count);
+            let command = command::encode(&command).with_changes(count.min(RELEASE_BATCH_MAX));
             match node.proposer.propose_encoded(command).await? {
                 CommandReply::Processed { count } if count >= RELEASE_BATCH_MAX as u64 => (),
                 _ => return Ok(()),

@@ -16,6 +16,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::lite_start;
 use serde::{Deserialize, Serialize};
 
+use super::map_rejection;
 use crate::clients::notification::{Notification, Recipient};
 use crate::log::clock;
 use crate::node::Node;
@@ -67,13 +68,8 @@ pub async fn queue_ids(
         }
         check_topic_quota(node, topic_id, new.len())?;
         new.truncate(CHANGES_MAX);
-        let command = Command::CreateLiteTopics(wire::CreateLiteTopics {
-            topic_id: topic_id.get(),
-            names: new,
-        });
-        if let CommandReply::Rejected(rejection) = node.proposer.propose(&command).await? {
-            return Err(rejection.into());
-        }
+        let create = wire::CreateLiteTopics { topic_id: topic_id.get(), names: new };
+        node.proposer.propose(&Command::CreateLiteTopics(create)).await?.into_result()?;
     }
 }
 
@@ -154,10 +150,8 @@ impl BrokerRequest for SubscribeLite {
     }
 
     fn validate(&self, _: &Node) -> Result<(), RequestError> {
-        let mut names = self.added.iter();
-        names
-            .try_for_each(|name| validate_label(name))
-            .map_err(|error| InvalidMessage::LiteTopic(error).into())
+        let validated = self.added.iter().try_for_each(|name| validate_label(name));
+        Ok(validated.map_err(InvalidMessage::LiteTopic)?)
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<(), HandleError> {
@@ -171,15 +165,7 @@ impl BrokerRequest for SubscribeLite {
                     raftmq_env::task::spawn(notify_displaced(node.clone(), displaced));
                 }
                 CommandReply::Rejected(rejection) => {
-                    return Err(HandleError::Rejected(match rejection {
-                        ApplyError::TopicNotFound => {
-                            RequestError::TopicNotFound(self.topic.clone())
-                        }
-                        ApplyError::GroupNotFound => {
-                            RequestError::GroupNotFound(self.group.clone())
-                        }
-                        other => other.into(),
-                    }));
+                    return Err(map_rejection(rejection, &self.topic, &self.group).into());
                 }
                 other => panic!("unexpected reply to a lite topic subscription: {other:?}"),
             }
@@ -285,11 +271,10 @@ fn unsubscribe_change(
     let removed = node.state.flat_map_in_steps(queue_ids, |state, queue_id| {
         Some(state.topics.get(&ids.topic)?.lite.get(*queue_id)?.name.to_string())
     });
-    let client_id = client_id.to_owned();
     wire::SubscribeLite {
         group_id: ids.group.get(),
         topic_id: ids.topic.get(),
-        client_id,
+        client_id: client_id.to_owned(),
         removed,
         ..Default::default()
     }
@@ -321,14 +306,10 @@ async fn notify_displaced(node: Node, displaced: Vec<(Arc<str>, String)>) {
 /// Removes the subscriptions of departed clients and expires idle lite topics.
 pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     if leading_for > NEW_LEADER_GRACE_PERIOD {
-        for (ids, client_id) in node.spawn_blocking(find_departed_clients).await.unwrap_or_default()
-        {
-            let change = unsubscribe_change(
-                node,
-                ids,
-                &client_id,
-                &copy_subscriptions(node, ids, &client_id),
-            );
+        let departed = node.spawn_blocking(find_departed_clients).await.unwrap_or_default();
+        for (ids, client_id) in departed {
+            let queue_ids = copy_subscriptions(node, ids, &client_id);
+            let change = unsubscribe_change(node, ids, &client_id, &queue_ids);
             for command in split_into_commands(&change) {
                 // The client may have reconnected. After a failed proposal, the next sweep retries.
                 if node.clients.is_alive(&client_id)
@@ -341,10 +322,8 @@ pub(crate) async fn sweep(node: &Node, leading_for: Duration) {
     }
     for (topic_id, queue_ids) in node.spawn_blocking(find_idle).await.unwrap_or_default() {
         let queue_ids = queue_ids.into_iter().map(QueueId::get).collect();
-        let command = Command::ExpireLiteTopics(wire::ExpireLiteTopics {
-            topic_id: topic_id.get(),
-            queue_ids,
-        });
+        let expire = wire::ExpireLiteTopics { topic_id: topic_id.get(), queue_ids };
+        let command = Command::ExpireLiteTopics(expire);
         if let Ok(CommandReply::Processed { count }) = node.proposer.propose(&command).await {
             metrics::counter!("raftmq_lite_topics_expired_total", node.labels()).increment(count);
         }
@@ -360,10 +339,7 @@ fn find_departed_clients(node: &Node) -> Vec<(GroupTopic, String)> {
             if node.clients.is_alive(client_id) {
                 return;
             }
-            let subscribed = |ids: &&GroupTopic| {
-                let consumer = state.consumer_states.get(ids);
-                consumer.is_some_and(|consumer| consumer.lite.subscriptions(client_id).is_some())
-            };
+            let subscribed = |ids: &&GroupTopic| subscriptions(&state, **ids, client_id).is_some();
             departed.extend(all.iter().filter(subscribed).map(|ids| (*ids, client_id.to_string())));
         });
         if is_done || departed.len() >= DEPARTED_CLIENTS_MAX {

@@ -69,9 +69,8 @@ impl BrokerRequest for LockQueues {
                 queues: queues.to_vec(),
                 duration_ms: if self.release { 0 } else { LOCK_TTL.as_millis() as u64 },
             });
-            match node.proposer.propose(&command).await? {
+            match node.proposer.propose(&command).await?.into_result()? {
                 CommandReply::Locked(results) => locked.extend(results),
-                CommandReply::Rejected(rejection) => return Err(rejection.into()),
                 other => panic!("unexpected reply to a lock command: {other:?}"),
             }
         }

@@ -37,17 +37,15 @@ pub use self::offsets::{CommitOffset, GetOffset, Position, QueryOffset};
 pub(crate) use self::pull::ReportPull;
 pub use self::pull::{Pull, Pulled};
 #[cfg(test)]
-pub(crate) use self::receive::tests::fill;
-#[cfg(test)]
-pub(crate) use self::receive::tests::recreate_topic;
+pub(crate) use self::receive::tests::{fill, recreate_topic};
 pub use self::receive::{Delivered, Receive, confirm_deliveries};
 pub(crate) use self::send_back::ensure_internal_topic;
-pub use self::send_back::{DELAY_LEVELS, SendBack};
+pub use self::send_back::{DELAY_LEVEL_SECS, SendBack, delay_for_level};
 use crate::log::Record;
 use crate::metrics::SeriesKey;
 use crate::node::Node;
 use crate::request::{RequestContext, RequestError};
-use raftmq_state::IndexEntry;
+use raftmq_state::{ApplyError, ConsumerState, IndexEntry, State};
 
 /// The time that a long-polling request reserves before its deadline for the response to reach the
 /// client.
@@ -79,6 +77,20 @@ impl QueuedMessage {
     ) -> Self {
         let (stored_ms, is_dead_letter) = (entry.stored_ms, entry.dead_letter);
         Self { message, queue_id, offset, stored_ms, is_dead_letter }
+    }
+}
+
+/// Returns a consumer group's progress in a topic, if it has consumed from the topic.
+fn find_consumer<'a>(state: &'a State, group: &str, topic: &str) -> Option<&'a ConsumerState> {
+    state.consumer_states.get(&GroupTopic::new(state.group(group)?.id(), state.topic(topic)?.id()))
+}
+
+/// Converts the rejection of a command into an error that names the missing topic or group.
+fn map_rejection(rejection: ApplyError, topic: &str, group: &str) -> RequestError {
+    match rejection {
+        ApplyError::TopicNotFound => RequestError::TopicNotFound(topic.to_owned()),
+        ApplyError::GroupNotFound => RequestError::GroupNotFound(group.to_owned()),
+        other => other.into(),
     }
 }
 

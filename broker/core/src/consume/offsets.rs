@@ -7,6 +7,7 @@ use raftmq_raft_store::ProposeError;
 use raftmq_raft_store::state::StateStore;
 use serde::{Deserialize, Serialize};
 
+use super::find_consumer;
 use crate::clients::ConsumeFrom;
 use crate::dispatch::pulls::BufferedOffsets;
 use crate::log::clock;
@@ -96,10 +97,8 @@ impl BrokerRequest for GetOffset {
         let consumer = state.consumer_states.get(&ids);
         let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
         let is_newer_topic = || {
-            let (topic, group) = (state.topics.get(&topic_id), state.groups.get(&ids.group));
-            topic
-                .zip(group)
-                .is_some_and(|(topic, group)| topic.record.created_ms >= group.created_ms)
+            let found = state.topics.get(&topic_id).zip(state.groups.get(&ids.group));
+            found.is_some_and(|(topic, group)| topic.record.created_ms >= group.created_ms)
         };
         match cursor {
             Some(cursor) => Ok(cursor.commit_offset()),
@@ -145,26 +144,19 @@ impl GetOffset {
     fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
         let state = node.state.read();
         let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);
-        let (group_id, topic_id) = (group.id(), topic.id());
         let from_first = start == ConsumeFrom::First || topic.record.created_ms >= group.created_ms;
         if topic.is_lite() || !from_first && start == ConsumeFrom::Timestamp {
             return None;
         }
-        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
+        let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()));
         let has_offset =
             |queue_id| consumer.is_some_and(|consumer| consumer.cursor(queue_id).is_some());
         let new = QueueId::all().zip(&topic.queues).filter(|(queue_id, _)| !has_offset(*queue_id));
-        let queues: Vec<_> = new
-            .map(|(queue_id, queue)| {
-                wire::QueueOffset::new(queue_id, if from_first { queue.min } else { queue.max })
-            })
-            .collect();
+        let initial = |queue: &Queue| if from_first { queue.min } else { queue.max };
+        let queues: Vec<_> =
+            new.map(|(queue_id, queue)| wire::QueueOffset::new(queue_id, initial(queue))).collect();
         let is_new = queues.iter().any(|queue| i64::from(queue.queue_id) == self.queue_id);
-        is_new.then_some(wire::SetOffsets {
-            group_id: group_id.get(),
-            topic_id: topic_id.get(),
-            queues,
-        })
+        is_new.then_some(wire::SetOffsets { group_id: group.id, topic_id: topic.record.id, queues })
     }
 }
 
@@ -218,10 +210,7 @@ impl CommitOffset {
     /// or the caller has left the group and would rewind the remaining members.
     fn is_stale(&self, node: &Node, caller: &RequestContext) -> bool {
         let state = node.state.read();
-        let group_id = state.group(&self.group).map(|group| group.id());
-        let ids = group_id.zip(state.topic(&self.topic).map(|topic| topic.id()));
-        let consumer =
-            ids.and_then(|(group, topic)| state.consumer_states.get(&GroupTopic { group, topic }));
+        let consumer = find_consumer(&state, &self.group, &self.topic);
         let lock = consumer.and_then(|consumer| consumer.locks.get(&QueueId(self.queue_id as u32)));
         let is_locked = |lock: &wire::LockRecord| {
             lock.client_id != caller.client_id && lock.until_ms > clock::not_before(state.time_ms)
@@ -246,34 +235,27 @@ fn commit_command(
     offset: QueueOffset,
 ) -> Option<Command> {
     let ResolvedQueue { topic_id, queue_id, .. } = *found;
+    let ids = GroupTopic::new(group_id, topic_id);
     let rewinds = {
         let state = node.state.read();
-        let consumer = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
-        let cursor = consumer.and_then(|consumer| consumer.cursor(queue_id));
+        let cursor = state.consumer_states.get(&ids).and_then(|consumer| consumer.cursor(queue_id));
         if cursor.is_some_and(|cursor| cursor.next_offset == offset && cursor.inflight.is_empty()) {
             return None;
         }
         cursor.is_some_and(|cursor| offset < cursor.next_offset)
     };
     let queues = vec![wire::QueueOffset::new(queue_id, offset)];
-    Some(if rewinds {
-        Command::SetOffsets(wire::SetOffsets {
-            group_id: group_id.get(),
-            topic_id: topic_id.get(),
-            queues,
-        })
-    } else {
-        advance_command(GroupTopic::new(group_id, topic_id), queues)
-    })
+    if !rewinds {
+        return Some(advance_command(ids, queues));
+    }
+    let set = wire::SetOffsets { group_id: group_id.get(), topic_id: topic_id.get(), queues };
+    Some(Command::SetOffsets(set))
 }
 
 /// Builds the command that advances a group's offsets.
 fn advance_command(ids: GroupTopic, queues: Vec<wire::QueueOffset>) -> Command {
-    Command::CommitOffsets(wire::CommitOffsets {
-        group_id: ids.group.get(),
-        topic_id: ids.topic.get(),
-        queues,
-    })
+    let (group_id, topic_id) = (ids.group.get(), ids.topic.get());
+    Command::CommitOffsets(wire::CommitOffsets { group_id, topic_id, queues })
 }
 
 /// Buffers the commit offset of a pull request until [`flush_buffered_commits`] runs, because a log

@@ -19,7 +19,10 @@ use tokio::time::Instant;
 
 use super::offsets::ResolvedQueue;
 use super::receive::THROTTLE_PAUSE_MIN;
-use super::{QueuedMessage, long_poll_timeout, map_read_error, offsets};
+use super::{
+    QueuedMessage, find_consumer, long_poll_timeout, map_read_error, offsets,
+    record_delivery_metrics,
+};
 use crate::admission::memory::ResponsePermit;
 use crate::dispatch::{Dispatcher, evaluate_all, is_quick};
 use crate::log::Record;
@@ -123,20 +126,14 @@ impl BrokerRequest for ReportPull {
     }
 
     async fn handle(&self, node: &Node, caller: &RequestContext) -> Result<bool, HandleError> {
-        let resolved = self
-            .pull
-            .resolve_if_unthrottled(node)
-            .filter(|(_, queue)| queue.topic_id == self.topic_id);
+        let resolved = self.pull.resolve_if_unthrottled(node);
+        let resolved = resolved.filter(|(_, queue)| queue.topic_id == self.topic_id);
         let Some((group_id, found)) = resolved else { return Ok(false) };
         if let Some(offset) = self.pull.offset_to_commit(node, caller) {
             offsets::buffer_commit(node, group_id, &found, offset).await?;
         }
-        super::record_delivery_metrics(
-            node,
-            GroupTopic::new(group_id, found.topic_id),
-            false,
-            self.sizes.iter().copied(),
-        );
+        let ids = GroupTopic::new(group_id, found.topic_id);
+        record_delivery_metrics(node, ids, false, self.sizes.iter().copied());
         Ok(true)
     }
 }
@@ -195,30 +192,18 @@ impl BrokerRequest for Pull {
                 Err(THROTTLE_PAUSE_MIN)
             };
             let count = *allowed.as_ref().unwrap_or(&0);
-            let get_dispatcher =
-                || node.dispatchers.get_or_create(term, GroupTopic::new(group_id, found.topic_id));
-            let filter_dispatcher = self.filter.needs_properties().then(get_dispatcher);
-            let pulled = self
-                .read(
-                    node,
-                    &caller.response_permit,
-                    filter_dispatcher.as_deref(),
-                    &found,
-                    offset,
-                    count,
-                )
-                .await;
+            let ids = GroupTopic::new(group_id, found.topic_id);
+            let dispatcher =
+                self.filter.needs_properties().then(|| node.dispatchers.get_or_create(term, ids));
+            let permit = &caller.response_permit;
+            let pulled =
+                self.read(node, permit, dispatcher.as_deref(), &found, offset, count).await;
             let read_count = pulled.as_ref().map_or(0, |pulled| pulled.messages.len());
             node.rate_limiter.refund_receive(group_id, rate_max, count, read_count);
             let pulled = pulled?;
             let now = Instant::now();
             if !pulled.messages.is_empty() || now >= poll_deadline {
-                super::record_delivery_metrics(
-                    node,
-                    GroupTopic::new(group_id, found.topic_id),
-                    false,
-                    pulled.sizes(),
-                );
+                record_delivery_metrics(node, ids, false, pulled.sizes());
                 return Ok(pulled);
             }
             caller.response_permit.resize(0);
@@ -228,10 +213,7 @@ impl BrokerRequest for Pull {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let pause = match allowed {
-                Ok(_) => POLL_INTERVAL,
-                Err(pause) => pause.max(THROTTLE_PAUSE_MIN),
-            };
+            let pause = allowed.err().map_or(POLL_INTERVAL, |pause| pause.max(THROTTLE_PAUSE_MIN));
             tokio::select! {
                 () = arrived, if allowed.is_ok() => (),
                 () = tokio::time::sleep_until(poll_deadline.min(now + pause)) => (),
@@ -336,16 +318,9 @@ impl Pull {
     /// timestamp that only its members know. Storing it before the first commit prevents a member
     /// that takes over the queue from starting at a later timestamp and skipping messages.
     fn offset_to_commit(&self, node: &Node, caller: &RequestContext) -> Option<QueueOffset> {
-        let reset_at = {
-            let state = node.state.read();
-            let ids = state.group(&self.group).zip(state.topic(&self.topic));
-            let consumer = ids.and_then(|(group, topic)| {
-                state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()))
-            });
-            consumer
-                .filter(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some())
-                .map(|consumer| consumer.last_reset_index)
-        };
+        let reset_at = find_consumer(&node.state.read(), &self.group, &self.topic)
+            .filter(|consumer| consumer.cursor(QueueId(self.queue_id as u32)).is_some())
+            .map(|consumer| consumer.last_reset_index);
         if self.commit.is_some() {
             return self.commit.filter(|_| self.commit_at.is_none() || self.commit_at >= reset_at);
         }

@@ -20,33 +20,16 @@ use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, R
 use raftmq_state::command::{Command, NewMessage, Visibility};
 use raftmq_state::{ApplyError, CommandReply, command};
 
-/// The delays that remoting clients select by level, starting at level 1. These are the defaults of
-/// RocketMQ's `messageDelayLevel`.
-pub const DELAY_LEVELS: [Duration; 18] = {
-    const fn seconds(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-    [
-        seconds(1),
-        seconds(5),
-        seconds(10),
-        seconds(30),
-        seconds(60),
-        seconds(120),
-        seconds(180),
-        seconds(240),
-        seconds(300),
-        seconds(360),
-        seconds(420),
-        seconds(480),
-        seconds(540),
-        seconds(600),
-        seconds(1200),
-        seconds(1800),
-        seconds(3600),
-        seconds(7200),
-    ]
-};
+/// The delays in seconds that remoting clients select by level, starting at level 1. These are the
+/// defaults of RocketMQ's `messageDelayLevel`.
+pub const DELAY_LEVEL_SECS: [u64; 18] =
+    [1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200];
+
+/// Returns the delay of `level`, which must be at least 1. A level beyond the last one gets the
+/// longest delay.
+pub fn delay_for_level(level: usize) -> Duration {
+    Duration::from_secs(DELAY_LEVEL_SECS[level.min(DELAY_LEVEL_SECS.len()) - 1])
+}
 
 /// The delay level of the first retry (10 s).
 const FIRST_LEVEL: usize = 3;
@@ -63,7 +46,7 @@ pub struct SendBack {
     pub queue_id: QueueId,
     /// The offset of the message in that queue.
     pub offset: QueueOffset,
-    /// The retry delay as a level in [`DELAY_LEVELS`]. With 0, the delay grows with the retry
+    /// The retry delay as a level in [`DELAY_LEVEL_SECS`]. With 0, the delay grows with the retry
     /// count. A negative level dead-letters the message.
     pub delay_level: i32,
     /// The number of retries after which the message is dead-lettered. `None` uses the group's
@@ -86,11 +69,8 @@ impl BrokerRequest for SendBack {
             let group = state.group(&self.group);
             let group = group.ok_or_else(|| RequestError::GroupNotFound(self.group.clone()))?;
             let consumer = state.consumer_states.get(&GroupTopic::new(group.id(), topic_id));
-            (
-                group.id(),
-                group.max_attempts,
-                consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index),
-            )
+            let reset_at = consumer.map_or(LogIndex(0), |consumer| consumer.last_reset_index);
+            (group.id(), group.max_attempts, reset_at)
         };
         let entry = node.index_entry(topic_id, self.queue_id, self.offset).await;
         if entry.is_none() && node.state.read().compacted.contains(&topic_id) {
@@ -114,10 +94,9 @@ impl BrokerRequest for SendBack {
         };
         let target_topic_id = ensure_internal_topic(node, &target_topic).await?;
         let now_ms = clock::not_before(node.state.read().time_ms);
-        let release = delay.map_or(Visibility::Immediate, |delay| {
+        let visibility = delay.map_or(Visibility::Immediate, |delay| {
             Visibility::Delayed(now_ms + delay.as_millis() as u64)
         });
-        let key_hashes = command::key_hashes(&message.keys);
         // The id deduplicates repeated requests for the same attempt, and changes after an offset
         // reset. `reset_at` differs on nodes that have restarted, so a request that is retried on
         // the next leader may add a second retry. That is less harmful than losing the retry.
@@ -131,32 +110,25 @@ impl BrokerRequest for SendBack {
                 queue_id: QueueId(0),
                 tag_hash: entry.tag_hash,
                 message_group_hash: entry.message_group_hash,
-                key_hashes,
-                visibility: release,
+                key_hashes: command::key_hashes(&record.keys),
+                visibility,
                 message_id,
                 record: record.bytes().clone(),
                 record_offset: 0,
             }],
         });
-        match node.proposer.propose(&command).await? {
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
-            _ => {
-                if delay.is_none() {
-                    count_dead_letter(node, GroupTopic::new(group_id, topic_id));
-                }
-                Ok(())
-            }
+        node.proposer.propose(&command).await?.into_result()?;
+        if delay.is_none() {
+            count_dead_letter(node, GroupTopic::new(group_id, topic_id));
         }
+        Ok(())
     }
 }
 
 impl SendBack {
     fn delay(&self, retries: u32) -> Option<Duration> {
-        let level = match usize::try_from(self.delay_level).ok()? {
-            0 => FIRST_LEVEL + retries as usize,
-            level => level,
-        };
-        Some(DELAY_LEVELS[level.min(DELAY_LEVELS.len()) - 1])
+        let level = usize::try_from(self.delay_level).ok()?;
+        Some(delay_for_level(if level == 0 { FIRST_LEVEL + retries as usize } else { level }))
     }
 }
 

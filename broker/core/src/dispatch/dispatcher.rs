@@ -152,10 +152,8 @@ impl Selector {
         group: &str,
         topic: &str,
     ) -> Result<Option<OwnedSemaphorePermit>, RequestError> {
-        match self {
-            Self::Queues(queues) => queues.acquire_waiter_permit(group, topic).map(Some),
-            Self::Lite(_) => Ok(None),
-        }
+        let Self::Queues(queues) = self else { return Ok(None) };
+        queues.acquire_waiter_permit(group, topic).map(Some)
     }
 
     /// Selects up to `request.count` messages and submits their pop to `slot`.

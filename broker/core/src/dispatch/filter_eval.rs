@@ -137,10 +137,8 @@ impl FilterResults {
                 has_evaluated = true;
                 // An unreadable message counts as a match. The caller pops it but postpones its
                 // delivery.
-                if message
-                    .as_ref()
-                    .is_none_or(|record| filter.matches_message(record, entry.dead_letter))
-                {
+                let is_match = |record| filter.matches_message(record, entry.dead_letter);
+                if message.as_deref().is_none_or(is_match) {
                     filter_match =
                         if index == 0 { FilterMatch::Requester } else { FilterMatch::OtherMember };
                     break;
@@ -162,45 +160,20 @@ pub(super) enum FilterMatch {
     Unmatched,
 }
 
-impl FilterMatch {
-    pub(super) fn classify(
-        own_filter: &Filter,
-        other_filters: &[Filter],
-        is_match: impl Fn(&Filter) -> bool,
-    ) -> Self {
-        if is_match(own_filter) {
-            Self::Requester
-        } else if other_filters.iter().any(is_match) {
-            Self::OtherMember
-        } else {
-            Self::Unmatched
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use raftmq_proto::raftmq as wire;
-    use raftmq_raft_store::LogIndex;
 
     use super::*;
-
-    const ENTRY: IndexEntry = IndexEntry {
-        log_index: LogIndex(1),
-        offset: 0,
-        length: 0,
-        tag_hash: 0,
-        message_group_hash: 0,
-        stored_ms: 0,
-        dead_letter: false,
-        requeued_index: None,
-    };
 
     #[test]
     fn unreadable_message_is_recorded_and_counts_as_a_match() {
         let position = (QueueId(0), QueueOffset(1));
         let own_filter = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
-        let pending = PendingFilter { entries: vec![(position, ENTRY)], other_filters: Vec::new() };
+        let pending = PendingFilter {
+            entries: vec![(position, IndexEntry::default())],
+            other_filters: Vec::new(),
+        };
         let mut results = FilterResults::default();
         results.evaluate(&own_filter, pending, &[None]);
         assert_eq!(results.matches[&position], FilterMatch::Requester);
@@ -217,7 +190,7 @@ mod tests {
             assert!(results.matches.is_empty());
             let other_filters = ["b", "c", "d"].map(filter).into();
             let pending = PendingFilter {
-                entries: vec![((QueueId(0), QueueOffset(1)), ENTRY)],
+                entries: vec![((QueueId(0), QueueOffset(1)), IndexEntry::default())],
                 other_filters,
             };
             results.evaluate_until(&filter("a"), pending, &messages, || true);

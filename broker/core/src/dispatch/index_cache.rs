@@ -23,9 +23,9 @@ pub(super) const SCANNED_MAX: usize = 2048;
 /// Data that a selection needs from the state store.
 pub(crate) enum CacheMiss {
     /// The index entry at a queue id and offset.
+    Entry(QueueId, QueueOffset),
     /// The deferred messages (passed by the cursor but not delivered yet) that are queued behind a
     /// message: (queue id, message group hash, offset of that message).
-    Entry(QueueId, QueueOffset),
     DeferredBehind(QueueId, u64, QueueOffset),
     /// A range of new messages: (queue id, offsets, number of entries in the previous read). The
     /// next read may fetch twice that number.
@@ -93,41 +93,27 @@ impl IndexCache {
                     cache.entries.insert((queue_id, offset), entry);
                     entry.is_some_and(|entry| should_stop(&entry, matches_max))
                 }
-                CacheMiss::DeferredBehind(queue_id, message_group_hash, offset) => {
-                    let behind = state::blocked_offsets(
-                        store,
-                        ids,
-                        queue_id,
-                        message_group_hash,
-                        offset,
-                        count,
-                    );
+                CacheMiss::DeferredBehind(queue_id, hash, offset) => {
+                    let behind = state::blocked_offsets(store, ids, queue_id, hash, offset, count);
                     for offset in &behind {
                         let entry = state::index_entry(store, ids.topic, queue_id, *offset);
                         cache.entries.insert((queue_id, *offset), entry);
                     }
-                    cache.deferred_behind.insert((queue_id, message_group_hash, offset), behind);
+                    cache.deferred_behind.insert((queue_id, hash, offset), behind);
                     false
                 }
-                CacheMiss::New(queue_id, mut offsets, last_count) => {
+                CacheMiss::New(queue_id, Range { start, end }, last_count) => {
                     let matches_max = matches_max.max(2 * last_count);
-                    let (mut entries, mut end) = (Vec::new(), None);
+                    let (mut entries, mut stopped_at) = (Vec::new(), None);
                     let add = |offset: QueueOffset, entry: IndexEntry| {
                         entries.push((offset, entry));
-                        end = should_stop(&entry, matches_max).then_some(offset + 1);
-                        end.is_none()
+                        stopped_at = should_stop(&entry, matches_max).then_some(offset + 1);
+                        stopped_at.is_none()
                     };
-                    state::index_entries(
-                        store,
-                        ids.topic,
-                        queue_id,
-                        offsets.start,
-                        offsets.end,
-                        add,
-                    );
-                    offsets.end = end.unwrap_or(offsets.end);
+                    state::index_entries(store, ids.topic, queue_id, start, end, add);
+                    let offsets = start..stopped_at.unwrap_or(end);
                     cache.new.insert(queue_id, NewEntries { offsets, entries });
-                    end.is_some()
+                    stopped_at.is_some()
                 }
             };
             if is_done {

@@ -255,10 +255,9 @@ impl Members {
                 continue;
             }
             positions.push((queue_id, offset));
-            if let Some(entry) =
-                request.index_cache.entry(&mut selection.misses, &candidate).flatten()
+            if let Some(Some(entry)) = request.index_cache.entry(&mut selection.misses, &candidate)
             {
-                selection.add_reread(queue_id, offset, entry);
+                selection.add_reread((queue_id, offset), entry);
             }
         }
     }
@@ -339,14 +338,8 @@ impl Members {
 /// `age` ago.
 fn is_full_scan_due(consumer: &ConsumerState, age: Duration, now_ms: u64) -> bool {
     let since_ms = now_ms.saturating_sub(FULL_SCAN_INTERVAL.as_millis() as u64);
-    let expired = || {
-        consumer
-            .unowned(
-                ..,
-                (since_ms, QueueId(0), QueueOffset(0))..(now_ms + 1, QueueId(0), QueueOffset(0)),
-            )
-            .next()
-    };
+    let from = |time_ms| (time_ms, QueueId(0), QueueOffset(0));
+    let expired = || consumer.unowned(.., from(since_ms)..from(now_ms + 1)).next();
     age >= FULL_SCAN_INTERVAL || (age >= EXPIRED_SCAN_INTERVAL && expired().is_some())
 }
 
@@ -379,11 +372,8 @@ impl Deliverable {
         } else {
             Range::default()
         };
-        (!redeliveries.is_empty() || !new.is_empty()).then_some(Self {
-            queue_id,
-            redeliveries,
-            new,
-        })
+        let has_messages = !redeliveries.is_empty() || !new.is_empty();
+        has_messages.then_some(Self { queue_id, redeliveries, new })
     }
 }
 
@@ -407,7 +397,7 @@ fn select_deliverable(
     for (offset, entry) in redeliveries.into_iter().zip(entries) {
         let entry = entry.flatten().filter(|_| !selection.is_full(request));
         let Some(entry) = entry else { return true };
-        selection.add_redelivery(queue_id, offset, entry);
+        selection.add_redelivery((queue_id, offset), entry);
     }
     if new.is_empty() {
         return true;
@@ -429,7 +419,7 @@ fn select_deliverable(
         };
         queue_pop.taken.push(offset.get());
         queue_pop.taken_message_groups.push(entry.message_group_hash);
-        selection.add(queue_id, offset, entry);
+        selection.add((queue_id, offset), entry);
     }
     let has_advanced = queue_pop.next_offset() > new.start;
     if has_advanced {

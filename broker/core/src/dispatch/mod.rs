@@ -28,7 +28,9 @@ mod selection;
 
 pub(crate) use self::dispatcher::{Dispatcher, Selector};
 pub(crate) use self::filter_eval::{FilterResults, PendingFilter, evaluate_all, is_quick};
-pub(crate) use self::index_cache::{CacheMiss, IndexCache};
+pub(crate) use self::index_cache::IndexCache;
+#[cfg(test)]
+pub(crate) use self::queues::tests::{new_pop, take_new};
 pub use self::registry::Dispatchers;
 pub(crate) use self::registry::long_filter_bytes;
 pub(crate) use self::selection::{IndexEntries, PendingPop, SelectOutcome, SelectQuery};

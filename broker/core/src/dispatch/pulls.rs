@@ -19,10 +19,9 @@ impl WaitingPulls {
     pub(crate) fn wake(&self, queues: &[TopicQueue]) {
         let waiting = self.0.lock();
         if !waiting.is_empty() {
-            queues
-                .iter()
-                .filter_map(|queue| waiting.get(queue))
-                .for_each(|signal| signal.notify_waiters());
+            for signal in queues.iter().filter_map(|queue| waiting.get(queue)) {
+                signal.notify_waiters();
+            }
         }
     }
 

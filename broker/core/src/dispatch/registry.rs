@@ -97,19 +97,17 @@ impl Dispatchers {
     /// Returns the dispatchers that were used in `term`, each with its group and topic.
     pub(crate) fn active(&self, term: u64) -> Vec<(GroupTopic, Arc<Dispatcher>)> {
         let topic_ids: Vec<_> = self.registry.lock().by_topic.keys().copied().collect();
-        // Lock once per topic, because sends, receives and the state machine all contend for this
-        // lock.
-        let for_topic = |topic_id: TopicId| {
+        let mut active = Vec::new();
+        for topic_id in topic_ids {
+            // Lock once per topic, because sends, receives and the state machine all contend for
+            // this lock.
             let registry = self.registry.lock();
             let dispatchers = registry.by_topic.get(&topic_id).filter(|_| registry.term == term);
-            let dispatchers = dispatchers.into_iter().flatten();
-            dispatchers
-                .map(|(group_id, dispatcher)| {
-                    (GroupTopic::new(*group_id, topic_id), dispatcher.clone())
-                })
-                .collect::<Vec<_>>()
-        };
-        topic_ids.into_iter().flat_map(for_topic).collect()
+            for (group_id, dispatcher) in dispatchers.into_iter().flatten() {
+                active.push((GroupTopic::new(*group_id, topic_id), dispatcher.clone()));
+            }
+        }
+        active
     }
 
     /// Waits until a receive or pull request of this dispatcher may evaluate SQL92 filters.
@@ -242,9 +240,8 @@ impl Dispatchers {
     /// Wakes receive requests of the dispatcher for `ids`, if it exists.
     pub(crate) fn wake_dispatcher(&self, ids: GroupTopic) {
         let registry = self.registry.lock();
-        if let Some(dispatcher) =
-            registry.by_topic.get(&ids.topic).and_then(|dispatchers| dispatchers.get(&ids.group))
-        {
+        let by_group = registry.by_topic.get(&ids.topic);
+        if let Some(dispatcher) = by_group.and_then(|by_group| by_group.get(&ids.group)) {
             dispatcher.queues.wake();
         }
     }

@@ -144,24 +144,21 @@ impl Selection {
         !self.misses.is_empty()
     }
 
-    pub(super) fn add(&mut self, queue_id: QueueId, offset: QueueOffset, entry: IndexEntry) {
+    pub(super) fn add(&mut self, position: (QueueId, QueueOffset), entry: IndexEntry) {
         self.bytes += u64::from(entry.length);
-        self.entries.insert((queue_id, offset), entry);
+        self.entries.insert(position, entry);
     }
 
-    pub(super) fn add_reread(&mut self, queue_id: QueueId, offset: QueueOffset, entry: IndexEntry) {
+    pub(super) fn add_reread(&mut self, position: (QueueId, QueueOffset), entry: IndexEntry) {
+        let (queue_id, offset) = position;
         self.queue(queue_id).reread.push(offset.get());
-        self.add(queue_id, offset, entry);
+        self.add(position, entry);
     }
 
-    pub(super) fn add_redelivery(
-        &mut self,
-        queue_id: QueueId,
-        offset: QueueOffset,
-        entry: IndexEntry,
-    ) {
+    pub(super) fn add_redelivery(&mut self, position: (QueueId, QueueOffset), entry: IndexEntry) {
+        let (queue_id, offset) = position;
         self.queue(queue_id).again.push(offset.get());
-        self.add(queue_id, offset, entry);
+        self.add(position, entry);
     }
 
     pub(super) fn queue(&mut self, queue_id: QueueId) -> &mut wire::QueuePop {
@@ -190,23 +187,19 @@ impl Selection {
             redeliveries: redeliveries.collect(),
             attempt_hash,
         };
+        let renew_client_id = if request.renew { request.client_id } else { "" };
         let command = Command::Pop(wire::Pop {
             group_id: request.ids.group.get(),
             topic_id: request.ids.topic.get(),
             queues,
             visible_at_ms: request.visible_at_ms,
-            renew_client_id: if request.renew {
-                request.client_id.to_owned()
-            } else {
-                String::new()
-            },
+            renew_client_id: renew_client_id.to_owned(),
             client_id: request.client_id.to_owned(),
             attempt_hash,
             filter_hash: request.filter_hash,
         });
-        let submitted = slot.submit(&command);
         PendingPop {
-            submitted,
+            submitted: slot.submit(&command),
             entries: self.entries,
             reservation,
             has_more: self.has_more,

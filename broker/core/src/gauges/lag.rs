@@ -67,26 +67,25 @@ impl Lag {
 
     /// Returns the age of the oldest unconsumed message in milliseconds. Reads the state store.
     pub fn oldest_age_ms(&self, node: &Node, topic_id: TopicId, now_ms: u64) -> u64 {
-        let ages = self.queues.iter().filter_map(|(queue_id, commit, _)| {
-            age_ms(node, topic_id, (*queue_id, *commit), now_ms)
-        });
-        ages.max().unwrap_or(0)
+        let oldest = self.queues.iter().map(|&(queue_id, commit, _)| (queue_id, commit));
+        max_age_ms(node, topic_id, oldest, now_ms)
     }
 }
 
-fn age_ms(
+/// Returns the age in milliseconds of the oldest message at `positions`, or 0 if there is none.
+fn max_age_ms(
     node: &Node,
     topic_id: TopicId,
-    (queue_id, offset): (QueueId, QueueOffset),
+    positions: impl Iterator<Item = (QueueId, QueueOffset)>,
     now_ms: u64,
-) -> Option<u64> {
+) -> u64 {
     let store = node.raft.store();
-    let entry = state::index_entry(store, topic_id, queue_id, offset).or_else(|| {
+    let entries = positions.filter_map(|(queue_id, offset)| {
         // In a compacted topic an offset may have no message.
-        let next = state::first_index_entry(store, topic_id, queue_id, offset, QueueOffset::MAX);
-        next.map(|(_, entry)| entry)
-    })?;
-    Some(now_ms.saturating_sub(entry.stored_ms))
+        let next = || state::first_index_entry(store, topic_id, queue_id, offset, QueueOffset::MAX);
+        state::index_entry(store, topic_id, queue_id, offset).or_else(|| Some(next()?.1))
+    });
+    entries.map(|entry| now_ms.saturating_sub(entry.stored_ms)).max().unwrap_or(0)
 }
 
 /// Writes the lag gauges. If there are more than [`SERIES_MAX`] group and topic pairs, the pairs
@@ -105,11 +104,8 @@ pub(super) fn write(node: &Node, page: &mut MetricsPage) {
         }
         written += 1;
         let lag_ms = lag.oldest_age_ms(node, ids.topic, now_ms);
-        let oldest_ready = lag
-            .queues
-            .iter()
-            .filter_map(|(queue_id, _, next)| age_ms(node, ids.topic, (*queue_id, *next), now_ms));
-        let queueing_ms = oldest_ready.max().unwrap_or(0);
+        let oldest_ready = lag.queues.iter().map(|&(queue_id, _, next)| (queue_id, next));
+        let queueing_ms = max_age_ms(node, ids.topic, oldest_ready, now_ms);
         let labels = [
             ("consumer_group", lag.group.as_str()),
             ("topic", lag.topic.as_str()),

@@ -96,12 +96,8 @@ fn write_storage(node: &Node, status: &wire::NodeStatusResponse, page: &mut Metr
     page.add_gauge("raftmq_disk_free_bytes", &[], status.disk_free_bytes);
     page.add_gauge("raftmq_disk_total_bytes", &[], status.disk_total_bytes);
     page.add_gauge("raftmq_disk_reserve_bytes", &[], disk::reserve_bytes(status.disk_total_bytes));
-    page.add_sample(
-        ("raftmq_lost_messages_total", "counter"),
-        "",
-        &[],
-        node.state.read().lost_messages,
-    );
+    let lost_messages = node.state.read().lost_messages;
+    page.add_sample(("raftmq_lost_messages_total", "counter"), "", &[], lost_messages);
     page.add_gauge("raftmq_flush_sync", &[], (status.flush == "sync").into());
     let (topic_count, group_count, oldest_ms, backup) = {
         let state = node.state.read();
@@ -134,17 +130,14 @@ fn write_lite_topics(node: &Node, page: &mut MetricsPage) {
 }
 
 fn write_connections(node: &Node, page: &mut MetricsPage) {
-    let (mut producers, mut consumers) = (Vec::new(), Vec::new());
+    let mut consumers = Vec::new();
     for ((group, language, protocol), count) in node.clients.connection_counts() {
         if group.is_empty() {
-            producers.push(((language, protocol), count as u64))
+            let labels = [("language", language.as_str()), ("protocol_type", protocol)];
+            page.add_gauge("rocketmq_producer_connections", &labels, count as u64);
         } else {
-            consumers.push(((group, language, protocol), count as u64))
+            consumers.push(((group, language, protocol), count as u64));
         }
-    }
-    for ((language, protocol), count) in producers {
-        let labels = [("language", language.as_str()), ("protocol_type", protocol)];
-        page.add_gauge("rocketmq_producer_connections", &labels, count);
     }
     // Clients may report groups that do not exist, which must not create series.
     consumers.retain(|((group, ..), _)| node.state.read().group(group).is_some());

@@ -69,7 +69,7 @@ impl Names {
 const EVENTS_MAX: usize = 2_000;
 
 /// Builds the history of one message from log entries that are fed in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct History {
     names: Names,
     message_id: Vec<u8>,
@@ -94,15 +94,7 @@ struct GroupState {
 impl History {
     /// Creates an empty history. `positions` must contain all index entries of the message.
     pub fn new(names: Names, message_id: &[u8], positions: Vec<QueuePosition>) -> Self {
-        Self {
-            names,
-            message_id: message_id.to_vec(),
-            positions,
-            group_states: BTreeMap::new(),
-            events: Vec::new(),
-            time_ms: 0,
-            log_index: LogIndex(0),
-        }
+        Self { names, message_id: message_id.to_vec(), positions, ..Self::default() }
     }
 
     /// Adds the first event, which describes the send.
@@ -156,32 +148,28 @@ impl History {
     /// Adds an event for each position at which the current entry requeued the message, that is,
     /// enqueued its existing record.
     fn record_requeues(&mut self, commands: &[(u64, Command)]) {
-        let arrived =
-            |position: &&QueuePosition| position.entry.requeued_index == Some(self.log_index);
-        let arrived: Vec<QueuePosition> = self.positions.iter().filter(arrived).copied().collect();
-        for position in arrived {
-            let redriven_from = commands.iter().find_map(|(_, command)| match command {
-                Command::Redrive(redrive) => {
-                    let is_target = redrive
-                        .messages
-                        .iter()
-                        .any(|message| message.to_topic_id() == position.topic_id);
-                    is_target.then_some(redrive.topic_id())
-                }
-                _ => None,
-            });
-            let committed = commands.iter().any(|(_, command)| {
-                matches!(command, Command::EndTransaction(end)
-                    if end.topic_id() == position.topic_id && end.transaction_id == self.message_id)
-            });
-            let kind = match redriven_from {
-                _ if position.entry.dead_letter => Kind::BecameDeadLetter,
-                Some(_) => Kind::Redriven,
-                None if committed => Kind::Committed,
-                None => Kind::Due,
+        for position in &self.positions {
+            if position.entry.requeued_index != Some(self.log_index) {
+                continue;
+            }
+            let is_redrive = |(_, command): &(u64, Command)| {
+                let Command::Redrive(redrive) = command else { return false };
+                redrive.messages.iter().any(|message| message.to_topic_id() == position.topic_id)
             };
-            let event = self.event(kind, &position);
-            self.events.push(event);
+            let is_commit = |(_, command): &(u64, Command)| {
+                let Command::EndTransaction(end) = command else { return false };
+                end.topic_id() == position.topic_id && end.transaction_id == self.message_id
+            };
+            let kind = if position.entry.dead_letter {
+                Kind::BecameDeadLetter
+            } else if commands.iter().any(is_redrive) {
+                Kind::Redriven
+            } else if commands.iter().any(is_commit) {
+                Kind::Committed
+            } else {
+                Kind::Due
+            };
+            self.events.push(self.event(kind, position));
         }
     }
 
@@ -191,22 +179,15 @@ impl History {
                 continue;
             }
             for part in pop.queues.iter().filter(|part| part.queue_id() == position.queue_id) {
-                self.pop_queue(nonce, pop, part, index, &position);
+                self.pop_queue(nonce, pop, part, index);
             }
         }
     }
 
     /// Replays a pop for one queue, in the same order as the applier: dropped messages, repeated
     /// responses, redeliveries, first deliveries.
-    fn pop_queue(
-        &mut self,
-        nonce: u64,
-        pop: &wire::Pop,
-        part: &wire::QueuePop,
-        index: usize,
-        position: &QueuePosition,
-    ) {
-        let (time_ms, offset) = (self.time_ms, position.offset.get());
+    fn pop_queue(&mut self, nonce: u64, pop: &wire::Pop, part: &wire::QueuePop, index: usize) {
+        let (time_ms, offset) = (self.time_ms, self.positions[index].offset.get());
         let state = self.group_states.entry((index, pop.group_id())).or_default();
         let mut events = Vec::new();
         let context = PopContext::new(pop, nonce, time_ms);
@@ -247,14 +228,11 @@ impl History {
             }
         }
         for (kind, attempt) in events {
-            let is_delivered = attempt > 0;
-            self.push_event(index, pop.group_id(), |event| wire::HistoryEvent {
-                kind: kind.into(),
-                attempt,
-                client_id: if is_delivered { pop.client_id.clone() } else { String::new() },
-                until_ms: if is_delivered { pop.visible_at_ms } else { 0 },
-                ..event
-            });
+            let event = self.push_event(index, pop.group_id(), kind, attempt);
+            if attempt > 0 {
+                event.client_id.clone_from(&pop.client_id);
+                event.until_ms = pop.visible_at_ms;
+            }
         }
     }
 
@@ -265,18 +243,12 @@ impl History {
         let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
         let kind = if delivery.is_receipt_valid(receipt.nonce, time_ms) {
+            state.delivery = None;
             Kind::Acked
         } else {
             Kind::TooLate
         };
-        if kind == Kind::Acked {
-            state.delivery = None;
-        }
-        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
-            kind: kind.into(),
-            attempt,
-            ..event
-        });
+        self.push_event(index, receipt.group_id(), kind, attempt);
     }
 
     fn change_invisible(&mut self, nonce: u64, change: &wire::ChangeInvisible) {
@@ -292,12 +264,7 @@ impl History {
                 (Kind::InvisibleChanged, change.visible_at_ms)
             }
         };
-        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
-            kind: kind.into(),
-            attempt,
-            until_ms,
-            ..event
-        });
+        self.push_event(index, receipt.group_id(), kind, attempt).until_ms = until_ms;
     }
 
     fn dead_letter(&mut self, command: &wire::DeadLetter) {
@@ -306,20 +273,16 @@ impl History {
         let Some((index, state)) = self.state_for_receipt(&receipt) else { return };
         let Some(delivery) = &state.delivery else { return };
         let attempt = delivery.attempt();
-        let kind = match delivery.should_dead_letter(command, time_ms) {
-            true => Kind::DeadLettered,
-            // A newer delivery made the leader's command stale, so it had no effect.
-            false if command.exhausted => return,
-            false => Kind::TooLate,
-        };
-        if kind == Kind::DeadLettered {
+        let kind = if delivery.should_dead_letter(command, time_ms) {
             state.delivery = None;
-        }
-        self.push_event(index, receipt.group_id(), |event| wire::HistoryEvent {
-            kind: kind.into(),
-            attempt,
-            ..event
-        });
+            Kind::DeadLettered
+        } else if command.exhausted {
+            // A newer delivery made the leader's command stale, so it had no effect.
+            return;
+        } else {
+            Kind::TooLate
+        };
+        self.push_event(index, receipt.group_id(), kind, attempt);
     }
 
     fn renew(&mut self, renew: &wire::Renew) {
@@ -332,39 +295,23 @@ impl History {
             let client_id = record.client_id().map(ToString::to_string).unwrap_or_default();
             let attempt = record.attempt;
             state.delivery = Some(record.into());
-            self.record_renewal(index, receipt.group_id(), attempt, client_id, renew.visible_at_ms);
+            // Renewals occur every few seconds while a consumer works, so consecutive ones are
+            // merged into one event.
+            let group = self.names.group(receipt.group_id());
+            let place = Some(self.names.position(&self.positions[index]));
+            let last =
+                self.events.iter_mut().rfind(|event| event.group == group && event.place == place);
+            let event = match last {
+                Some(last) if last.kind() == Kind::Renewed => last,
+                _ => {
+                    let event = self.push_event(index, receipt.group_id(), Kind::Renewed, attempt);
+                    event.client_id = client_id;
+                    event
+                }
+            };
+            event.count += 1;
+            event.until_ms = renew.visible_at_ms;
         }
-    }
-
-    /// Records a renewal. Renewals occur every few seconds while a consumer works, so consecutive
-    /// ones are merged into one event.
-    fn record_renewal(
-        &mut self,
-        index: usize,
-        group_id: GroupId,
-        attempt: u32,
-        client_id: String,
-        until_ms: u64,
-    ) {
-        let group = self.names.group(group_id);
-        let position = self.positions.get(index).map(|position| self.names.position(position));
-        let is_same_delivery =
-            |event: &&mut wire::HistoryEvent| event.group == group && event.place == position;
-        if let Some(last) = self.events.iter_mut().rev().find(is_same_delivery)
-            && last.kind() == Kind::Renewed
-        {
-            last.count += 1;
-            last.until_ms = until_ms;
-            return;
-        }
-        self.push_event(index, group_id, |event| wire::HistoryEvent {
-            kind: Kind::Renewed.into(),
-            attempt,
-            client_id,
-            until_ms,
-            count: 1,
-            ..event
-        });
     }
 
     fn release_client(&mut self, release: &wire::ReleaseClient) {
@@ -378,45 +325,29 @@ impl History {
             state.delivery = Some(record.into());
         }
         for (index, group_id, attempt) in released {
-            self.push_event(index, group_id, |event| wire::HistoryEvent {
-                kind: Kind::Released.into(),
-                attempt,
-                client_id: release.client_id.clone(),
-                until_ms: release.visible_at_ms,
-                ..event
-            });
+            let event = self.push_event(index, group_id, Kind::Released, attempt);
+            event.client_id.clone_from(&release.client_id);
+            event.until_ms = release.visible_at_ms;
         }
     }
 
-    fn move_cursors(
-        &mut self,
-        GroupTopic { group: group_id, topic: topic_id }: GroupTopic,
-        queues: &[wire::QueueOffset],
-        is_commit: bool,
-    ) {
+    fn move_cursors(&mut self, ids: GroupTopic, queues: &[wire::QueueOffset], is_commit: bool) {
         for (index, position) in self.positions.clone().into_iter().enumerate() {
-            if position.topic_id != topic_id {
+            if position.topic_id != ids.topic {
                 continue;
             }
             for queue in queues.iter().filter(|queue| queue.queue_id() == position.queue_id) {
-                let state = self.group_states.entry((index, group_id)).or_default();
+                let state = self.group_states.entry((index, ids.group)).or_default();
                 let passed = state.cursor.is_some_and(|cursor| cursor > position.offset);
                 if is_commit && state.cursor.is_some_and(|cursor| cursor > queue.offset()) {
                     continue;
                 }
-                let is_inflight = state
-                    .delivery
-                    .as_ref()
-                    .is_some_and(|delivery| !delivery.is_visible(self.time_ms));
-                let keeps_delivery = is_commit && is_inflight;
+                let is_inflight = |delivery: &Delivery| !delivery.is_visible(self.time_ms);
+                let keeps_delivery = is_commit && state.delivery.as_ref().is_some_and(is_inflight);
                 let is_revoked = !keeps_delivery && state.delivery.take().is_some();
                 state.cursor = Some(queue.offset());
                 if is_revoked || passed != (queue.offset() > position.offset) {
-                    self.push_event(index, group_id, |event| wire::HistoryEvent {
-                        kind: Kind::OffsetReset.into(),
-                        cursor: queue.offset,
-                        ..event
-                    });
+                    self.push_event(index, ids.group, Kind::OffsetReset, 0).cursor = queue.offset;
                 }
             }
         }
@@ -432,18 +363,18 @@ impl History {
         Some((index, self.group_states.get_mut(&(index, receipt.group_id()))?))
     }
 
+    /// Adds an event of a consumer group at `positions[index]`, and returns it so that the caller
+    /// can fill in further fields.
     fn push_event(
         &mut self,
         index: usize,
         group_id: GroupId,
-        fill: impl FnOnce(wire::HistoryEvent) -> wire::HistoryEvent,
-    ) {
-        let Some(position) = self.positions.get(index) else { return };
-        let event = wire::HistoryEvent {
-            group: self.names.group(group_id),
-            ..self.event(Kind::Stored, position)
-        };
-        self.events.push(fill(event));
+        kind: Kind,
+        attempt: u32,
+    ) -> &mut wire::HistoryEvent {
+        let (group, event) = (self.names.group(group_id), self.event(kind, &self.positions[index]));
+        self.events.push(wire::HistoryEvent { group, attempt, ..event });
+        self.events.last_mut().expect("an event was just added")
     }
 
     fn event(&self, kind: Kind, position: &QueuePosition) -> wire::HistoryEvent {
@@ -465,16 +396,7 @@ mod tests {
 
     /// Returns an empty history for a message that entry 10 stored at offset 5 of queue 0.
     fn history() -> History {
-        let entry = IndexEntry {
-            log_index: LogIndex(10),
-            offset: 0,
-            length: 1,
-            tag_hash: 0,
-            message_group_hash: 0,
-            stored_ms: 0,
-            dead_letter: false,
-            requeued_index: None,
-        };
+        let entry = IndexEntry { log_index: LogIndex(10), length: 1, ..Default::default() };
         let position = QueuePosition {
             topic_id: IDS.topic,
             queue_id: QueueId(0),

@@ -101,13 +101,8 @@ impl Queue {
     }
 
     async fn slot(&self) -> Result<Slot, ProposeError> {
-        match self.slots.clone().acquire_owned().await {
-            Ok(permit) => {
-                let (proposals, raft) = (self.proposals.clone(), self.raft.clone());
-                Ok(Slot { permit, proposals, raft })
-            }
-            Err(_) => Err(ProposeError::Stopped("the proposer has stopped".to_owned())),
-        }
+        let permit = self.slots.clone().acquire_owned().await.map_err(|_| stopped())?;
+        Ok(Slot { permit, proposals: self.proposals.clone(), raft: self.raft.clone() })
     }
 
     /// Waits until the queue has capacity for `bytes` more bytes, and reserves it.
@@ -148,15 +143,10 @@ impl Slot {
         match self.raft.require_feature_level(command.feature_level()) {
             Ok(()) => {
                 let (_slot_permit, _bytes_permit) = (self.permit, bytes_permit);
+                let proposal = Proposal { client, command, reply, _slot_permit, _bytes_permit };
                 // A failed send drops `reply`, so the receiver reports that the proposer has
                 // stopped.
-                let _ = self.proposals.send(Proposal {
-                    client,
-                    command,
-                    reply,
-                    _slot_permit,
-                    _bytes_permit,
-                });
+                let _ = self.proposals.send(proposal);
             }
             Err(error) => {
                 // This cannot fail, because the receiver is still in scope.
@@ -165,6 +155,10 @@ impl Slot {
         }
         Submitted(receiver)
     }
+}
+
+fn stopped() -> ProposeError {
+    ProposeError::Stopped("the proposer has stopped".to_owned())
 }
 
 /// Returns the client that the current task works for, or `None` for internal and admin commands.
@@ -181,9 +175,7 @@ impl Submitted {
     /// # Errors
     /// See [`ProposeError`].
     pub async fn outcome(self) -> ProposeResult {
-        self.0
-            .await
-            .unwrap_or_else(|_| Err(ProposeError::Stopped("the proposer has stopped".to_owned())))
+        self.0.await.unwrap_or_else(|_| Err(stopped()))
     }
 }
 
@@ -220,10 +212,8 @@ impl Proposer {
             // Reserve capacity before encoding, which doubles the command's memory use.
             let bytes_permit = self.large.reserve_bytes(record_bytes).await;
             let slot = self.large.slot().await?;
-            return slot
-                .send(current_client(), command::encode(command), bytes_permit)
-                .outcome()
-                .await;
+            let submitted = slot.send(current_client(), command::encode(command), bytes_permit);
+            return submitted.outcome().await;
         }
         self.propose_encoded(command::encode(command)).await
     }

@@ -10,9 +10,7 @@ use raftmq_state::{Applier, SharedState, WakeFn};
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
-use crate::admission::disk::DiskBudget;
 use crate::admission::memory::MemoryBudget;
-use crate::admission::rate::RateLimiter;
 use crate::clients::ClientRegistry;
 use crate::config::Config;
 use crate::dispatch::Dispatchers;
@@ -53,10 +51,10 @@ pub async fn assemble(
         pull_commits: Arc::default(),
         last_slow_read: Arc::default(),
         pending_copies: Arc::default(),
-        rate_limiter: Arc::new(RateLimiter::default()),
+        rate_limiter: Arc::default(),
         throughput: Arc::default(),
         counters: Arc::default(),
-        disk_budget: Arc::new(DiskBudget::default()),
+        disk_budget: Arc::default(),
         memory,
         peers: Arc::new(PeerPool::new(raft.handle())),
         cluster_view: Arc::default(),
@@ -94,6 +92,7 @@ fn waker(
 fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
     let members =
         config.members.iter().map(|member| (member.node_id, member.peer_address.clone())).collect();
+    let settings = config.group_wide_settings().into_iter();
     RaftConfig {
         cluster: config.cluster.clone(),
         group: config.broker_group.clone(),
@@ -112,11 +111,7 @@ fn raft_config(config: &Config, on_fatal: FatalHandler) -> RaftConfig {
         feature_level: config.feature_level,
         tier_to: config.tier_to.clone(),
         tier_cache_bytes: config.tier_cache_bytes,
-        settings: config
-            .group_wide_settings()
-            .into_iter()
-            .map(|(key, value)| (key.to_owned(), value))
-            .collect(),
+        settings: settings.map(|(key, value)| (key.to_owned(), value)).collect(),
         on_fatal,
     }
 }

@@ -145,16 +145,24 @@ impl Node {
         address: &str,
         request: wire::ListClusterRequest,
     ) -> Option<wire::ListClusterResponse> {
-        let request = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..request };
-        let mut name_server = self.peers.name_server_client(address)?;
-        let listed =
-            name_server.list_cluster(request_with_timeout(NAME_SERVER_TIMEOUT, request)).await;
-        let mut listed = listed.ok()?.into_inner();
+        let mut listed = self.list_cluster_unfiltered(address, request).await?;
         let cluster_id = self.state.read().cluster_id;
         listed.groups.retain(|group| {
             cluster_id == 0 || group.cluster_id == 0 || group.cluster_id == cluster_id
         });
         Some(listed)
+    }
+
+    /// Queries one name server for all broker groups that are registered under this cluster's name.
+    async fn list_cluster_unfiltered(
+        &self,
+        address: &str,
+        request: wire::ListClusterRequest,
+    ) -> Option<wire::ListClusterResponse> {
+        let request = wire::ListClusterRequest { cluster: self.config.cluster.clone(), ..request };
+        let request = request_with_timeout(NAME_SERVER_TIMEOUT, request);
+        let listed = self.peers.name_server_client(address)?.list_cluster(request).await;
+        Some(listed.ok()?.into_inner())
     }
 
     /// Returns whether this broker group may cooperate with other groups. With access control
@@ -227,7 +235,6 @@ impl Node {
     /// server for an existing owner.
     pub(crate) async fn wait_for_topic_listed(&self, ordered_topic: &str) {
         let request = wire::ListClusterRequest {
-            cluster: self.config.cluster.clone(),
             ordered_topic: ordered_topic.to_owned(),
             ..Default::default()
         };
@@ -236,13 +243,8 @@ impl Node {
         let listed = Box::pin(async {
             loop {
                 for address in &self.config.name_servers {
-                    let Some(mut name_server) = self.peers.name_server_client(address) else {
-                        continue;
-                    };
-                    let listed = name_server
-                        .list_cluster(request_with_timeout(NAME_SERVER_TIMEOUT, request.clone()))
-                        .await;
-                    if listed.is_ok_and(|listed| listed.get_ref().groups.iter().any(is_own)) {
+                    let listed = self.list_cluster_unfiltered(address, request.clone()).await;
+                    if listed.is_some_and(|listed| listed.groups.iter().any(is_own)) {
                         return;
                     }
                 }
@@ -258,11 +260,9 @@ impl Node {
     /// Returns a client for the leader of another broker group.
     pub(crate) async fn broker_group_leader(&self, broker_group_id: u64) -> Result<Peer, String> {
         let cached = self.cluster_view.cached_groups.lock().clone();
-        let broker_groups = match cached
-            .filter(|(fetched_at, _)| fetched_at.elapsed() < GROUP_CACHE_TTL)
-        {
-            Some((_, broker_groups)) => broker_groups,
-            None => {
+        let broker_groups = match cached {
+            Some((fetched_at, groups)) if fetched_at.elapsed() < GROUP_CACHE_TTL => groups,
+            _ => {
                 let broker_groups = Arc::new(self.other_broker_groups(Default::default()).await?);
                 *self.cluster_view.cached_groups.lock() =
                     Some((Instant::now(), broker_groups.clone()));

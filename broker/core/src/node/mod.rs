@@ -211,7 +211,6 @@ impl Node {
             term,
             leader_id,
             members: members.collect(),
-            topics: Vec::new(),
             revision,
             auto_create_topics: self.config.auto_create_topics,
             group_id: self.raft.broker_group_id(),
@@ -219,10 +218,9 @@ impl Node {
             definitions: Some(definitions),
             is_draining,
             leader_peer_address,
-            was_refused: false,
             is_leaderless: leader_id == 0,
             cluster_id,
-            was_accepted: false,
+            ..Default::default()
         }
     }
 
@@ -288,12 +286,11 @@ impl Node {
             let topic = state.topics.get(&topic_id);
             topic.and_then(|topic| state.index_cache.get(topic, queue_id, offset))
         };
-        let look_up =
-            move |store: &StateStore| state::index_entry(store, topic_id, queue_id, offset);
-        match cached {
-            Some(_) => cached,
-            None => self.raft.query_state(look_up).await,
+        if cached.is_some() {
+            return cached;
         }
+        let find = move |store: &StateStore| state::index_entry(store, topic_id, queue_id, offset);
+        self.raft.query_state(find).await
     }
 
     /// Reads the message that an index entry points to. May block on the disk.
@@ -358,8 +355,7 @@ impl Node {
     /// Waits until the other nodes have sent their client lists to this leader, or until the wait
     /// times out. Fails if this node is not the leader.
     pub(crate) async fn wait_for_client_lists(&self) -> Result<(), HandleError> {
-        let term =
-            self.leading_term().ok_or(HandleError::RetryOnLeader(ProposeError::NotLeader))?;
+        let term = self.leading_term().ok_or(ProposeError::NotLeader)?;
         let peer_ids = |with_unreachable: bool| {
             let mut peers = self.raft.members();
             peers.retain(|peer| {
@@ -375,7 +371,7 @@ impl Node {
         };
         tokio::select! {
             () = received => Ok(()),
-            () = self.wait_for_leadership_loss(term) => Err(HandleError::RetryOnLeader(ProposeError::NotLeader)),
+            () = self.wait_for_leadership_loss(term) => Err(ProposeError::NotLeader.into()),
         }
     }
 

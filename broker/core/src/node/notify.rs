@@ -18,19 +18,28 @@ impl Node {
     /// Sends a notification to its recipient and returns whether one was found. Tries each peer in
     /// sequence if the recipient is not connected to this node.
     pub async fn notify(&self, recipient: &Recipient, notification: &Notification) -> bool {
-        if self.notify_local(recipient, notification) {
-            return true;
-        }
-        let Ok(encoded) = rmp_serde::to_vec_named(&(recipient, notification)) else { return false };
+        self.notify_local(recipient, notification)
+            || self.notify_through_peers(recipient, notification, NOTIFY_TIMEOUT).await.is_some()
+    }
+
+    /// Offers a notification to one peer after another, and returns the response of the first peer
+    /// that the recipient is connected to.
+    async fn notify_through_peers(
+        &self,
+        recipient: &Recipient,
+        notification: &Notification,
+        timeout: Duration,
+    ) -> Option<wire::NotifyResponse> {
+        let encoded = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
         let notification = wire::ForwardedNotification { notice: encoded.into() };
         for (node_id, mut peer) in self.peer_clients() {
-            match peer.notify(request_with_timeout(NOTIFY_TIMEOUT, notification.clone())).await {
-                Ok(response) if response.get_ref().told => return true,
+            match peer.notify(request_with_timeout(timeout, notification.clone())).await {
+                Ok(response) if response.get_ref().told => return Some(response.into_inner()),
                 Ok(_) => (),
                 Err(status) => tracing::debug!(%status, node_id, "failed to forward notification"),
             }
         }
-        false
+        None
     }
 
     /// Queues a notification for a recipient on this node. Returns `false` if no recipient is
@@ -57,21 +66,9 @@ impl Node {
         }
         let recipient = Recipient::Client(client_id.to_owned());
         let notification = Notification::Question { number: 0, question: query.clone() };
-        let notification = rmp_serde::to_vec_named(&(recipient, notification)).ok()?;
-        let notification = wire::ForwardedNotification { notice: notification.into() };
-        for (node_id, mut peer) in self.peer_clients() {
-            match peer
-                .notify(request_with_timeout(CLIENT_QUERY_TIMEOUT, notification.clone()))
-                .await
-            {
-                Ok(response) if response.get_ref().told => {
-                    return rmp_serde::from_slice(&response.into_inner().answer).ok();
-                }
-                Ok(_) => (),
-                Err(status) => tracing::debug!(%status, node_id, "failed to forward client query"),
-            }
-        }
-        None
+        let response =
+            self.notify_through_peers(&recipient, &notification, CLIENT_QUERY_TIMEOUT).await?;
+        rmp_serde::from_slice(&response.answer).ok()
     }
 
     /// Notifies the members of `groups`, on all nodes, that their group has changed.

@@ -23,14 +23,11 @@ pub async fn single_node_fixture_with(
     configure: impl FnOnce(&mut Config),
 ) -> (Node, RaftGroup, tempfile::TempDir) {
     let directory = tempfile::tempdir().unwrap();
-    let config = {
-        let mut config = Config::single(directory.path().to_owned());
-        configure(&mut config);
-        Arc::new(config)
-    };
+    let mut config = Config::single(directory.path().to_owned());
+    configure(&mut config);
     let state_machine = |applier| Box::new(applier) as Box<dyn Apply>;
     let stop = CancellationToken::new();
-    let assembled = assemble(config, Arc::new(|_| ()), state_machine, stop).await;
+    let assembled = assemble(Arc::new(config), Arc::new(|_| ()), state_machine, stop).await;
     let (node, raft) = assembled.unwrap();
     (node, raft, directory)
 }

@@ -30,18 +30,16 @@ impl BrokerRequest for Recall {
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<String, HandleError> {
         let topic_id = node.topic_id(&self.topic)?;
-        let timer = handle::decode_recall(&self.recall_handle)
+        let (_, timer) = handle::decode_recall(&self.recall_handle)
             .filter(|(handle_topic_id, _)| *handle_topic_id == topic_id)
-            .map(|(_, timer)| timer)
             .ok_or_else(|| RequestError::ForeignRecallHandle(self.topic.clone()))?;
         let command =
             Command::Recall(wire::Recall { topic_id: topic_id.get(), timer: Some(timer) });
-        match node.proposer.propose(&command).await? {
+        match node.proposer.propose(&command).await?.into_result()? {
             CommandReply::Recalled { message_id } => {
                 node.counters.add(SeriesKey::topic(topic_id), &[("raftmq_recalled_total", 1)]);
                 Ok(String::from_utf8_lossy(&message_id).into_owned())
             }
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
             other => panic!("unexpected reply to a recall: {other:?}"),
         }
     }

@@ -118,15 +118,13 @@ impl BrokerRequest for SendMessages {
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Vec<Stored>, HandleError> {
         let started = Instant::now();
         let sizes: Vec<usize> = self.messages.iter().map(|message| message.bytes().len()).collect();
-        let _room = node.disk_budget.reserve(&sizes)?;
+        let _reservation = node.disk_budget.reserve(&sizes)?;
         let topic = check_topic(node, self)?;
         let topic_id = topic.id();
         let mut messages = choose_queues(node, self, &topic).await?;
         let id_claim = if self.queue_id.is_some() && self.messages.iter().any(copies::is_copy) {
-            Some(
-                Box::pin(copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages))
-                    .await,
-            )
+            let claim = copies::disambiguate_ids(node, topic_id, &self.messages, &mut messages);
+            Some(Box::pin(claim).await)
         } else {
             None
         };
@@ -138,7 +136,7 @@ impl BrokerRequest for SendMessages {
         }
         let duplicates = sent.iter().filter(|sent| sent.is_duplicate).count() as u64;
         node.throughput.record_send(sizes.len() as u64 - duplicates, started.elapsed());
-        record_send_metrics(node, topic_id, self, &sizes, duplicates);
+        self.record_metrics(node, topic_id, &sizes, duplicates);
         let recall_handle = |timer| handle::encode_recall(topic_id, &timer);
         let stored = sent.into_iter().enumerate().map(|(index, sent)| Stored {
             topic_id,
@@ -155,6 +153,21 @@ impl SendMessages {
     /// Creates a send from the messages of a single client request.
     pub fn new(topic: String, messages: Vec<Record>, queue_id: Option<QueueId>) -> Self {
         Self { topic, messages, queue_id, queue_ids: Vec::new() }
+    }
+
+    fn record_metrics(&self, node: &Node, topic_id: TopicId, sizes: &[usize], duplicates: u64) {
+        // The messages of one request almost always have the same type.
+        let message_type =
+            self.messages.first().map_or("", |message| message.message_type().as_str_name());
+        let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
+        let (count, bytes) = (sizes.len() as u64 - duplicates, sizes.iter().sum::<usize>() as u64);
+        let counts =
+            [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
+        node.counters.add(counted, &counts);
+        node.counters.add_sizes(counted, "rocketmq_message_size", sizes);
+        if duplicates > 0 {
+            metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
+        }
     }
 
     /// Stores the messages that were wrongly deduplicated under new ids, and returns these ids by
@@ -350,10 +363,8 @@ fn check_topic(node: &Node, send: &SendMessages) -> Result<Arc<wire::TopicRecord
     send.messages.iter().try_for_each(|message| check_for_topic(&topic.record, message))?;
     let (topic_id, rate_max) = (topic.id(), topic.record.send_rate_max);
     if !node.rate_limiter.try_acquire_send(topic_id, rate_max, send.messages.len()) {
-        return Err(RequestError::over_limit(Limit::SendRate {
-            topic: name.to_owned(),
-            max: rate_max,
-        }));
+        let limit = Limit::SendRate { topic: name.to_owned(), max: rate_max };
+        return Err(RequestError::over_limit(limit));
     }
     Ok(topic.record.clone())
 }
@@ -363,26 +374,6 @@ fn type_names(numbers: &[i32]) -> String {
         MessageType::try_from(*number).map_or("another type", |kind| kind.as_str_name())
     };
     numbers.iter().map(name).collect::<Vec<_>>().join(", ")
-}
-
-fn record_send_metrics(
-    node: &Node,
-    topic_id: TopicId,
-    send: &SendMessages,
-    sizes: &[usize],
-    duplicates: u64,
-) {
-    // The messages of one request almost always have the same type.
-    let message_type =
-        send.messages.first().map_or("", |message| message.message_type().as_str_name());
-    let counted = SeriesKey::topic(topic_id).with_label("message_type", message_type);
-    let (count, bytes) = (sizes.len() as u64 - duplicates, sizes.iter().sum::<usize>() as u64);
-    let counts = [("rocketmq_messages_in_total", count), ("rocketmq_throughput_in_total", bytes)];
-    node.counters.add(counted, &counts);
-    node.counters.add_sizes(counted, "rocketmq_message_size", sizes);
-    if duplicates > 0 {
-        metrics::counter!("raftmq_repeated_sends_total").increment(duplicates);
-    }
 }
 
 /// Validates a message that arrives at `now_ms` and may be delayed by at most `delay_max`.
@@ -415,16 +406,9 @@ fn check_message(
     if message.deliver_at_ms.is_some_and(|due_ms| due_ms > latest_ms) {
         return Err(InvalidMessage::DeliveryTime(delay_max.as_secs()));
     }
-    message
-        .message_group
-        .as_deref()
-        .map_or(Ok(()), validate_label)
-        .map_err(InvalidMessage::MessageGroup)?;
-    message
-        .lite_topic
-        .as_deref()
-        .map_or(Ok(()), validate_label)
-        .map_err(InvalidMessage::LiteTopic)?;
+    let validate = |label: &Option<String>| label.as_deref().map_or(Ok(()), validate_label);
+    validate(&message.message_group).map_err(InvalidMessage::MessageGroup)?;
+    validate(&message.lite_topic).map_err(InvalidMessage::LiteTopic)?;
     check_one_kind(message)
 }
 

@@ -48,10 +48,9 @@ impl BrokerRequest for EndTransaction {
 
     fn validate(&self, _: &Node) -> Result<(), RequestError> {
         if self.transaction_id.trim().is_empty() {
-            Err(RequestError::NoTransactionId)
-        } else {
-            Ok(())
+            return Err(RequestError::NoTransactionId);
         }
+        Ok(())
     }
 
     async fn handle(&self, node: &Node, _: &RequestContext) -> Result<(), HandleError> {
@@ -66,25 +65,10 @@ impl BrokerRequest for EndTransaction {
             transaction_id: Bytes::from(self.transaction_id.clone()),
             resolution: resolution.into(),
         });
-        match node.proposer.propose(&command).await? {
-            CommandReply::TransactionEnded(ended) => {
-                Ok(self.check_outcome(node, topic_id, &ended)?)
-            }
-            CommandReply::Rejected(rejection) => Err(rejection.into()),
+        let ended = match node.proposer.propose(&command).await?.into_result()? {
+            CommandReply::TransactionEnded(ended) => ended,
             other => panic!("unexpected reply to ending a transaction: {other:?}"),
-        }
-    }
-}
-
-impl EndTransaction {
-    /// Checks that the transaction's recorded outcome is the requested one, and updates the
-    /// metrics.
-    fn check_outcome(
-        &self,
-        node: &Node,
-        topic_id: TopicId,
-        ended: &wire::TransactionOutcomeRecord,
-    ) -> Result<(), RequestError> {
+        };
         let was_committed = ended.how() == Outcome::Committed;
         if was_committed == self.commit {
             let name = if was_committed {
@@ -95,18 +79,14 @@ impl EndTransaction {
             node.counters.add(SeriesKey::topic(topic_id), &[(name, 1)]);
             return Ok(());
         }
-        let outcome = match ended.how() {
+        let how = match ended.how() {
             Outcome::Committed => "committed",
             Outcome::RolledBack => "rolled back",
             Outcome::GivenUp => "rolled back (no producer responded to the last check)",
             Outcome::Unknown => "ended",
         };
-        let (transaction_id, outcome) = (self.transaction_id.clone(), outcome.to_owned());
-        Err(RequestError::TransactionEnded {
-            transaction_id,
-            how: outcome,
-            ended_ms: ended.ended_ms,
-        })
+        let (transaction_id, how) = (self.transaction_id.clone(), how.to_owned());
+        Err(RequestError::TransactionEnded { transaction_id, how, ended_ms: ended.ended_ms }.into())
     }
 }
 

@@ -181,6 +181,20 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Returns the context of an anonymous client, without a language or namespace, whose deadline
+    /// is `timeout` from now.
+    pub fn new(node: &Node, client_id: String, address: String, timeout: Duration) -> Self {
+        Self {
+            response_permit: node.memory.response_permit(&client_id, &address),
+            client_id,
+            language: String::new(),
+            namespace: String::new(),
+            address,
+            deadline: Instant::now() + timeout,
+            access: AuthContext::default(),
+        }
+    }
+
     /// Returns the time remaining until the deadline.
     pub fn remaining(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
@@ -189,14 +203,7 @@ impl RequestContext {
     /// Returns the context of a test client of `node`.
     #[cfg(any(test, feature = "test-util"))]
     pub fn for_test(node: &Node) -> Self {
-        Self {
-            client_id: "c".to_owned(),
-            language: "JAVA".to_owned(),
-            namespace: String::new(),
-            address: String::new(),
-            deadline: Instant::now() + Duration::from_secs(10),
-            response_permit: node.memory.response_permit("c", ""),
-            access: AuthContext::default(),
-        }
+        let context = Self::new(node, "c".to_owned(), String::new(), Duration::from_secs(10));
+        Self { language: "JAVA".to_owned(), ..context }
     }
 }

@@ -71,11 +71,10 @@ impl Service {
             let group = missing.group.as_ref().is_none_or(|name| state.group(name).is_some());
             (topic && group).then_some(())
         });
-        tokio::time::timeout(APPLIED_TIMEOUT, applied).await.map_err(|_| {
-            RequestError::Unavailable(
-                "this node has not applied the new topic or group yet".to_owned(),
-            )
-        })
+        let text = "this node has not applied the new topic or group yet";
+        tokio::time::timeout(APPLIED_TIMEOUT, applied)
+            .await
+            .map_err(|_| RequestError::Unavailable(text.to_owned()))
     }
 
     /// Returns a creation request for the resources that this node does not have, if any.
@@ -89,17 +88,6 @@ impl Service {
     }
 }
 
-/// Checks that a missing topic may be created automatically.
-fn check_new_topic(node: &Node, name: &str) -> Result<(), RequestError> {
-    if is_system_topic(node, name)
-        || node.config.auto_create_topics && names::validate_new_topic(name).is_ok()
-    {
-        Ok(())
-    } else {
-        Err(RequestError::TopicNotFound(name.to_owned()))
-    }
-}
-
 /// Returns whether `name` is a system topic that is created for remoting clients regardless of the
 /// configuration, such as the retry topic of an existing group.
 fn is_system_topic(node: &Node, name: &str) -> bool {
@@ -108,16 +96,6 @@ fn is_system_topic(node: &Node, name: &str) -> bool {
     names::is_broker_managed_topic(name)
         && cluster.is_none_or(|cluster| cluster == node.config.cluster)
         && group.is_none_or(|group| node.state.read().group(group).is_some())
-}
-
-fn check_new_group(node: &Node, name: &str) -> Result<(), RequestError> {
-    names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
-    // In RocketMQ, the group that the admin tools use to read messages always exists.
-    if node.config.auto_create_groups || name == names::TOOLS_GROUP {
-        Ok(())
-    } else {
-        Err(RequestError::GroupNotFound(name.to_owned()))
-    }
 }
 
 /// Checks that the limit allows one more topic or group to be created automatically.
@@ -143,9 +121,11 @@ pub(super) async fn ensure_topic(node: &Node, name: &str) -> Result<(), HandleEr
     if node.state.read().topic(name).is_some() {
         return Ok(());
     }
-    check_new_topic(node, name)?;
     if is_system_topic(node, name) {
         return consume::ensure_internal_topic(node, name).await.map(drop);
+    }
+    if !node.config.auto_create_topics || names::validate_new_topic(name).is_err() {
+        return Err(RequestError::TopicNotFound(name.to_owned()).into());
     }
     check_capacity(node)?;
     let topic = route::auto_created_topic(name);
@@ -166,7 +146,11 @@ pub(super) async fn ensure_group(node: &Node, name: &str) -> Result<(), HandleEr
     if node.state.read().group(name).is_some() {
         return Ok(());
     }
-    check_new_group(node, name)?;
+    names::validate_new_consumer_group(name).map_err(|error| RequestError::group_name(&error))?;
+    // In RocketMQ, the group that the admin tools use to read messages always exists.
+    if !node.config.auto_create_groups && name != names::TOOLS_GROUP {
+        return Err(RequestError::GroupNotFound(name.to_owned()).into());
+    }
     check_capacity(node)?;
     let command = Command::CreateGroup(wire::CreateGroup {
         name: name.to_owned(),
@@ -182,7 +166,7 @@ async fn create(node: &Node, kind: &str, name: &str, command: Command) -> Result
         // A concurrent request created it first.
         CommandReply::Rejected(ApplyError::Exists(_)) => (),
         CommandReply::Rejected(error) => return Err(error.into()),
-        _ => tracing::info!(kind = kind, name, "auto-created a resource on first use"),
+        _ => tracing::info!(kind, name, "auto-created a resource on first use"),
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! Forwarding over the peer port: client requests to the leader, and notifications to the node that
 //! a client is connected to.
 
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,6 @@ use raftmq_proto::raftmq::relay_server::Relay;
 use raftmq_raft_store::ProposeError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -36,7 +34,7 @@ use crate::node::Node;
 use crate::peers::request_stream::{STREAM_QUEUE_CAPACITY, STREAMED_BYTES_MAX};
 use crate::peers::{Peer, request_with_timeout};
 use crate::produce::{EndTransaction, Recall, SendMessages};
-use crate::request::{AuthContext, BrokerRequest, HandleError, RequestContext, RequestError};
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError};
 
 /// The maximum size of a response chunk. The forwarding node always accepts the first chunk, and
 /// reads the rest once its memory budget allows.
@@ -70,12 +68,8 @@ pub(super) async fn forward_to_leader<C: BrokerRequest>(
         let response = tokio::time::timeout_at(context.deadline, response).await;
         return decode_outcome::<C>(&response.map_err(|_| deadline_exceeded())??.part);
     }
-    Box::pin(forward_dedicated::<C>(
-        node.peers.peer(peer_address).ok_or_else(invalid_address)?,
-        context,
-        encoded,
-    ))
-    .await
+    let peer = node.peers.peer(peer_address).ok_or_else(invalid_address)?;
+    Box::pin(forward_dedicated::<C>(peer, context, encoded)).await
 }
 
 /// Forwards a request to the leader of another broker group.
@@ -293,22 +287,17 @@ impl EncodedResponse {
         self,
         node: Node,
     ) -> impl Stream<Item = Result<wire::ForwardedResponse, Status>> {
-        let Self { mut bytes, receipt_handles, permit: held } = self;
-        let mut chunks = VecDeque::new();
-        while !bytes.is_empty() {
-            chunks.push_back(bytes.split_to(bytes.len().min(CHUNK_BYTES_MAX)));
-        }
-        futures::stream::poll_fn(move |_| {
-            let part = chunks.pop_front();
-            if part.is_none() {
+        let Self { mut bytes, receipt_handles, permit } = self;
+        futures::stream::iter(std::iter::from_fn(move || {
+            if bytes.is_empty() {
                 // The whole response has been passed to the transport.
                 consume::confirm_deliveries(&node, &receipt_handles);
-                held.resize(0);
+                permit.resize(0);
+                return None;
             }
-            std::task::Poll::Ready(
-                part.map(|part| Ok(wire::ForwardedResponse { part, ..Default::default() })),
-            )
-        })
+            let part = bytes.split_to(bytes.len().min(CHUNK_BYTES_MAX));
+            Some(Ok(wire::ForwardedResponse { part, ..Default::default() }))
+        }))
     }
 }
 
@@ -316,70 +305,62 @@ async fn handle_forwarded(
     node: &Node,
     request: wire::ForwardedRequest,
 ) -> Result<EncodedResponse, Status> {
-    let wire::ForwardedRequest {
-        name,
-        client_id,
-        language,
-        client_address,
-        timeout_ms,
-        call,
-        user,
-        ..
-    } = request;
-    let user = Some(user).filter(|user| !user.is_empty());
+    let user = Some(request.user).filter(|user| !user.is_empty());
     // Check the owner of the client ID again, because the forwarding node may not have the client
     // registered.
-    let owner_check = node.clients.touch(&client_id, user.as_deref());
-    let context = RequestContext {
-        response_permit: node.memory.response_permit(&client_id, &client_address),
-        client_id,
-        language,
-        // Topic and group names are already qualified with the namespace.
-        namespace: String::new(),
-        address: client_address,
-        deadline: Instant::now() + Duration::from_millis(timeout_ms),
-        access: AuthContext { user: user.map(Arc::from), ..AuthContext::default() },
-    };
+    let owner_check = node.clients.touch(&request.client_id, user.as_deref());
+    let timeout = Duration::from_millis(request.timeout_ms);
+    // The context needs no namespace, because topic and group names are already qualified.
+    let mut context = RequestContext::new(node, request.client_id, request.client_address, timeout);
+    context.language = request.language;
+    context.access.user = user.map(Arc::from);
     if let Err(error) = owner_check {
         let bytes = encode(&Outcome::<()>::Refused(error))?.into();
-        return Ok(EncodedResponse {
-            bytes,
-            receipt_handles: Vec::new(),
-            permit: context.response_permit,
-        });
+        let permit = context.response_permit;
+        return Ok(EncodedResponse { bytes, receipt_handles: Vec::new(), permit });
     }
-    // Keep this list in sync with `fuzz`.
-    match name.as_str() {
-        SendMessages::NAME => handle_as::<SendMessages>(node, context, &call).await,
-        Receive::NAME => handle_as::<Receive>(node, context, &call).await,
-        Ack::NAME => handle_as::<Ack>(node, context, &call).await,
-        ChangeInvisible::NAME => handle_as::<ChangeInvisible>(node, context, &call).await,
-        ForwardToDeadLetter::NAME => handle_as::<ForwardToDeadLetter>(node, context, &call).await,
-        Pull::NAME => handle_as::<Pull>(node, context, &call).await,
-        ReportPull::NAME => handle_as::<ReportPull>(node, context, &call).await,
-        GetOffset::NAME => handle_as::<GetOffset>(node, context, &call).await,
-        CommitOffset::NAME => handle_as::<CommitOffset>(node, context, &call).await,
-        QueryOffset::NAME => handle_as::<QueryOffset>(node, context, &call).await,
-        EndTransaction::NAME => handle_as::<EndTransaction>(node, context, &call).await,
-        Recall::NAME => handle_as::<Recall>(node, context, &call).await,
-        SubscribeLite::NAME => handle_as::<SubscribeLite>(node, context, &call).await,
-        ClientTermination::NAME => handle_as::<ClientTermination>(node, context, &call).await,
-        RegisterClient::NAME => handle_as::<RegisterClient>(node, context, &call).await,
-        ClientListComplete::NAME => handle_as::<ClientListComplete>(node, context, &call).await,
-        ListMembers::NAME => handle_as::<ListMembers>(node, context, &call).await,
-        GetGroupFilter::NAME => handle_as::<GetGroupFilter>(node, context, &call).await,
-        ListGroupClients::NAME => handle_as::<ListGroupClients>(node, context, &call).await,
-        GetConsumed::NAME => handle_as::<GetConsumed>(node, context, &call).await,
-        GetThroughput::NAME => handle_as::<GetThroughput>(node, context, &call).await,
-        GetSendLatency::NAME => handle_as::<GetSendLatency>(node, context, &call).await,
-        SendBack::NAME => handle_as::<SendBack>(node, context, &call).await,
-        LockQueues::NAME => handle_as::<LockQueues>(node, context, &call).await,
-        AutoCreate::NAME => handle_as::<AutoCreate>(node, context, &call).await,
-        _ => Err(Status::unimplemented(format!(
-            "raftmq {} on this node does not support request {name:?}; finish the upgrade",
-            env!("CARGO_PKG_VERSION")
-        ))),
-    }
+    handle_by_name(node, context, &request.name, &request.call).await
+}
+
+/// Generates the dispatcher and the fuzzing entry point from one list of request types, so that
+/// every request that a peer can send is also fuzzed.
+macro_rules! forwarded_requests {
+    ($($request:ident),+ $(,)?) => {
+        /// Handles `call` as the request type that has the given name.
+        async fn handle_by_name(
+            node: &Node,
+            context: RequestContext,
+            name: &str,
+            call: &Bytes,
+        ) -> Result<EncodedResponse, Status> {
+            match name {
+                $($request::NAME => handle_as::<$request>(node, context, call).await,)+
+                _ => Err(Status::unimplemented(format!(
+                    "raftmq {} on this node does not support request {name:?}; finish the upgrade",
+                    env!("CARGO_PKG_VERSION")
+                ))),
+            }
+        }
+
+        /// Decodes `bytes` as every message type that peers exchange. See
+        /// `raftmq_broker::fuzzing::relayed`.
+        #[cfg(feature = "fuzzing")]
+        pub fn fuzz(bytes: &[u8]) {
+            let _ = decode::<(Recipient, Notification)>(bytes);
+            $(
+                let _ = decode::<$request>(bytes);
+                let _ = decode::<Outcome<<$request as BrokerRequest>::Response>>(bytes);
+            )+
+        }
+    };
+}
+
+forwarded_requests! {
+    SendMessages, EndTransaction, Recall, AutoCreate,
+    Receive, Ack, ChangeInvisible, ForwardToDeadLetter, SubscribeLite, ClientTermination,
+    Pull, ReportPull, GetOffset, CommitOffset, QueryOffset, SendBack, LockQueues,
+    RegisterClient, ClientListComplete, ListMembers, GetGroupFilter, ListGroupClients,
+    GetConsumed, GetThroughput, GetSendLatency,
 }
 
 /// Handles an encoded request of type `C`. The future is boxed to reduce compile time, as in
@@ -389,63 +370,17 @@ fn handle_as<'a, C: BrokerRequest>(
     context: RequestContext,
     request: &'a Bytes,
 ) -> BoxFuture<'a, Result<EncodedResponse, Status>> {
-    Box::pin(decode_and_handle::<C>(node, context, request))
-}
-
-async fn decode_and_handle<C: BrokerRequest>(
-    node: &Node,
-    context: RequestContext,
-    request: &Bytes,
-) -> Result<EncodedResponse, Status> {
-    let request: C = decode(request)?;
-    let outcome = match handle_as_leader(node, &context, &request).await {
-        Ok(response) => Outcome::Answered(response),
-        Err(HandleError::Rejected(error)) => Outcome::Refused(error),
-        Err(HandleError::RetryOnLeader(_)) => Outcome::Elsewhere,
-    };
-    let receipt_handles = match &outcome {
-        Outcome::Answered(response) => request.receipt_handles(response),
-        Outcome::Refused(_) | Outcome::Elsewhere => Vec::new(),
-    };
-    let bytes = Bytes::from(encode(&outcome)?);
-    context.response_permit.resize_unless_small(bytes.len());
-    Ok(EncodedResponse { bytes, receipt_handles, permit: context.response_permit })
-}
-
-/// Decodes `bytes` as every message type that peers exchange. See
-/// `raftmq_broker::fuzzing::relayed`.
-#[cfg(feature = "fuzzing")]
-pub fn fuzz(bytes: &[u8]) {
-    fn request_and_response<C: BrokerRequest>(bytes: &[u8]) {
-        let _ = decode::<C>(bytes);
-        let _ = decode::<Outcome<C::Response>>(bytes);
-    }
-    let _ = decode::<(Recipient, Notification)>(bytes);
-    request_and_response::<SendMessages>(bytes);
-    request_and_response::<Receive>(bytes);
-    request_and_response::<Ack>(bytes);
-    request_and_response::<ChangeInvisible>(bytes);
-    request_and_response::<ForwardToDeadLetter>(bytes);
-    request_and_response::<Pull>(bytes);
-    request_and_response::<ReportPull>(bytes);
-    request_and_response::<GetOffset>(bytes);
-    request_and_response::<CommitOffset>(bytes);
-    request_and_response::<QueryOffset>(bytes);
-    request_and_response::<EndTransaction>(bytes);
-    request_and_response::<Recall>(bytes);
-    request_and_response::<SubscribeLite>(bytes);
-    request_and_response::<ClientTermination>(bytes);
-    request_and_response::<RegisterClient>(bytes);
-    request_and_response::<ClientListComplete>(bytes);
-    request_and_response::<ListMembers>(bytes);
-    request_and_response::<GetGroupFilter>(bytes);
-    request_and_response::<ListGroupClients>(bytes);
-    request_and_response::<GetConsumed>(bytes);
-    request_and_response::<GetThroughput>(bytes);
-    request_and_response::<GetSendLatency>(bytes);
-    request_and_response::<SendBack>(bytes);
-    request_and_response::<LockQueues>(bytes);
-    request_and_response::<AutoCreate>(bytes);
+    Box::pin(async move {
+        let request: C = decode(request)?;
+        let (receipt_handles, outcome) = match handle_as_leader(node, &context, &request).await {
+            Ok(response) => (request.receipt_handles(&response), Outcome::Answered(response)),
+            Err(HandleError::Rejected(error)) => (Vec::new(), Outcome::Refused(error)),
+            Err(HandleError::RetryOnLeader(_)) => (Vec::new(), Outcome::Elsewhere),
+        };
+        let bytes = Bytes::from(encode(&outcome)?);
+        context.response_permit.resize_unless_small(bytes.len());
+        Ok(EncodedResponse { bytes, receipt_handles, permit: context.response_permit })
+    })
 }
 
 #[cfg(test)]
@@ -463,6 +398,7 @@ mod tests {
     use crate::node::test_util::single_node_fixture;
     use raftmq_filter::Filter;
     use raftmq_state::ApplyError;
+    use tokio::time::Instant;
 
     fn round_trip<T: Serialize + for<'a> Deserialize<'a>>(value: &T) -> T {
         decode(&encode(value).unwrap()).unwrap()

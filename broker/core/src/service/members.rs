@@ -23,9 +23,7 @@ use super::Service;
 use crate::clients::{ClientKind, Profile, TopicFilter};
 use crate::consume;
 use crate::node::Node;
-use crate::request::{
-    AuthContext, BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle,
-};
+use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 
 /// The time that a stopping node waits for a new leader in order to send its client list. If the
 /// node was the leader, its successor waits for that list.
@@ -265,23 +263,14 @@ async fn send_client_list(service: &Service) {
 
 /// Returns a request context for acting on behalf of a client.
 fn client_context(node: &Node, client_id: &str, profile: &Profile) -> RequestContext {
-    RequestContext {
-        response_permit: node.memory.response_permit(client_id, &profile.address),
-        client_id: client_id.to_owned(),
-        language: profile.language.clone(),
-        namespace: String::new(),
-        address: profile.address.clone(),
-        deadline: Instant::now() + NEW_LEADER_TIMEOUT,
-        access: AuthContext::default(),
-    }
+    let (client_id, address) = (client_id.to_owned(), profile.address.clone());
+    let context = RequestContext::new(node, client_id, address, NEW_LEADER_TIMEOUT);
+    RequestContext { language: profile.language.clone(), ..context }
 }
 
+/// Returns a request context for a request of the node itself.
 fn node_context(node: &Node) -> RequestContext {
-    let client_id = node.config.broker_name();
-    let response_permit = node.memory.response_permit(&client_id, "");
-    let [language, namespace, address] = Default::default();
-    let (deadline, access) = (Instant::now() + NEW_LEADER_TIMEOUT, AuthContext::default());
-    RequestContext { client_id, language, namespace, address, deadline, response_permit, access }
+    RequestContext::new(node, node.config.broker_name(), String::new(), NEW_LEADER_TIMEOUT)
 }
 
 /// A request that reports a client's profile from the node that the client is connected to.
@@ -414,11 +403,7 @@ impl BrokerRequest for GetGroupFilter {
         Resources::topic_and_group(&self.topic, &self.group)
     }
 
-    async fn handle(
-        &self,
-        node: &Node,
-        _: &RequestContext,
-    ) -> Result<Option<TopicFilter>, HandleError> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         node.wait_for_client_lists().await?;
         Ok(node.clients.filter(&self.group, &self.topic))
     }

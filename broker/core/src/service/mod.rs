@@ -78,13 +78,10 @@ impl Service {
     /// Creates the service. Concurrency limits are shared only between clones, so a node should
     /// have one instance.
     pub fn new(node: Node) -> Self {
-        let semaphore = |count| Arc::new(Semaphore::new(count));
-        let (request_permits, long_poll_permits) =
-            (semaphore(REQUESTS_MAX), semaphore(LONG_POLLS_MAX));
         Self {
             node,
-            request_permits,
-            long_poll_permits,
+            request_permits: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            long_poll_permits: Arc::new(Semaphore::new(LONG_POLLS_MAX)),
             pending_registrations: Arc::default(),
             read_leases: Arc::default(),
         }
@@ -164,11 +161,8 @@ impl Service {
                 // A leader that has lost its quorum never completes the request, so apply the same
                 // timeout as when there is no leader.
                 Leadership::Local { .. } => {
-                    let outcome = tokio::time::timeout_at(
-                        deadline,
-                        handle_as_leader(&self.node, context, request),
-                    );
-                    match outcome.await {
+                    let outcome = handle_as_leader(&self.node, context, request);
+                    match tokio::time::timeout_at(deadline, outcome).await {
                         Ok(Ok(response)) => return Ok(response),
                         Ok(Err(HandleError::Rejected(error))) => return Err(error),
                         Ok(Err(HandleError::RetryOnLeader(error))) => {
@@ -232,8 +226,7 @@ async fn handle_as_leader<C: BrokerRequest>(
     context: &RequestContext,
     request: &C,
 ) -> Result<C::Response, HandleError> {
-    let not_leading = || HandleError::RetryOnLeader(ProposeError::NotLeader);
-    let term = node.leading_term().ok_or_else(not_leading)?;
+    let term = node.leading_term().ok_or(ProposeError::NotLeader)?;
     let outcome = handle_unconfirmed(node, context, request).await;
     let needs_confirmation =
         matches!(&outcome, Err(HandleError::Rejected(error)) if error.depends_on_state());
@@ -241,7 +234,7 @@ async fn handle_as_leader<C: BrokerRequest>(
         && (Box::pin(node.raft.confirm_leadership()).await.is_err()
             || node.leading_term() != Some(term))
     {
-        return Err(not_leading());
+        return Err(ProposeError::NotLeader.into());
     }
     outcome
 }

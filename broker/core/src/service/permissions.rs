@@ -126,10 +126,8 @@ impl RequestName {
     /// users. These requests are written to the audit log.
     pub(crate) fn is_audited(self) -> bool {
         let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
-        let changes = |actions: &[Action]| {
-            actions.iter().any(|action| matches!(action, Create | Update | Delete))
-        };
-        changes(topic) || changes(group) || changes(cluster) || super_user
+        let mut actions = [topic, group, cluster].into_iter().flatten();
+        super_user || actions.any(|action| matches!(action, Create | Update | Delete))
     }
 }
 

@@ -81,11 +81,7 @@ impl BrokerRequest for GetConsumed {
         Resources::default()
     }
 
-    async fn handle(
-        &self,
-        node: &Node,
-        _: &RequestContext,
-    ) -> Result<Vec<ConsumedVolume>, HandleError> {
+    async fn handle(&self, node: &Node, _: &RequestContext) -> Result<Self::Response, HandleError> {
         // ID 0 is never assigned, so an unknown topic or group yields zero.
         let topic_id = self.topic.as_ref().map(|topic| node.topic_id(topic).unwrap_or_default());
         let id = |state: &State, group: &String| {

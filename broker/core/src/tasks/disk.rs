@@ -84,13 +84,10 @@ fn fullest_in_quorum(local: DiskUsage, mut followers: Vec<DiskUsage>, needed: us
 fn choose_successor(local: &DiskUsage, followers: &[DiskUsage], needed: usize) -> Option<u64> {
     let has_space = |disk: &&DiskUsage| disk.spare_bytes() > disk.reserve_bytes() / 2;
     let candidates: Vec<&DiskUsage> = followers.iter().filter(has_space).collect();
-    let should_transfer =
-        local.spare_bytes() < local.reserve_bytes() / 4 && candidates.len() > needed;
-    candidates
-        .into_iter()
-        .filter(|_| should_transfer)
-        .max_by_key(|disk| disk.spare_bytes())
-        .map(|disk| disk.node_id)
+    if local.spare_bytes() >= local.reserve_bytes() / 4 || candidates.len() <= needed {
+        return None;
+    }
+    candidates.into_iter().max_by_key(|disk| disk.spare_bytes()).map(|disk| disk.node_id)
 }
 
 #[cfg(test)]

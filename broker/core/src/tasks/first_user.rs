@@ -73,19 +73,16 @@ async fn create(node: &Node) -> Result<(), ProposeError> {
         id: USER_ID,
         ..AUTO_CREATED_VERSION
     };
-    match node.proposer.propose(&Command::Versioned(Box::new(put), version)).await {
-        Ok(CommandReply::Done) => {
+    let reply = node.proposer.propose(&Command::Versioned(Box::new(put), version)).await;
+    let warn = |error: &ProposeError| {
+        tracing::warn!(%error, "failed to create the first user; retrying");
+    };
+    match reply.inspect_err(warn)? {
+        CommandReply::Done => {
             tracing::info!(target: "audit", user = first.access_key, "created the first user");
-            Ok(())
         }
         // For example, a user with this name exists but is disabled or not a super user.
-        Ok(outcome) => {
-            tracing::error!(?outcome, next = REMEDY, "failed to create the first user");
-            Ok(())
-        }
-        Err(error) => {
-            tracing::warn!(%error, "failed to create the first user; retrying");
-            Err(error)
-        }
+        outcome => tracing::error!(?outcome, next = REMEDY, "failed to create the first user"),
     }
+    Ok(())
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message;
-use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset};
+use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::definitions_client::DefinitionsClient;
 use raftmq_proto::raftmq::definitions_server::Definitions;
@@ -146,7 +146,9 @@ impl MergedVersions {
         if self.local != local.hash || self.remote.len() >= MERGED_VERSIONS_MAX {
             *self = Self { local: local.hash, remote: HashSet::new() };
         }
-        let others = diverged_groups(node).await?;
+        // List only the broker groups that may have metadata that the local group lacks.
+        let request = wire::ListClusterRequest { unlike: Some(local), ..Default::default() };
+        let others = node.other_broker_groups(request).await?;
         self.pull_changes(node, local.newest_ms, &others).await
     }
 
@@ -237,10 +239,8 @@ async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(),
             by_version.entry(version.hash).or_default().push(other);
         }
     }
-    let mut pulls = Vec::new();
-    for same_version in by_version.into_values().take(CONCURRENT_PULLS_MAX) {
-        pulls.push(pull_any(node, same_version));
-    }
+    let versions = by_version.into_values().take(CONCURRENT_PULLS_MAX);
+    let pulls = versions.map(|same_version| pull_any(node, same_version));
     join_all(pulls).await.into_iter().reduce(Result::or).unwrap_or(Ok(()))
 }
 
@@ -253,13 +253,6 @@ async fn pull_any(node: &Node, groups: Vec<wire::BrokerGroup>) -> Result<(), Str
         }
     }
     failure
-}
-
-/// Returns the broker groups that may have metadata that the local group lacks.
-async fn diverged_groups(node: &Node) -> Result<Vec<wire::BrokerGroup>, String> {
-    let local = node.state.read().catalog.version();
-    node.other_broker_groups(wire::ListClusterRequest { unlike: Some(local), ..Default::default() })
-        .await
 }
 
 /// Returns whether broker groups share users. User records contain secret keys, so they are shared
@@ -405,11 +398,10 @@ async fn merge_one(node: &Node, definition: &wire::MetadataEntry) -> Result<(), 
     if exists && version.id == local.id && version.changed_ms <= local.changed_ms {
         // A previous leader may have created the topic and failed before it initialized the
         // offsets.
-        return if kind == Kind::Topic && is_unused(node, &name) {
-            init_consumer_offsets(node, definition).await
-        } else {
-            Ok(())
-        };
+        if kind == Kind::Topic && is_unused(node, &name) {
+            init_consumer_offsets(node, definition).await?;
+        }
+        return Ok(());
     }
     let Some(put) = upsert_command(node, definition, exists) else { return Ok(()) };
     let put = Command::Versioned(Box::new(put), version);
@@ -447,9 +439,8 @@ async fn restore(
         let undelete = wire::UndeleteTopic { topic_id: deleted.id, name: remote.name.clone() };
         // Mark the restored settings as older than the remote ones, which the caller applies next.
         let version = wire::MetadataVersion { id, created_ms, ..AUTO_CREATED_VERSION };
-        node.proposer
-            .propose(&Command::Versioned(Box::new(Command::UndeleteTopic(undelete)), version))
-            .await?;
+        let undelete = Box::new(Command::UndeleteTopic(undelete));
+        node.proposer.propose(&Command::Versioned(undelete, version)).await?;
     }
     Ok(())
 }
@@ -462,11 +453,9 @@ fn delete_command(kind: Kind, name: &str, deletion: &wire::Deletion) -> Command 
         Kind::ConsumerGroup => Command::DeleteGroup(wire::DeleteGroup { name }),
         Kind::Topic => Command::DeleteTopic(wire::DeleteTopic { name }),
     };
-    let (id, deleted_ms) = (deletion.id, deletion.deleted_ms);
-    Command::Versioned(
-        Box::new(delete),
-        wire::MetadataVersion { id, deleted_ms, ..Default::default() },
-    )
+    let wire::Deletion { id, deleted_ms } = *deletion;
+    let version = wire::MetadataVersion { id, deleted_ms, ..Default::default() };
+    Command::Versioned(Box::new(delete), version)
 }
 
 /// Returns whether the topic has never stored a message in this broker group.
@@ -591,11 +580,10 @@ async fn init_consumer_offsets(
             });
         let queues = cursors.collect::<Vec<_>>();
         let consumers = definition.consumers.iter().filter_map(|name| state.group(name));
-        let ids = consumers.map(|group| group.id());
-        let new =
-            ids.filter(|id| state.consumer_states.get(&GroupTopic::new(*id, topic_id)).is_none());
-        let set_offsets = |group_id: GroupId| wire::SetOffsets {
-            group_id: group_id.get(),
+        let ids = consumers.map(|group| GroupTopic::new(group.id(), topic_id));
+        let new = ids.filter(|ids| state.consumer_states.get(ids).is_none());
+        let set_offsets = |ids: GroupTopic| wire::SetOffsets {
+            group_id: ids.group.get(),
             topic_id: topic_id.get(),
             queues: queues.clone(),
         };

@@ -214,15 +214,11 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
     let subscribed =
         node.state.flat_map_in_steps(&node.state.consumer_state_ids(), |state, ids| {
             let subscriptions = &state.consumer_states.get(ids)?.subscriptions;
-            Some((
-                *ids,
-                subscriptions.len(),
-                subscriptions.iter().map(long_filter_bytes).sum::<usize>(),
-            ))
+            let bytes: usize = subscriptions.iter().map(long_filter_bytes).sum();
+            Some((*ids, subscriptions.len(), bytes))
         });
-    node.dispatchers
-        .filter_bytes
-        .store(subscribed.iter().map(|usage| usage.2).sum(), Ordering::Relaxed);
+    let filter_bytes = subscribed.iter().map(|(_, _, bytes)| bytes).sum();
+    node.dispatchers.filter_bytes.store(filter_bytes, Ordering::Relaxed);
     // Include filters from previous terms, because they may use up a consumer group's filter limit.
     for (ids, ..) in subscribed.into_iter().filter(|(_, count, _)| *count > 1) {
         node.dispatchers.get_or_create(term, ids).queues.refresh_filters(&node.state, ids);
@@ -321,11 +317,8 @@ fn collect(node: &Node, term: u64, ids: GroupTopic, now_ms: u64, due: &mut DueAc
     let recent = (now_ms.saturating_sub(WAKE_WINDOW_MS), QueueId(0), QueueOffset(0))..past.end;
     let mut redeliverable = consumer_state.unowned(..max_attempts, recent);
     if state.topics.get(&ids.topic).is_some_and(Topic::is_lite) {
-        due.wake_lite.extend(
-            redeliverable
-                .take(DUE_MAX)
-                .map(|(_, queue_id, _)| TopicQueue::new(ids.topic, queue_id)),
-        );
+        let queues = redeliverable.map(|(_, queue_id, _)| TopicQueue::new(ids.topic, queue_id));
+        due.wake_lite.extend(queues.take(DUE_MAX));
     } else if redeliverable.next().is_some() {
         due.wake.push(ids);
     }
@@ -419,6 +412,7 @@ pub(crate) mod tests {
     use raftmq_proto::ids::{GroupId, TopicId};
 
     use super::*;
+    use crate::dispatch::{new_pop, take_new};
     use crate::node::test_util::single_node_fixture;
 
     /// Delivers messages of topic 1 to a client of consumer group 1. Returns the last receipt.
@@ -428,20 +422,8 @@ pub(crate) mod tests {
         client_id: &str,
         visible_at_ms: u64,
     ) -> wire::Receipt {
-        let part = wire::QueuePop {
-            from_offset: offsets.start,
-            next_offset: offsets.end,
-            taken: offsets.collect(),
-            ..Default::default()
-        };
-        let pop = wire::Pop {
-            group_id: 1,
-            topic_id: 1,
-            queues: vec![part],
-            visible_at_ms,
-            renew_client_id: client_id.to_owned(),
-            ..Default::default()
-        };
+        let pop = new_pop(vec![take_new(0, offsets)], visible_at_ms);
+        let pop = wire::Pop { renew_client_id: client_id.to_owned(), ..pop };
         let popped = match node.proposer.propose(&Command::Pop(pop)).await {
             Ok(CommandReply::Popped(popped)) => popped,
             other => panic!("{other:?}"),

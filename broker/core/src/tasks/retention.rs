@@ -111,20 +111,11 @@ pub(super) async fn wait_for_next_round(node: &Node, has_more: bool) {
 async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
     let now_ms = now_ms();
     let has_time_limit = !node.config.retention.is_zero();
-    let expired_ms = if has_time_limit {
-        now_ms.saturating_sub(node.config.retention.as_millis() as u64)
-    } else {
-        0
-    };
-    let cached = *pending;
-    let Some((cutoffs, recounted)) = node
-        .spawn_blocking(move |node| {
-            compute_cutoffs(node, has_time_limit.then_some(expired_ms), cached)
-        })
-        .await
-    else {
-        return false;
-    };
+    let age_limit_ms =
+        has_time_limit.then(|| now_ms.saturating_sub(node.config.retention.as_millis() as u64));
+    let (expired_ms, cached) = (age_limit_ms.unwrap_or(0), *pending);
+    let computed = node.spawn_blocking(move |node| compute_cutoffs(node, age_limit_ms, cached));
+    let Some((cutoffs, recounted)) = computed.await else { return false };
     *pending = recounted;
     let Cutoffs { by_age: expired, overall: before } = cutoffs;
     // When deleting for space, abandoned messages are unpinned early. Otherwise a consumer group
@@ -157,20 +148,16 @@ async fn run_round(node: &Node, pending: &mut PendingBytes) -> bool {
             node.raft.query_state(move |store| stored_by_ms(store, before_log_index)).await
         };
         let trim = |step| {
-            trim(
-                step,
-                if has_time_limit || step == before_log_index { stored_before_ms } else { 0 },
-            )
+            let expires_records = has_time_limit || step == before_log_index;
+            trim(step, if expires_records { stored_before_ms } else { 0 })
         };
         trim_before(node, before_log_index, trim).await;
     }
     for _ in 0..EXPIRING_TRIMS_MAX {
         // Use the round's start time. Under steady load, using the current time would never finish.
         let expired = node.spawn_blocking(move |node| has_expired_queues(node, now_ms)).await;
-        let expired = expired == Some(true);
-        if !expired
-            || node.proposer.propose(&Command::Trim(trim(LogIndex(0), expired_ms))).await.is_err()
-        {
+        let command = Command::Trim(trim(LogIndex(0), expired_ms));
+        if expired != Some(true) || node.proposer.propose(&command).await.is_err() {
             break;
         }
     }
@@ -357,11 +344,8 @@ impl Usage {
         let total = local.iter().map(|segment| segment.bytes).sum::<u64>()
             + node.raft.applied().open_segment.bytes;
         let reclaimable = node.raft.log().disk_bytes().saturating_sub(total);
-        Self {
-            local,
-            total,
-            shortfall: node.disk_budget.shortfall_bytes().saturating_sub(reclaimable),
-        }
+        let shortfall = node.disk_budget.shortfall_bytes().saturating_sub(reclaimable);
+        Self { local, total, shortfall }
     }
 
     /// Accounts for the removal of a segment from the local disks.
@@ -477,12 +461,8 @@ fn first_enqueued(
 ) -> LogIndex {
     let (store, mut last) = (node.raft.store(), Default::default());
     loop {
-        let queues = node
-            .state
-            .read()
-            .queues_older_than(before, last)
-            .take(QUEUE_SCAN_MAX)
-            .collect::<Vec<_>>();
+        let queues: Vec<_> =
+            node.state.read().queues_older_than(before, last).take(QUEUE_SCAN_MAX).collect();
         let Some(&end) = queues.last() else { return before };
         last = end;
         for (_, topic_id, queue_id) in queues {

@@ -83,13 +83,8 @@ async fn upload_due_segments(node: &Node, cursor: &mut u64) -> Result<(), String
     report_inherited(node, inherited);
     for segment in due {
         if segment.state() == State::Local {
-            retention::relocate(
-                node,
-                LogIndex(segment.first_index)..LogIndex(segment.next_index),
-                segment.bytes / RELOCATE_DIVISOR,
-                false,
-            )
-            .await;
+            let entries = LogIndex(segment.first_index)..LogIndex(segment.next_index);
+            retention::relocate(node, entries, segment.bytes / RELOCATE_DIVISOR, false).await;
         }
         let uploaded = node.raft.upload(&segment).await.map_err(|error| error.to_string())?;
         update(node, wire::UpdateManifest { uploaded, ..Default::default() }).await?;

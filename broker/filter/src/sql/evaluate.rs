@@ -181,7 +181,7 @@ fn parse_float(text: &str) -> Option<f64> {
 }
 
 impl Comparison {
-    fn is_ordering(self) -> bool {
+    pub(super) fn is_ordering(self) -> bool {
         !matches!(self, Self::Equal | Self::NotEqual)
     }
 

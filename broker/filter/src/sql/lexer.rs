@@ -3,6 +3,7 @@
 //! The longest match wins. Tokens are produced on demand, so the leftmost error is reported first.
 
 use super::WHITESPACE;
+use super::ast::Comparison;
 
 /// The absolute value of `i64::MIN`, which is valid only after a minus sign.
 const MAGNITUDE_MAX: u64 = 1 << 63;
@@ -19,12 +20,7 @@ pub(super) enum Token<'a> {
     Float(f64),
     /// The unescaped contents of a string literal.
     Text(String),
-    Equal,
-    NotEqual,
-    Less,
-    LessOrEqual,
-    Greater,
-    GreaterOrEqual,
+    Comparison(Comparison),
     LeftParen,
     RightParen,
     Comma,
@@ -162,12 +158,12 @@ impl<'a> Lexer<'a> {
             return self.string_literal(start);
         }
         for (symbol, token) in [
-            ("<>", Token::NotEqual),
-            ("<=", Token::LessOrEqual),
-            (">=", Token::GreaterOrEqual),
-            ("<", Token::Less),
-            (">", Token::Greater),
-            ("=", Token::Equal),
+            ("<>", Token::Comparison(Comparison::NotEqual)),
+            ("<=", Token::Comparison(Comparison::LessOrEqual)),
+            (">=", Token::Comparison(Comparison::GreaterOrEqual)),
+            ("<", Token::Comparison(Comparison::Less)),
+            (">", Token::Comparison(Comparison::Greater)),
+            ("=", Token::Comparison(Comparison::Equal)),
             ("(", Token::LeftParen),
             (")", Token::RightParen),
             (",", Token::Comma),
@@ -212,16 +208,12 @@ impl<'a> Lexer<'a> {
         if digits.len() > 1 && digits.starts_with('0') {
             return Err(ParseError::new(start, "an integer without leading zeros"));
         }
-        self.take_long_suffix();
+        // An integer may have an `L` suffix.
+        let _ = self.take("L") || self.take("l");
         match digits.parse() {
             Ok(magnitude) if magnitude <= MAGNITUDE_MAX => Ok(Token::Integer(magnitude)),
             _ => Err(ParseError::new(start, "a 64-bit integer")),
         }
-    }
-
-    /// Consumes the optional `L` suffix of an integer.
-    fn take_long_suffix(&mut self) {
-        let _ = self.take("L") || self.take("l");
     }
 
     /// Consumes an exponent if a complete one follows, and returns whether it did.

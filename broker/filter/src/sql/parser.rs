@@ -56,34 +56,41 @@ struct Operand {
 impl Parser<'_> {
     fn disjunction(&mut self) -> Result<Operand, Box<ParseError>> {
         let first = self.conjunction()?;
-        if self.next.token != Token::Keyword(Keyword::Or) {
-            return Ok(first);
-        }
-        let mut list = OperandList::new(first)?;
-        while self.accept(&Token::Keyword(Keyword::Or))? {
-            list.push(self.conjunction()?)?;
-        }
-        list.finish(Node::Or)
+        self.junction(first, Keyword::Or, Self::conjunction, Node::Or)
     }
 
     fn conjunction(&mut self) -> Result<Operand, Box<ParseError>> {
         let first = self.equality()?;
-        if self.next.token != Token::Keyword(Keyword::And) {
+        self.junction(first, Keyword::And, Self::equality, Node::And)
+    }
+
+    /// Parses the operands that follow `first`, separated by `keyword` (AND or OR), and combines
+    /// them with `node`. Returns `first` if none follow.
+    fn junction(
+        &mut self,
+        first: Operand,
+        keyword: Keyword,
+        parse_operand: fn(&mut Self) -> Result<Operand, Box<ParseError>>,
+        node: fn(Vec<Node>) -> Node,
+    ) -> Result<Operand, Box<ParseError>> {
+        if self.next.token != Token::Keyword(keyword) {
             return Ok(first);
         }
-        let mut list = OperandList::new(first)?;
-        while self.accept(&Token::Keyword(Keyword::And))? {
-            list.push(self.equality()?)?;
+        let Operand { node: first, offset, mut height } = check_condition(first)?;
+        let mut nodes = vec![*first];
+        while self.accept(&Token::Keyword(keyword))? {
+            let operand = check_condition(parse_operand(self)?)?;
+            height = height.max(operand.height);
+            nodes.push(*operand.node);
         }
-        list.finish(Node::And)
+        Operand::new(node(nodes), offset, height)
     }
 
     fn equality(&mut self) -> Result<Operand, Box<ParseError>> {
         let mut left = self.comparison()?;
         loop {
             let comparison = match self.next.token {
-                Token::Equal => Comparison::Equal,
-                Token::NotEqual => Comparison::NotEqual,
+                Token::Comparison(comparison) if !comparison.is_ordering() => comparison,
                 Token::Keyword(Keyword::Is) => {
                     left = self.null_test(left)?;
                     continue;
@@ -109,10 +116,7 @@ impl Parser<'_> {
         let mut left = self.unary()?;
         loop {
             let comparison = match self.next.token {
-                Token::Less => Comparison::Less,
-                Token::LessOrEqual => Comparison::LessOrEqual,
-                Token::Greater => Comparison::Greater,
-                Token::GreaterOrEqual => Comparison::GreaterOrEqual,
+                Token::Comparison(comparison) if comparison.is_ordering() => comparison,
                 Token::Keyword(
                     Keyword::Not
                     | Keyword::Between
@@ -326,32 +330,6 @@ impl Operand {
 
     fn expected(&self, expected: &str) -> Box<ParseError> {
         ParseError::new(self.offset, format!("{expected}, not {}", self.node.value_type().name()))
-    }
-}
-
-/// Collects the operands of AND or OR.
-struct OperandList {
-    nodes: Vec<Node>,
-    offset: usize,
-    height: usize,
-}
-
-impl OperandList {
-    fn new(first: Operand) -> Result<Self, Box<ParseError>> {
-        let mut list = Self { nodes: Vec::new(), offset: first.offset, height: 0 };
-        list.push(first)?;
-        Ok(list)
-    }
-
-    fn push(&mut self, operand: Operand) -> Result<(), Box<ParseError>> {
-        let operand = check_condition(operand)?;
-        self.height = self.height.max(operand.height);
-        self.nodes.push(*operand.node);
-        Ok(())
-    }
-
-    fn finish(self, node: fn(Vec<Node>) -> Node) -> Result<Operand, Box<ParseError>> {
-        Operand::new(node(self.nodes), self.offset, self.height)
     }
 }
 

@@ -11,13 +11,14 @@ use raftmq_proto::route::RemotingQueue;
 use raftmq_proto::{names, raftmq as wire};
 use tonic::Request;
 
-use super::{RemotingError, Session, TargetBroker, admin_service};
+use super::{RemotingError, TargetBroker, admin_service};
 use crate::codes::bad_request;
+use crate::request::ClientRequest;
 use crate::{codes, consume};
 use raftmq_core::consume::QueuedMessage;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::request::RequestError;
 use raftmq_state::key_index;
 
 const MESSAGES_MAX: i64 = 100;
@@ -29,12 +30,8 @@ const SCAN_BYTES_MAX: usize = 64 << 20;
 
 /// Handles `QUERY_MESSAGE` (`QueryMessageRequestHeader`). It returns only messages in the addressed
 /// broker name's queues, because the tools query every broker name and merge the results.
-pub(crate) async fn query_messages(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let target = TargetBroker::from_request(session, request)?;
+pub(crate) async fn query_messages(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let target = TargetBroker::from_request(request)?;
     let (topic, key) = (request.field("topic"), request.field("key").to_owned());
     // A query by ID ignores the time range. The tools derive the range from the ID, but gRPC
     // clients use a different ID format.
@@ -44,47 +41,40 @@ pub(crate) async fn query_messages(
     };
     let times = time("beginTimestamp", 0)..=time("endTimestamp", u64::MAX);
     let count = request.int_field("maxNum").unwrap_or(MESSAGES_MAX).clamp(1, MESSAGES_MAX) as u32;
-    let text = format!("no message with key or ID {key} was found in topic {topic}");
     let by = Some(if is_id { By::MessageId(key.clone()) } else { By::Key(key.clone()) });
     let find =
         wire::FindMessagesRequest { topic: topic.to_owned(), by, count, ..Default::default() };
-    let found = admin_service(session, caller)
-        .find_messages(Request::new(find))
-        .await?
-        .into_inner()
-        .messages;
-    let found = found.iter().filter(|message| times.contains(&message.since_ms));
+    let found = admin_service(request).find_messages(Request::new(find)).await?.into_inner();
+    let found = found.messages.iter().filter(|message| times.contains(&message.since_ms));
     // Skip messages that are not currently in a queue.
     let mut positions: Vec<_> = found
         .filter_map(|message| message.queue_id.map(QueueId).zip(message.offset.map(QueueOffset)))
         .collect();
     if is_id && positions.is_empty() && target.index == 0 {
-        positions.extend(find_retry_or_dead_letter(&session.service.node, topic, &key).await);
+        positions.extend(find_retry_or_dead_letter(request.node(), topic, &key).await);
     }
     let mut body = Vec::new();
     if is_id
         && positions.is_empty()
-        && let Some((topic_id, queued)) = find_pending(&session.service.node, topic, &key).await
+        && let Some((topic_id, queued)) = find_pending(request.node(), topic, &key).await
         && RemotingQueue::from_queue_id(queued.queue_id).broker_index == target.index
     {
-        consume::encode(session, topic, topic_id, &queued, &mut body);
+        consume::to_record(request.session, topic, topic_id, &queued).encode(&mut body);
     }
     for position in positions {
         if body.len() < RESPONSE_BYTES_MAX
             && RemotingQueue::from_queue_id(position.0).broker_index == target.index
         {
-            consume::encode_at(session, topic, position, &mut body).await;
+            consume::encode_at(request.session, topic, position, &mut body).await;
         }
     }
     if body.is_empty() {
-        Err(RemotingError::new(codes::QUERY_NOT_FOUND, text))
-    } else {
-        Ok(request
-            .response(codes::SUCCESS)
-            .with("indexLastUpdateTimestamp", clock::now_ms())
-            .with("indexLastUpdatePhyoffset", 0)
-            .with_body(body))
+        let text = format!("no message with key or ID {key} was found in topic {topic}");
+        return Err(RemotingError::new(codes::QUERY_NOT_FOUND, text));
     }
+    let response =
+        request.response(codes::SUCCESS).with("indexLastUpdateTimestamp", clock::now_ms());
+    Ok(response.with("indexLastUpdatePhyoffset", 0).with_body(body))
 }
 
 /// Scans a retry or dead-letter topic backwards for a message ID, and returns the queue ID and
@@ -137,11 +127,10 @@ async fn find_pending(node: &Node, topic: &str, id: &str) -> Option<(TopicId, Qu
 /// Handles `GET_EARLIEST_MSG_STORETIME` (`GetEarliestMsgStoretimeRequestHeader`). For an empty
 /// queue, it returns the current time.
 pub(crate) async fn earliest_store_time(
-    session: &Session,
-    request: &Frame,
+    request: &ClientRequest<'_>,
 ) -> Result<Frame, RemotingError> {
-    let (node, name) = (&session.service.node, request.field("topic"));
-    let queue_id = session.queue(request)?.queue_id();
+    let (node, name) = (request.node(), request.field("topic"));
+    let queue_id = request.queue()?.queue_id();
     let (topic_id, queue) = {
         let state = node.state.read();
         let topic =

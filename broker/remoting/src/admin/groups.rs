@@ -18,20 +18,21 @@ use tonic::{Code, Request};
 
 use super::topics::data_version;
 use super::{
-    APPLY_TIMEOUT, MINUTE, RemotingError, Session, TargetBroker, admin_service, ignore_not_found,
+    APPLY_TIMEOUT, MINUTE, RemotingError, TargetBroker, admin_service, ignore_not_found,
     message_queue_json, object_keyed_map, store_time_before,
 };
 use crate::codes;
 use crate::codes::bad_request;
 use crate::consume::read_by_physical_offset;
-use crate::physical_offset::PhysicalOffset;
+use crate::request::ClientRequest;
+use crate::session::Session;
 use raftmq_core::admin::run_blocking;
 use raftmq_core::clients::notification::ClientQuery;
 use raftmq_core::clients::{ClientKind, ConsumeFrom, Member, Profile};
 use raftmq_core::log::clock;
 use raftmq_core::metrics::throughput::ConsumedVolume;
 use raftmq_core::node::Node;
-use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::request::RequestError;
 use raftmq_core::service::admin_api::audit_change;
 use raftmq_core::service::members::ListGroupClients;
 use raftmq_core::service::throughput::GetConsumed;
@@ -99,11 +100,7 @@ fn retries_default() -> u32 {
 
 /// Handles `UPDATE_AND_CREATE_SUBSCRIPTION_GROUP`. The tools send it to every broker name, so it
 /// must be idempotent.
-pub(super) async fn create(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let config: SubscriptionGroupConfig = crate::parse_json(&request.body)?;
     if config.consume_enable == Some(false) {
         return Err(bad_request("consumer groups cannot be disabled; stop the consumers instead"));
@@ -117,54 +114,43 @@ pub(super) async fn create(
         backoff: backoff.clone(),
         ..Default::default()
     };
-    match admin_service(session, caller).create_group(Request::new(create)).await {
-        Ok(_) => Ok(String::new()),
-        Err(status) if status.code() == Code::AlreadyExists => {
-            let existing = session
-                .service
-                .node
-                .wait_for_applied(|state| state.group(&config.group_name).cloned());
-            let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
-                return Err(status.into());
-            };
-            if existing.fifo != config.consume_message_orderly {
-                let name = config.group_name;
-                return Err(bad_request(format!(
-                    "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
-                )));
-            }
-            // Skip a no-op update, because a user who may create groups is not necessarily allowed
-            // to update them.
-            if existing.max_attempts != max_attempts
-                || backoff.is_some() && existing.backoff != backoff
-            {
-                let update = wire::UpdateGroupRequest {
-                    name: config.group_name,
-                    max_attempts: Some(max_attempts),
-                    backoff,
-                    ..Default::default()
-                };
-                admin_service(session, caller).update_group(Request::new(update)).await?;
-            }
-            Ok(String::new())
-        }
-        Err(status) => Err(status.into()),
+    let status = match admin_service(request).create_group(Request::new(create)).await {
+        Ok(_) => return Ok(String::new()),
+        Err(status) if status.code() == Code::AlreadyExists => status,
+        Err(status) => return Err(status.into()),
+    };
+    let existing =
+        request.node().wait_for_applied(|state| state.group(&config.group_name).cloned());
+    let existing = tokio::time::timeout(APPLY_TIMEOUT, existing).await.map_err(|_| status)?;
+    if existing.fifo != config.consume_message_orderly {
+        let name = config.group_name;
+        return Err(bad_request(format!(
+            "consumer group {name} already exists; consumeMessageOrderly cannot be changed"
+        )));
     }
+    // Skip a no-op update, because a user who may create groups is not necessarily allowed
+    // to update them.
+    if existing.max_attempts != max_attempts || backoff.is_some() && existing.backoff != backoff {
+        let update = wire::UpdateGroupRequest {
+            name: config.group_name,
+            max_attempts: Some(max_attempts),
+            backoff,
+            ..Default::default()
+        };
+        admin_service(request).update_group(Request::new(update)).await?;
+    }
+    Ok(String::new())
 }
 
 /// Handles `DELETE_SUBSCRIPTION_GROUP` (`DeleteSubscriptionGroupRequestHeader`).
-pub(super) async fn delete(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete = wire::DeleteGroupRequest { name: request.field("groupName").to_owned() };
-    ignore_not_found(admin_service(session, caller).delete_group(Request::new(delete)).await)
+    ignore_not_found(admin_service(request).delete_group(Request::new(delete)).await)
 }
 
 /// Handles `GET_ALL_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupWrapper`.
-pub(super) async fn configs(session: &Session) -> Result<String, RemotingError> {
-    let body = run_blocking(&session.service.node, |node| {
+pub(super) async fn configs(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let body = run_blocking(request.node(), |node| {
         // Read the revision before the groups. If they change in between, the tool sees an outdated
         // revision and fetches them again.
         let revision = node.state.read().revision;
@@ -182,8 +168,8 @@ pub(super) async fn configs(session: &Session) -> Result<String, RemotingError> 
 }
 
 /// Handles `GET_SUBSCRIPTION_GROUP_CONFIG` and returns a `SubscriptionGroupConfig`.
-pub(super) fn config(session: &Session, request: &Frame) -> Result<String, RemotingError> {
-    let (state, name) = (session.service.node.state.read(), request.field("group"));
+pub(super) fn config(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let (state, name) = (request.node().state.read(), request.field("group"));
     let group = state.group(name).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))?;
     Ok(group_config_json(group).to_string())
 }
@@ -236,15 +222,13 @@ struct QueueProgress {
 /// Handles `GET_CONSUME_STATS` and returns a group's `ConsumeStats` for one topic or for all its
 /// topics.
 pub(super) async fn progress(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
-    request: &Frame,
 ) -> Result<String, RemotingError> {
     let (group, topic) = (request.field("consumerGroup"), request.field("topic"));
-    let throughput = consumed(session, caller, group, topic).await?;
+    let throughput = consumed(request, group, topic).await?;
     let (target, group, topic) = (target.clone(), group.to_owned(), topic.to_owned());
-    let read = run_blocking(&session.service.node, move |node| {
+    let read = run_blocking(request.node(), move |node| {
         Ok(consume_stats_json(node, &throughput, &queue_progress(node, &target, &group, &topic)))
     });
     Ok(read.await?)
@@ -253,14 +237,13 @@ pub(super) async fn progress(
 /// Returns what a group consumed from a topic in the last minute. An empty `topic` selects all
 /// topics.
 pub(super) async fn consumed(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     group: &str,
     topic: &str,
 ) -> Result<ConsumedVolume, RemotingError> {
     let topic = (!topic.is_empty()).then(|| topic.to_owned());
     let query = GetConsumed { groups: vec![group.to_owned()], topic };
-    Ok(session.service.call(caller, &query).await?.pop().unwrap_or_default())
+    Ok(request.call(&query).await?.pop().unwrap_or_default())
 }
 
 /// Formats a `ConsumeStats` body. `throughput` is the group's consumption in the last minute. This
@@ -282,15 +265,14 @@ fn consume_stats_json(node: &Node, throughput: &ConsumedVolume, rows: &[QueuePro
 /// Handles `GET_BROKER_CONSUME_STATS` and returns a `ConsumeStatsList` with the offsets of all
 /// groups and their total lag.
 pub(super) async fn all_progress(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let groups = session.service.node.state.map_groups(|group| group.name.clone());
+    let groups = request.node().state.map_groups(|group| group.name.clone());
     let query = GetConsumed { groups, topic: None };
-    let throughputs = session.service.call(caller, &query).await?;
-    let (target, address) = (target.clone(), json!(session.local_address.to_string()));
-    let read = run_blocking(&session.service.node, move |node| {
+    let throughputs = request.call(&query).await?;
+    let (target, address) = (target.clone(), json!(request.session.local_address.to_string()));
+    let read = run_blocking(request.node(), move |node| {
         let (mut all, mut total_lag, mut bytes) = (Vec::new(), 0, 0);
         for (group, throughput) in query.groups.into_iter().zip(throughputs) {
             if bytes > ALL_STATS_BYTES_MAX {
@@ -302,12 +284,10 @@ pub(super) async fn all_progress(
             }
             total_lag +=
                 rows.iter().map(|row| row.queue.max.distance_from(row.offset)).sum::<u64>();
-            all.push(format!(
-                "{{{}:[{}]}}",
-                json!(group),
-                consume_stats_json(node, &throughput, &rows)
-            ));
-            bytes += all.last().map_or(0, String::len);
+            let stats = consume_stats_json(node, &throughput, &rows);
+            let entry = format!("{{{}:[{stats}]}}", json!(group));
+            bytes += entry.len();
+            all.push(entry);
         }
         let all = all.join(",");
         Ok(Some(format!(
@@ -352,8 +332,8 @@ fn queue_progress(
 
 /// Handles `QUERY_TOPICS_BY_CONSUMER` and returns the topics that a group consumes as a
 /// `TopicList`.
-pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, RemotingError> {
-    let node = &session.service.node;
+pub(super) fn topics(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let node = request.node();
     let topics = node
         .state
         .flat_map_in_steps(&node.consumed_topics(request.field("group"))?, |state, ids| {
@@ -370,15 +350,13 @@ pub(super) fn topics(session: &Session, request: &Frame) -> Result<String, Remot
 /// queues of all names. The other requests avoid repeating the reset, because members pause for
 /// 10 s on each notification.
 pub(super) async fn reset(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
-    request: &Frame,
 ) -> Result<String, RemotingError> {
     let topic = request.field("topic").to_owned();
-    let number = |name| request.int_field(name).and_then(|number| u64::try_from(number).ok());
     // `queueId` and `offset` reset a single queue. Otherwise both are -1 or absent.
-    let single_offset = number("queueId").and_then(|_| number("offset"));
+    let single_offset =
+        request.unsigned_field("queueId").and_then(|_| request.unsigned_field("offset"));
     let to = match (single_offset, request.int_field("timestamp").map(u64::try_from)) {
         (Some(offset), _) => To::Offset(offset),
         (None, None) => return Err(bad_request("the timestamp is missing")),
@@ -389,7 +367,7 @@ pub(super) async fn reset(
             Ok(timestamp_ms) => wire::Start { kind: Kind::Timestamp.into(), timestamp_ms },
         }),
     };
-    let queue_id = single_offset.map(|_| session.queue(request)).transpose()?;
+    let queue_id = single_offset.map(|_| request.queue()).transpose()?;
     let mut reset = wire::ResetOffsetRequest {
         group: request.field("group").to_owned(),
         topic: topic.clone(),
@@ -400,11 +378,8 @@ pub(super) async fn reset(
     let rewind_only = request.field("isForce") == "false";
     if single_offset.is_none() && (target.index > 0 || rewind_only) {
         let preview = wire::ResetOffsetRequest { dry_run: true, ..reset.clone() };
-        let queues = admin_service(session, caller)
-            .reset_offset(Request::new(preview))
-            .await?
-            .into_inner()
-            .queues;
+        let preview = admin_service(request).reset_offset(Request::new(preview)).await?;
+        let queues = preview.into_inner().queues;
         if rewind_only && queues.iter().any(|queue| queue.to_offset > queue.from_offset) {
             return Err(bad_request(
                 "the reset would skip messages: choose an earlier time, or force it (-f true)",
@@ -416,13 +391,13 @@ pub(super) async fn reset(
         reset.dry_run = target.index > 0 && queues.iter().all(is_at_target);
     }
     let queues =
-        admin_service(session, caller).reset_offset(Request::new(reset)).await?.into_inner().queues;
+        admin_service(request).reset_offset(Request::new(reset)).await?.into_inner().queues;
     let mut offsets: Vec<_> =
         queues.into_iter().map(|queue| (queue.queue_id(), queue.to_offset())).collect();
     offsets.retain(|(queue_id, _)| {
         RemotingQueue::from_queue_id(*queue_id).broker_index == target.index
     });
-    Ok(offset_table(session, &topic, &offsets))
+    Ok(offset_table(request.session, &topic, &offsets))
 }
 
 /// Formats offsets by queue as a `ResetOffsetBody`, which both the tools and the clients read.
@@ -467,20 +442,18 @@ pub(crate) fn reset_notification(
 
 /// Forwards a request to the client in its `clientId` field, and returns that client's response.
 pub(super) async fn forward_to_client(
-    session: &Session,
-    request: &Frame,
+    request: &ClientRequest<'_>,
     body: Vec<u8>,
 ) -> Result<Frame, RemotingError> {
     let client_id = request.field("clientId");
     let forwarded =
         ClientQuery { code: request.code, fields: without_credentials(&request.fields), body };
-    let response =
-        session.service.node.query_client(client_id, &forwarded).await.ok_or_else(|| {
-            let text = format!(
-                "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
-            );
-            RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
-        })?;
+    let response = request.node().query_client(client_id, &forwarded).await.ok_or_else(|| {
+        let text = format!(
+            "client {client_id} did not respond: it is not connected, or uses the gRPC protocol"
+        );
+        RemotingError::new(codes::CONSUMER_NOT_ONLINE, text)
+    })?;
     Ok(request.response_with_remark(response.code, response.remark).with_body(response.body))
 }
 
@@ -489,42 +462,19 @@ pub(super) async fn forward_to_client(
 ///
 /// The admin service audits its own methods but has none for this request, so this handler writes
 /// the audit log entry.
-pub(super) async fn consume_directly(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let result = async {
-        let message = read_message(session, caller, request).await?;
-        forward_to_client(session, request, message).await
-    };
-    let result = result.await;
-    let description = format!("{:?}", without_credentials(&request.fields));
-    audit_change(
-        &caller.access,
-        &description,
-        result.as_ref().err().map(|error| error.remark.as_str()),
-    );
-    result
-}
-
-/// Reads and encodes the message that the request's `msgId` field refers to.
-async fn read_message(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Vec<u8>, RemotingError> {
+pub(super) async fn consume_directly(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
     // The last 16 hex digits of an offset message ID are the physical offset.
     let id = request.field("msgId");
     let digits = id.len().checked_sub(16).and_then(|begin| id.get(begin..));
     let offset = digits.and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    read_by_physical_offset(
-        session,
-        caller,
-        offset.and_then(PhysicalOffset::decode),
-        request.field("topic"),
-    )
-    .await
+    let result = match read_by_physical_offset(request, offset).await {
+        Ok(message) => forward_to_client(request, message).await,
+        Err(error) => Err(error),
+    };
+    let description = format!("{:?}", without_credentials(&request.fields));
+    let error = result.as_ref().err().map(|error| error.remark.as_str());
+    audit_change(&request.caller.access, &description, error);
+    result
 }
 
 /// Handles `SET_MESSAGE_REQUEST_MODE` (`SetMessageRequestModeRequestBody`). Each client chooses pop
@@ -545,14 +495,10 @@ pub(super) fn set_mode(request: &Frame) -> Result<String, RemotingError> {
 
 /// Handles `GET_CONSUMER_CONNECTION_LIST` and returns a group's members and subscriptions as a
 /// `ConsumerConnection`.
-pub(super) async fn consumers(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn consumers(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let group = request.field("consumerGroup").to_owned();
     let connected = ListGroupClients { group: group.clone(), producers: false };
-    let clients = session.service.call(caller, &connected).await?;
+    let clients = request.call(&connected).await?;
     let members =
         clients.iter().filter_map(|(_, profile)| Some((profile.kind, profile.groups.get(&group)?)));
     let Some((kind, member)) = members.clone().next() else {
@@ -598,17 +544,13 @@ fn subscriptions(member: &Member) -> impl Iterator<Item = (String, Value)> {
 
 /// Handles `GET_PRODUCER_CONNECTION_LIST` and returns a group's producers as a
 /// `ProducerConnection`.
-pub(super) async fn producers(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn producers(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let group = request.field("producerGroup").to_owned();
     if group.is_empty() {
         return Err(bad_request("the producerGroup field is missing"));
     }
     let connected = ListGroupClients { group: group.clone(), producers: true };
-    let clients = session.service.call(caller, &connected).await?;
+    let clients = request.call(&connected).await?;
     if clients.is_empty() {
         return Err(bad_request(format!("producer group {group} has no connected producers")));
     }
@@ -617,13 +559,10 @@ pub(super) async fn producers(
 }
 
 /// Handles `GET_ALL_PRODUCER_INFO` and returns all producers by group as a `ProducerTableInfo`.
-pub(super) async fn all_producers(
-    session: &Session,
-    caller: &RequestContext,
-) -> Result<String, RemotingError> {
+pub(super) async fn all_producers(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let connected = ListGroupClients { group: String::new(), producers: true };
     let mut groups: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for client in session.service.call(caller, &connected).await? {
+    for client in request.call(&connected).await? {
         let mut producer = connection(&client);
         producer["remoteIP"] = producer["clientAddr"].take();
         producer["lastUpdateTimestamp"] = json!(clock::now_ms());

@@ -26,10 +26,9 @@ use tonic::{Code, Response, Status};
 pub(super) use self::groups::reset_notification;
 use crate::codes;
 use crate::codes::RemotingError;
-use crate::session::Session;
+use crate::request::ClientRequest;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::RequestContext;
 use raftmq_core::service::admin_api::{AdminOrigin, AdminService};
 use raftmq_state as state;
 use raftmq_state::{Queue, Topic};
@@ -40,60 +39,44 @@ const MINUTE: Duration = Duration::from_secs(60);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Dispatches an admin request. An unknown code is rejected with `REQUEST_CODE_NOT_SUPPORTED`.
-pub(super) async fn dispatch(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<Frame, RemotingError> {
-    let target = || TargetBroker::from_request(session, request);
+pub(super) async fn dispatch(request: &ClientRequest<'_>) -> Result<Frame, RemotingError> {
+    let target = || TargetBroker::from_request(request);
     let body = match request.code {
-        codes::UPDATE_AND_CREATE_TOPIC => topics::create(session, caller, request).await?,
-        codes::DELETE_TOPIC_IN_BROKER => topics::delete(session, caller, request).await?,
-        codes::GET_ALL_TOPIC_CONFIG => topics::configs(session, &target()?).await?,
-        codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(session),
-        codes::GET_TOPIC_CONFIG => topics::config(session, &target()?, request)?,
-        codes::GET_TOPIC_STATS_INFO => topics::stats(session, &target()?, request).await?,
-        codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(session, request)?,
-        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => {
-            groups::create(session, caller, request).await?
-        }
-        codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(session, caller, request).await?,
-        codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(session).await?,
-        codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(session, request)?,
-        codes::GET_CONSUME_STATS => groups::progress(session, caller, &target()?, request).await?,
-        codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(session, request)?,
-        codes::INVOKE_BROKER_TO_RESET_OFFSET => {
-            groups::reset(session, caller, &target()?, request).await?
-        }
-        codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(session, caller, request).await?,
-        codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(session, caller, request).await?,
-        codes::GET_BROKER_RUNTIME_INFO => status::runtime(session, caller, &target()?).await?,
-        codes::GET_BROKER_CONFIG => status::config(session, &target()?),
-        codes::GET_ALL_PRODUCER_INFO => groups::all_producers(session, caller).await?,
-        codes::VIEW_BROKER_STATS_DATA => {
-            status::rates(session, caller, &target()?, request).await?
-        }
-        codes::GET_BROKER_CONSUME_STATS => {
-            groups::all_progress(session, caller, &target()?).await?
-        }
+        codes::UPDATE_AND_CREATE_TOPIC => topics::create(request).await?,
+        codes::DELETE_TOPIC_IN_BROKER => topics::delete(request).await?,
+        codes::GET_ALL_TOPIC_CONFIG => topics::configs(request, &target()?).await?,
+        codes::GET_SYSTEM_TOPIC_LIST_FROM_BROKER => topics::system_topics(request),
+        codes::GET_TOPIC_CONFIG => topics::config(request, &target()?)?,
+        codes::GET_TOPIC_STATS_INFO => topics::stats(request, &target()?).await?,
+        codes::QUERY_TOPIC_CONSUME_BY_WHO => topics::groups(request)?,
+        codes::UPDATE_AND_CREATE_SUBSCRIPTION_GROUP => groups::create(request).await?,
+        codes::DELETE_SUBSCRIPTION_GROUP => groups::delete(request).await?,
+        codes::GET_ALL_SUBSCRIPTION_GROUP_CONFIG => groups::configs(request).await?,
+        codes::GET_SUBSCRIPTION_GROUP_CONFIG => groups::config(request)?,
+        codes::GET_CONSUME_STATS => groups::progress(request, &target()?).await?,
+        codes::QUERY_TOPICS_BY_CONSUMER => groups::topics(request)?,
+        codes::INVOKE_BROKER_TO_RESET_OFFSET => groups::reset(request, &target()?).await?,
+        codes::GET_CONSUMER_CONNECTION_LIST => groups::consumers(request).await?,
+        codes::GET_PRODUCER_CONNECTION_LIST => groups::producers(request).await?,
+        codes::GET_BROKER_RUNTIME_INFO => status::runtime(request, &target()?).await?,
+        codes::GET_BROKER_CONFIG => status::config(request, &target()?),
+        codes::GET_ALL_PRODUCER_INFO => groups::all_producers(request).await?,
+        codes::VIEW_BROKER_STATS_DATA => status::rates(request, &target()?).await?,
+        codes::GET_BROKER_CONSUME_STATS => groups::all_progress(request, &target()?).await?,
         codes::GET_CONSUMER_RUNNING_INFO => {
-            return groups::forward_to_client(session, request, Vec::new()).await;
+            return groups::forward_to_client(request, Vec::new()).await;
         }
-        codes::CONSUME_MESSAGE_DIRECTLY => {
-            return groups::consume_directly(session, caller, request).await;
-        }
+        codes::CONSUME_MESSAGE_DIRECTLY => return groups::consume_directly(request).await,
         codes::SET_MESSAGE_REQUEST_MODE => groups::set_mode(request)?,
-        codes::AUTH_CREATE_USER => users::create(session, caller, request).await?,
-        codes::AUTH_UPDATE_USER => users::update(session, caller, request).await?,
-        codes::AUTH_DELETE_USER => users::delete(session, caller, request).await?,
-        codes::AUTH_GET_USER => users::get(session, request)?,
-        codes::AUTH_LIST_USER => users::list(session, request),
-        codes::AUTH_CREATE_ACL | codes::AUTH_UPDATE_ACL => {
-            users::put_policies(session, caller, request).await?
-        }
-        codes::AUTH_DELETE_ACL => users::delete_policies(session, caller, request).await?,
-        codes::AUTH_GET_ACL => users::policies(session, request)?,
-        codes::AUTH_LIST_ACL => users::all_policies(session, request),
+        codes::AUTH_CREATE_USER => users::create(request).await?,
+        codes::AUTH_UPDATE_USER => users::update(request).await?,
+        codes::AUTH_DELETE_USER => users::delete(request).await?,
+        codes::AUTH_GET_USER => users::get(request)?,
+        codes::AUTH_LIST_USER => users::list(request),
+        codes::AUTH_CREATE_ACL | codes::AUTH_UPDATE_ACL => users::put_policies(request).await?,
+        codes::AUTH_DELETE_ACL => users::delete_policies(request).await?,
+        codes::AUTH_GET_ACL => users::policies(request)?,
+        codes::AUTH_LIST_ACL => users::all_policies(request),
         code => {
             let text = codes::unsupported_request_message(code);
             return Err(RemotingError::new(codes::REQUEST_CODE_NOT_SUPPORTED, text));
@@ -120,9 +103,9 @@ struct TargetBroker {
 }
 
 impl TargetBroker {
-    fn from_request(session: &Session, request: &Frame) -> Result<Self, RemotingError> {
-        let index = session.resolve_broker_index(request.field("bname"))?;
-        Ok(Self { index, name: broker_name(&session.service.node.config.broker_group, index) })
+    fn from_request(request: &ClientRequest<'_>) -> Result<Self, RemotingError> {
+        let index = request.broker_index()?;
+        Ok(Self { index, name: broker_name(&request.node().config.broker_group, index) })
     }
 
     /// Returns this broker name's share of a broker group total. The tools add up the shares of all
@@ -155,8 +138,8 @@ fn object_keyed_map(entries: impl IntoIterator<Item = (Value, Value)>) -> String
 }
 
 /// Returns the admin service, acting with the requesting client's permissions.
-fn admin_service(session: &Session, caller: &RequestContext) -> AdminService {
-    AdminService::new(session.service.node.clone(), AdminOrigin::Client(caller.access.clone()))
+fn admin_service(request: &ClientRequest<'_>) -> AdminService {
+    AdminService::new(request.node().clone(), AdminOrigin::Client(request.caller.access.clone()))
 }
 
 /// Converts the result of a deletion, treating "not found" as success. The tools send the request

@@ -14,13 +14,14 @@ use raftmq_raft_store::state::StateStore;
 use raftmq_transport::Tls;
 use serde_json::{Value, json};
 
-use super::{MINUTE, RemotingError, Session, TargetBroker, count_recent, groups};
+use super::{MINUTE, RemotingError, TargetBroker, count_recent, groups};
 use crate::codes::bad_request;
+use crate::request::ClientRequest;
 use raftmq_core::admin::run_blocking;
-use raftmq_core::consume::DELAY_LEVELS;
+use raftmq_core::consume::DELAY_LEVEL_SECS;
 use raftmq_core::log::clock;
 use raftmq_core::node::Node;
-use raftmq_core::request::{RequestContext, RequestError};
+use raftmq_core::request::RequestError;
 use raftmq_core::service::throughput::{FlowStats, GetThroughput};
 use raftmq_state as state;
 use raftmq_state::{Queue, QueueCursor};
@@ -62,22 +63,21 @@ const RETRIES_BYTES_MAX: usize = 16 << 20;
 /// Handles `GET_BROKER_RUNTIME_INFO` and returns a `KVTable`. Each broker name reports its share of
 /// the broker group's throughput, because the tools add up the values.
 pub(super) async fn runtime(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+    let [incoming, outgoing] = request.call(&GetThroughput).await?;
     let share = |total| target.share(total);
     let rates = |flow: FlowStats| {
         flow.per_second.map(|rate| format!("{:.2}", rate / f64::from(BROKER_NAME_COUNT))).join(" ")
     };
     let mut table: serde_json::Map<String, Value> =
         PLACEHOLDER_STATS.iter().map(|name| ((*name).to_owned(), json!("0"))).collect();
-    let node = session.service.node.raft.status();
+    let node = request.node().raft.status();
     let (free, total) = (node.disk_free_bytes, node.disk_total_bytes.max(1));
-    let started_ms = session.service.node.clients.started_ms();
+    let started_ms = request.node().clients.started_ms();
     let oldest_ms = {
-        let node = &session.service.node;
+        let node = request.node();
         let retention_ms = match node.config.retention.as_millis() as u64 {
             0 => u64::MAX,
             retention_ms => retention_ms,
@@ -126,16 +126,16 @@ fn uptime(seconds: u64) -> String {
 
 /// Handles `GET_BROKER_CONFIG` and returns `key=value` lines. `mqadmin exportConfigs` of RocketMQ
 /// 4.9 requires all keys except `namesrvAddr` and `listenPort`.
-pub(super) fn config(session: &Session, target: &TargetBroker) -> String {
-    let config = &session.service.node.config;
-    let delays = DELAY_LEVELS.map(|delay| format!("{}s", delay.as_secs()));
+pub(super) fn config(request: &ClientRequest<'_>, target: &TargetBroker) -> String {
+    let config = &request.node().config;
+    let delays = DELAY_LEVEL_SECS.map(|seconds| format!("{seconds}s"));
     let lines = [
         ("brokerName", target.name.clone()),
         ("brokerClusterName", config.cluster.clone()),
         ("brokerId", "0".to_owned()),
         ("brokerRole", "SYNC_MASTER".to_owned()),
         ("brokerPermission", "6".to_owned()),
-        ("listenPort", session.local_address.port().to_string()),
+        ("listenPort", request.session.local_address.port().to_string()),
         ("namesrvAddr", config.name_servers.join(";")),
         ("autoCreateTopicEnable", config.auto_create_topics.to_string()),
         ("autoCreateSubscriptionGroup", config.auto_create_groups.to_string()),
@@ -159,16 +159,14 @@ pub(super) fn config(session: &Session, target: &TargetBroker) -> String {
 /// A group's minute value counts actual deliveries. Its hour and day values can count only the
 /// messages that were stored in the period and have been consumed.
 pub(super) async fn rates(
-    session: &Session,
-    caller: &RequestContext,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
-    request: &Frame,
 ) -> Result<String, RemotingError> {
     let (name, key) = (request.field("statsName"), request.field("statsKey"));
     let share = |sum: f64| target.share(sum.round() as u64) as f64;
     let (topic, group) = match (name, key.split_once('@')) {
         ("BROKER_PUT_NUMS" | "BROKER_GET_NUMS", _) => {
-            let [incoming, outgoing] = session.service.call(caller, &GetThroughput).await?;
+            let [incoming, outgoing] = request.call(&GetThroughput).await?;
             let flow = if name == "BROKER_PUT_NUMS" { incoming } else { outgoing };
             let today = flow.total.saturating_sub(flow.day_begins[1]) as f64;
             let [_, minute, ten_minutes] = flow.per_second;
@@ -185,14 +183,14 @@ pub(super) async fn rates(
         // A retry topic has a single queue, which belongs to the first broker name.
         if target.index == 0 {
             for ((_, period), count) in PERIODS.iter().zip(&mut counts) {
-                *count = count_send_backs(session, topic, group, *period).await as f64;
+                *count = count_send_backs(request.node(), topic, group, *period).await as f64;
             }
         }
         return Ok(stats_data_json(counts));
     }
-    let (topic_id, queues) = queue_spans(session, target, topic, group)?;
+    let (topic_id, queues) = queue_spans(request, target, topic, group)?;
     let in_bytes = name.ends_with("_SIZE");
-    let sums = run_blocking(&session.service.node, move |node| {
+    let sums = run_blocking(request.node(), move |node| {
         Ok(PERIODS.map(|(_, period)| {
             let sums = queues.iter().map(|(queue_id, queue, end)| {
                 let count = count_recent(node, topic_id, *queue_id, *queue, *end, period);
@@ -207,7 +205,7 @@ pub(super) async fn rates(
     });
     let mut sums = sums.await?;
     if let Some(group) = group {
-        let throughput = groups::consumed(session, caller, group, topic).await?;
+        let throughput = groups::consumed(request, group, topic).await?;
         sums[0] = share(if in_bytes { throughput.bytes } else { throughput.messages });
     }
     Ok(stats_data_json(sums))
@@ -219,32 +217,24 @@ type QueueSpan = (QueueId, Queue, QueueOffset);
 /// Returns a topic's ID and the broker name's queues. Each span ends at the committed offset of
 /// `group`, or at the end of the queue if no group is given.
 fn queue_spans(
-    session: &Session,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
     topic: &str,
     group: Option<&str>,
 ) -> Result<(TopicId, Vec<QueueSpan>), RequestError> {
-    let state = session.service.node.state.read();
+    let state = request.node().state.read();
     let topic = state.topic(topic).ok_or_else(|| RequestError::TopicNotFound(topic.to_owned()))?;
-    let group = group.map(|name| {
-        let group = state.group(name);
-        group.map(|record| record.id()).ok_or_else(|| RequestError::GroupNotFound(name.to_owned()))
-    });
-    let group = group.transpose()?;
-    let topic_id = topic.id();
+    let not_found = |name: &str| RequestError::GroupNotFound(name.to_owned());
+    let group = group.map(|name| state.group(name).ok_or_else(|| not_found(name))).transpose()?;
     let queues = target.queues(topic).map(|(queue_id, queue)| {
-        let end = match group {
-            None => queue.max,
-            Some(group_id) => {
-                let consumption = state.consumer_states.get(&GroupTopic::new(group_id, topic_id));
-                let progress =
-                    consumption.and_then(|consumer_state| consumer_state.cursor(queue_id));
-                progress.map_or(queue.min, QueueCursor::commit_offset)
-            }
-        };
+        let end = group.map_or(queue.max, |group| {
+            let consumption = state.consumer_states.get(&GroupTopic::new(group.id(), topic.id()));
+            let cursor = consumption.and_then(|consumption| consumption.cursor(queue_id));
+            cursor.map_or(queue.min, QueueCursor::commit_offset)
+        });
         (queue_id, queue, end)
     });
-    Ok((topic_id, queues.collect::<Vec<_>>()))
+    Ok((topic.id(), queues.collect()))
 }
 
 /// Formats the sums for a minute, an hour and a day as a `BrokerStatsData`.
@@ -275,14 +265,9 @@ fn mean_bytes(
 
 /// Counts the messages of `topic` that entered a group's retry topic within the last `period`. Only
 /// the first retries are scanned, so the result is a lower bound.
-async fn count_send_backs(session: &Session, topic: &str, group: &str, period: Duration) -> usize {
-    let node = &session.service.node;
-    let retries = {
-        let state = node.state.read();
-        state
-            .topic(&names::retry_topic(group))
-            .map(|retry_topic| (retry_topic.record.id(), retry_topic.queues[0]))
-    };
+async fn count_send_backs(node: &Node, topic: &str, group: &str, period: Duration) -> usize {
+    let name = names::retry_topic(group);
+    let retries = node.state.read().topic(&name).map(|retries| (retries.id(), retries.queues[0]));
     let Some((topic_id, queue)) = retries else { return 0 };
     let since_ms = clock::now_ms().saturating_sub(period.as_millis() as u64);
     let read_entries = move |store: &StateStore| {

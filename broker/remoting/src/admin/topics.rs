@@ -7,7 +7,6 @@
 //! each broker name and accepts normal, FIFO, delayed and transactional messages.
 
 use raftmq_proto::ids::{QueueId, TopicId};
-use raftmq_proto::remoting::Frame;
 use raftmq_proto::route::BROKER_NAME_COUNT;
 use raftmq_proto::v2::MessageType;
 use raftmq_proto::{names, raftmq as wire};
@@ -16,12 +15,13 @@ use tonic::{Code, Request};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    APPLY_TIMEOUT, MINUTE, RemotingError, Session, TargetBroker, admin_service, count_recent,
+    APPLY_TIMEOUT, MINUTE, RemotingError, TargetBroker, admin_service, count_recent,
     ignore_not_found, message_queue_json, object_keyed_map, store_time_before,
 };
 use crate::codes::bad_request;
+use crate::request::ClientRequest;
 use raftmq_core::admin::run_blocking;
-use raftmq_core::request::{RequestContext, RequestError, Resources};
+use raftmq_core::request::{RequestError, Resources};
 use raftmq_state::Queue;
 
 const QUEUES_DEFAULT: i64 = 8;
@@ -33,11 +33,7 @@ const TYPE_ATTRIBUTE: &str = "+message.type=";
 
 /// Handles `UPDATE_AND_CREATE_TOPIC` (`CreateTopicRequestHeader`). The tools send it to every
 /// broker name, and the first request creates or expands the topic for all of them.
-pub(super) async fn create(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let name = request.field("topic").to_owned();
     let permission = request.int_field("perm").unwrap_or(READ_AND_WRITE);
     if permission & !PERM_INHERIT != READ_AND_WRITE {
@@ -46,7 +42,7 @@ pub(super) async fn create(
     if name.starts_with(names::DEAD_LETTER_PREFIX) {
         // `raftmq migrate` needs the dead-letter topic before any message has failed. It is created
         // with the usual dead-letter settings.
-        session.service.ensure_exists(caller, Resources::topic(&name)).await?;
+        request.session.service.ensure_exists(request.caller, Resources::topic(&name)).await?;
         return Ok(String::new());
     }
     let per_broker = u32::try_from(request.int_field("writeQueueNums").unwrap_or(QUEUES_DEFAULT));
@@ -67,36 +63,34 @@ pub(super) async fn create(
         compacted,
         ..Default::default()
     };
-    match admin_service(session, caller).create_topic(Request::new(create)).await {
-        Ok(_) if initial_count == queue_count => Ok(String::new()),
-        Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
-        _ => {
-            let existing = session
-                .service
-                .node
-                .wait_for_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
-            let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
-                // The topic is a FIFO or compacted topic that exists in another broker group.
-                return Ok(String::new());
-            };
-            let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
-            if (specifies_type
-                && message_type_name(&existing.message_types) != message_type_name(&message_types))
-                || (compacted && !existing.compacted)
-            {
-                return Err(bad_request(format!(
-                    "topic {name} already exists; its type cannot be changed"
-                )));
-            }
-            let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
-            if lacks_queues || existing.queue_count.div_ceil(BROKER_NAME_COUNT) != per_broker {
-                let queue_count = Some(queue_count);
-                let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
-                admin_service(session, caller).update_topic(Request::new(update)).await?;
-            }
-            Ok(String::new())
-        }
+    match admin_service(request).create_topic(Request::new(create)).await {
+        Ok(_) if initial_count == queue_count => return Ok(String::new()),
+        Err(status) if status.code() != Code::AlreadyExists => return Err(status.into()),
+        _ => (),
     }
+    let existing = request
+        .node()
+        .wait_for_applied(|state| state.topic(&name).map(|topic| topic.record.clone()));
+    let Ok(existing) = tokio::time::timeout(APPLY_TIMEOUT, existing).await else {
+        // The topic is a FIFO or compacted topic that exists in another broker group.
+        return Ok(String::new());
+    };
+    let specifies_type = attributes.contains(TYPE_ATTRIBUTE);
+    if (specifies_type
+        && message_type_name(&existing.message_types) != message_type_name(&message_types))
+        || (compacted && !existing.compacted)
+    {
+        return Err(bad_request(format!(
+            "topic {name} already exists; its type cannot be changed"
+        )));
+    }
+    let lacks_queues = initial_count < queue_count && existing.queue_count < queue_count;
+    if lacks_queues || existing.queue_count.div_ceil(BROKER_NAME_COUNT) != per_broker {
+        let queue_count = Some(queue_count);
+        let update = wire::UpdateTopicRequest { name, queue_count, ..Default::default() };
+        admin_service(request).update_topic(Request::new(update)).await?;
+    }
+    Ok(String::new())
 }
 
 /// Returns whether the comma-separated attributes contain `+cleanup.policy=COMPACTION`.
@@ -123,25 +117,21 @@ fn message_types(attributes: &str) -> Result<Vec<i32>, RemotingError> {
 }
 
 /// Handles `DELETE_TOPIC_IN_BROKER` (`DeleteTopicRequestHeader`).
-pub(super) async fn delete(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete = wire::DeleteTopicRequest { name: request.field("topic").to_owned() };
-    ignore_not_found(admin_service(session, caller).delete_topic(Request::new(delete)).await)
+    ignore_not_found(admin_service(request).delete_topic(Request::new(delete)).await)
 }
 
 /// Handles `GET_ALL_TOPIC_CONFIG` and returns a `TopicConfigSerializeWrapper`.
 pub(super) async fn configs(
-    session: &Session,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
 ) -> Result<String, RemotingError> {
-    let state = &session.service.node.state;
+    let state = &request.node().state;
     let revision = state.read().revision;
     let topics =
         state.filter_map_topics(|topic| Some((topic.record.clone(), target.queues(topic).count())));
-    let body = run_blocking(&session.service.node, move |_| {
+    let body = run_blocking(request.node(), move |_| {
         let configs = topics
             .iter()
             .map(|(topic, count)| (topic.name.clone(), topic_config_json(topic, *count)));
@@ -154,8 +144,8 @@ pub(super) async fn configs(
 
 /// Handles `GET_SYSTEM_TOPIC_LIST_FROM_BROKER` and returns a `TopicList`. The tools omit these
 /// topics from exports.
-pub(super) fn system_topics(session: &Session) -> String {
-    let names = session.service.node.state.filter_map_topics(|topic| {
+pub(super) fn system_topics(request: &ClientRequest<'_>) -> String {
+    let names = request.node().state.filter_map_topics(|topic| {
         let name = &topic.record.name;
         names::is_system_topic(name).then(|| name.clone())
     });
@@ -165,12 +155,11 @@ pub(super) fn system_topics(session: &Session) -> String {
 /// Handles `GET_TOPIC_CONFIG` and returns a `TopicConfig`, with additional `raftmq.*` attributes
 /// for `raftmq mirror`.
 pub(super) fn config(
-    session: &Session,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
-    request: &Frame,
 ) -> Result<String, RemotingError> {
-    let broker_group_id = session.service.node.raft.broker_group_id();
-    let (state, name) = (session.service.node.state.read(), request.field("topic"));
+    let broker_group_id = request.node().raft.broker_group_id();
+    let (state, name) = (request.node().state.read(), request.field("topic"));
     let topic = state.topic(name).ok_or_else(|| RequestError::TopicNotFound(name.to_owned()))?;
     let mut config = topic_config_json(&topic.record, target.queues(topic).count());
     // `raftmq mirror` marks copied messages with this ID. A topic that is recreated under the same
@@ -178,7 +167,7 @@ pub(super) fn config(
     config["attributes"]["raftmq.id"] = json!(format!("{broker_group_id:016x}.{}", topic.id()));
     // `raftmq mirror` names its consumer group after the site. Unlike the broker group ID, the site
     // survives `cluster recover`. A broker group without name servers has no cluster ID.
-    let node_config = &session.service.node.config;
+    let node_config = &request.node().config;
     let cluster_id =
         if node_config.name_servers.is_empty() { broker_group_id } else { state.cluster_id };
     if cluster_id != 0 {
@@ -235,11 +224,10 @@ pub(super) fn data_version(revision: u64) -> Value {
 /// Handles `GET_TOPIC_STATS_INFO` and returns a `TopicStatsTable` with each queue's offset range
 /// and last store time.
 pub(super) async fn stats(
-    session: &Session,
+    request: &ClientRequest<'_>,
     target: &TargetBroker,
-    request: &Frame,
 ) -> Result<String, RemotingError> {
-    let (node, name) = (&session.service.node, request.field("topic").to_owned());
+    let (node, name) = (request.node(), request.field("topic").to_owned());
     let (topic_id, queues) = {
         let state = node.state.read();
         let is_group = |group| state.group(group).is_some();
@@ -255,32 +243,26 @@ pub(super) async fn stats(
         }
     };
     let read = run_blocking(node, move |node| {
-        let queue_stats = |(queue_id, range): (QueueId, Queue)| {
-            let recent = count_recent(node, topic_id, queue_id, range, range.max, MINUTE);
-            (queue_id, range, store_time_before(node, topic_id, queue_id, range.max), recent)
-        };
-        Ok(queues.into_iter().map(queue_stats).collect::<Vec<_>>())
+        let mut recent = 0;
+        let offsets = object_keyed_map(queues.into_iter().map(|(queue_id, queue)| {
+            recent += count_recent(node, topic_id, queue_id, queue, queue.max, MINUTE);
+            let range = json!({
+                "lastUpdateTimestamp": store_time_before(node, topic_id, queue_id, queue.max),
+                "maxOffset": queue.max,
+                "minOffset": queue.min,
+            });
+            (message_queue_json(node, &name, queue_id), range)
+        }));
+        let per_second = recent as f64 / MINUTE.as_secs_f64();
+        Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))
     });
-    let read = read.await?;
-    let recent: u64 = read.iter().map(|(.., recent)| recent).sum();
-    let offsets = object_keyed_map(read.into_iter().map(|(queue_id, range, last_ms, _)| {
-        let range = json!({
-            "lastUpdateTimestamp": last_ms,
-            "maxOffset": range.max,
-            "minOffset": range.min,
-        });
-        (message_queue_json(node, &name, queue_id), range)
-    }));
-    let per_second = recent as f64 / MINUTE.as_secs_f64();
-    Ok(format!(r#"{{"offsetTable":{offsets},"topicPutTps":{per_second}}}"#))
+    Ok(read.await?)
 }
 
 /// Handles `QUERY_TOPIC_CONSUME_BY_WHO` and returns the topic's consumer groups as a `GroupList`.
-pub(super) fn groups(session: &Session, request: &Frame) -> Result<String, RemotingError> {
-    let (node, name) = (&session.service.node, request.field("topic"));
-    if node.state.read().topic(name).is_none() {
-        return Err(RequestError::TopicNotFound(name.to_owned()).into());
-    }
+pub(super) fn groups(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let (node, name) = (request.node(), request.field("topic"));
+    node.topic_id(name)?;
     Ok(json!({ "groupList": node.consumer_groups(name) }).to_string())
 }
 

@@ -1,6 +1,6 @@
 //! Admin handlers for users and ACL policies, in the format of `mqadmin` and the Dashboard.
 //!
-//! The tools refer to a user as `UserInfo:NAME`, and support one policy per resource, which either
+//! The tools refer to a user as `User:NAME`, and support one policy per resource, which either
 //! allows or denies access.
 
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tonic::{Code, Request};
 
-use super::{APPLY_TIMEOUT, RemotingError, Session, admin_service, ignore_not_found};
+use super::{APPLY_TIMEOUT, RemotingError, admin_service, ignore_not_found};
 use crate::codes::bad_request;
-use raftmq_core::request::RequestContext;
+use crate::request::ClientRequest;
 use raftmq_state::acl::AccessControl;
 
 const SUBJECT_PREFIX: &str = "User:";
@@ -74,20 +74,16 @@ fn parse(request: &Frame) -> Result<UserInfo, RemotingError> {
 
 /// Handles `AUTH_CREATE_USER`. The tools send it to each of the broker group's broker names, so the
 /// request also succeeds if an identical user exists.
-pub(super) async fn create(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn create(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let mut user = parse(request)?;
     let (name, secret) = (request.field("username").to_owned(), user.secret());
     let is_super = user.is_super().unwrap_or(false);
     let disabled = user.is_disabled().unwrap_or(false);
     let create =
         wire::CreateUserRequest { name: name.clone(), secret: secret.clone(), is_super, disabled };
-    match admin_service(session, caller).create_user(Request::new(create)).await {
+    match admin_service(request).create_user(Request::new(create)).await {
         Err(status) if status.code() == Code::AlreadyExists => {
-            let mut rules = session.service.node.acl.clone();
+            let mut rules = request.node().acl.clone();
             let is_same = |record: &wire::UserRecord| {
                 (&record.secret, record.is_super, record.disabled) == (&secret, is_super, disabled)
             };
@@ -105,11 +101,7 @@ pub(super) async fn create(
 }
 
 /// Handles `AUTH_UPDATE_USER` (`UpdateUserRequestHeader`).
-pub(super) async fn update(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn update(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let mut user = parse(request)?;
     let update = wire::UpdateUserRequest {
         name: request.field("username").to_owned(),
@@ -117,35 +109,31 @@ pub(super) async fn update(
         is_super: user.is_super(),
         disabled: user.is_disabled(),
     };
-    admin_service(session, caller).update_user(Request::new(update)).await?;
+    admin_service(request).update_user(Request::new(update)).await?;
     Ok(String::new())
 }
 
 /// Handles `AUTH_DELETE_USER` (`DeleteUserRequestHeader`).
-pub(super) async fn delete(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn delete(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let delete = wire::DeleteUserRequest { name: request.field("username").to_owned() };
-    ignore_not_found(admin_service(session, caller).delete_user(Request::new(delete)).await)
+    ignore_not_found(admin_service(request).delete_user(Request::new(delete)).await)
 }
 
 /// Returns the users and policies that this node has applied.
-fn rules(session: &Session) -> Arc<AccessControl> {
-    session.service.node.state.read().acl.clone()
+fn rules(request: &ClientRequest<'_>) -> Arc<AccessControl> {
+    request.node().state.read().acl.clone()
 }
 
 /// Handles `AUTH_GET_USER` and returns a `UserInfo`, or an empty body if the user does not exist.
-pub(super) fn get(session: &Session, request: &Frame) -> Result<String, RemotingError> {
-    let rules = rules(session);
+pub(super) fn get(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let rules = rules(request);
     let user = rules.user(request.field("username"));
     Ok(user.map_or_else(String::new, |user| user_json(user).to_string()))
 }
 
 /// Handles `AUTH_LIST_USER` (`ListUsersRequestHeader`).
-pub(super) fn list(session: &Session, request: &Frame) -> String {
-    let rules = rules(session);
+pub(super) fn list(request: &ClientRequest<'_>) -> String {
+    let rules = rules(request);
     let users = rules.users().filter(|user| user.name.contains(request.field("filter")));
     users.map(|user| user_json(user)).collect::<Value>().to_string()
 }
@@ -161,23 +149,16 @@ fn user_json(user: &wire::UserRecord) -> Value {
 
 /// Handles `AUTH_CREATE_ACL` and `AUTH_UPDATE_ACL`. The new policies replace any existing policies
 /// for the same resources.
-pub(super) async fn put_policies(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn put_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let acl: AclInfo = crate::parse_json(&request.body)?;
     let policy = |entry: PolicyEntryInfo| {
-        let deny = match entry.decision.as_str() {
-            text if text.eq_ignore_ascii_case("Deny") => true,
-            text if text.eq_ignore_ascii_case("Allow") => false,
-            text => {
-                return Err(bad_request(format!(
-                    "invalid decision {text:?}: expected Allow or Deny"
-                )));
-            }
-        };
-        let PolicyEntryInfo { resource, actions, source_ips, .. } = entry;
+        let PolicyEntryInfo { resource, actions, source_ips, decision } = entry;
+        let deny = decision.eq_ignore_ascii_case("Deny");
+        if !deny && !decision.eq_ignore_ascii_case("Allow") {
+            return Err(bad_request(format!(
+                "invalid decision {decision:?}: expected Allow or Deny"
+            )));
+        }
         Ok(wire::Policy { resource, actions, source_ips: source_ips.unwrap_or_default(), deny })
     };
     let entries = acl.policies.into_iter().flat_map(|policies| policies.entries);
@@ -185,21 +166,17 @@ pub(super) async fn put_policies(
     let removed = added.iter().map(|policy| policy.resource.clone()).collect();
     let user = subject_user(request)?.to_owned();
     let update = wire::UpdatePoliciesRequest { user, removed, added };
-    admin_service(session, caller).update_policies(Request::new(update)).await?;
+    admin_service(request).update_policies(Request::new(update)).await?;
     Ok(String::new())
 }
 
 /// Handles `AUTH_DELETE_ACL` (`DeleteAclRequestHeader`). It deletes the user's policies for one
 /// resource, or all of them if no resource is given.
-pub(super) async fn delete_policies(
-    session: &Session,
-    caller: &RequestContext,
-    request: &Frame,
-) -> Result<String, RemotingError> {
+pub(super) async fn delete_policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
     let user = subject_user(request)?.to_owned();
     let removed: Vec<String> = match request.field("resource") {
         "" => {
-            let rules = rules(session);
+            let rules = rules(request);
             let policies = rules.user(&user).into_iter().flat_map(|user| &user.policies);
             policies.map(|policy| policy.resource.clone()).collect()
         }
@@ -208,23 +185,21 @@ pub(super) async fn delete_policies(
     for resource in removed {
         let (user, removed) = (user.clone(), vec![resource]);
         let update = wire::UpdatePoliciesRequest { user, removed, added: Vec::new() };
-        ignore_not_found(
-            admin_service(session, caller).update_policies(Request::new(update)).await,
-        )?;
+        ignore_not_found(admin_service(request).update_policies(Request::new(update)).await)?;
     }
     Ok(String::new())
 }
 
 /// Handles `AUTH_GET_ACL` and returns an `AclInfo`, or an empty body if the user has no policies.
-pub(super) fn policies(session: &Session, request: &Frame) -> Result<String, RemotingError> {
-    let rules = rules(session);
+pub(super) fn policies(request: &ClientRequest<'_>) -> Result<String, RemotingError> {
+    let rules = rules(request);
     let user = rules.user(subject_user(request)?).filter(|user| !user.policies.is_empty());
     Ok(user.map_or_else(String::new, |user| acl_json(user, "").to_string()))
 }
 
 /// Handles `AUTH_LIST_ACL` (`ListAclsRequestHeader`).
-pub(super) fn all_policies(session: &Session, request: &Frame) -> String {
-    let rules = rules(session);
+pub(super) fn all_policies(request: &ClientRequest<'_>) -> String {
+    let rules = rules(request);
     let (subject, resource) = (request.field("subjectFilter"), request.field("resourceFilter"));
     let matches_filters = |user: &&Arc<wire::UserRecord>| {
         format!("{SUBJECT_PREFIX}{}", user.name).contains(subject)

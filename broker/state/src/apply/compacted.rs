@@ -13,7 +13,7 @@
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, IndexEntry, State, keys, table};
+use super::{ApplyContext, IndexEntry, keys, table};
 use crate::TOMBSTONE_TTL_MS;
 
 impl ApplyContext<'_> {
@@ -21,7 +21,6 @@ impl ApplyContext<'_> {
     /// ID and offset.
     pub(super) fn store_compacted(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         queue_id: QueueId,
         entry: IndexEntry,
@@ -32,9 +31,9 @@ impl ApplyContext<'_> {
             && let Some(older) = self.timer_record(&timer)
         {
             self.remove_timer(&timer, &IndexEntry::decode(&older.entry));
-            self.remove_compacted_message(state, &older);
+            self.remove_compacted_message(&older);
         }
-        let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
+        let (queue_id, offset) = self.append_index_entry(topic_id, queue_id, entry)?;
         let record = wire::TimerRecord {
             topic_id: topic_id.get(),
             queue_id: queue_id.get(),
@@ -43,39 +42,34 @@ impl ApplyContext<'_> {
             ..Default::default()
         };
         let due_ms = if is_tombstone { self.time_ms + TOMBSTONE_TTL_MS } else { u64::MAX };
-        let timer = self.set_timer(state, due_ms, &entry, &record);
+        let timer = self.set_timer(due_ms, &entry, &record);
         let mut value = Vec::with_capacity(keys::TIMER_BYTES);
         keys::put_timer(&mut value, &timer);
         self.set(key, value);
-        self.update_compacted_stats(state, &record, true);
+        self.update_compacted_stats(&record, true);
         Some((queue_id, offset))
     }
 
     /// Removes a key and its latest message, for example when its tombstone expires. Does nothing
     /// if the timer does not belong to a compacted topic.
-    pub(super) fn remove_compacted_key(&mut self, state: &mut State, record: &wire::TimerRecord) {
+    pub(super) fn remove_compacted_key(&mut self, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
         let message_group_hash = IndexEntry::decode(&record.entry).message_group_hash;
         self.unset(keys::compacted_key(record.topic_id(), [message_group_hash, newest.key_hash]));
-        self.remove_compacted_message(state, record);
+        self.remove_compacted_message(record);
     }
 
     /// Removes a compacted message from its queue.
-    fn remove_compacted_message(&mut self, state: &mut State, record: &wire::TimerRecord) {
+    fn remove_compacted_message(&mut self, record: &wire::TimerRecord) {
         let Some(newest) = record.newest else { return };
         let ids = (record.topic_id(), record.queue_id());
         self.unset(keys::offset_key(table::INDEX, ids, newest.queue_offset()));
-        self.update_compacted_stats(state, record, false);
+        self.update_compacted_stats(record, false);
     }
 
     /// Updates the queue's statistics for an added or removed message.
-    fn update_compacted_stats(
-        &mut self,
-        state: &mut State,
-        record: &wire::TimerRecord,
-        is_added: bool,
-    ) {
-        let topic = state.topic_including_deleted_mut(record.topic_id());
+    fn update_compacted_stats(&mut self, record: &wire::TimerRecord, is_added: bool) {
+        let topic = self.state.topic_including_deleted_mut(record.topic_id());
         let Some(queue) = topic.and_then(|topic| topic.queue_mut(record.queue_id())) else {
             return;
         };
@@ -98,27 +92,24 @@ impl ApplyContext<'_> {
     /// the same key.
     pub(super) fn drop_replaced_deferred(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         queue_id: QueueId,
         message_group_hash: u64,
     ) {
-        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id));
-        if queue.is_none_or(|queue| queue.compacted.is_none()) {
+        if self.state.queue(ids.topic, queue_id).is_none_or(|queue| queue.compacted.is_none()) {
             return;
         }
-        let cursor = state
-            .consumer_states
-            .get(&ids)
-            .and_then(|consumer_state| consumer_state.cursor(queue_id));
-        let cursor = cursor.filter(|cursor| cursor.has_deferred(message_group_hash));
+        let cursor = self
+            .state
+            .cursor(ids, queue_id)
+            .filter(|cursor| cursor.has_deferred(message_group_hash));
         let deferred = cursor
             .and_then(|cursor| cursor.message_groups.get(&message_group_hash)?.last().copied());
         let is_replaced = |offset: &QueueOffset| {
             self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), *offset)).is_none()
         };
         if let Some(offset) = deferred.filter(is_replaced) {
-            self.remove_delivery(state, ids, queue_id, offset);
+            self.remove_delivery(ids, queue_id, offset);
         }
     }
 }

@@ -4,39 +4,29 @@
 use raftmq_proto::ids::{QueueId, QueueOffset, TopicId};
 use raftmq_proto::{names, raftmq as wire};
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, State, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, IndexEntry, keys, table};
 use crate::Topic;
 
 impl ApplyContext<'_> {
-    pub(super) fn dead_letter(
-        &mut self,
-        state: &mut State,
-        command: &wire::DeadLetter,
-    ) -> ApplyResult {
+    pub(super) fn dead_letter(&mut self, command: &wire::DeadLetter) -> ApplyResult {
         let receipt = command.receipt.unwrap_or_default();
-        let ids = receipt.ids();
-        let group = state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
+        let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
+        let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?.clone();
         let should_dead_letter = if command.exhausted {
             // The message may have been redelivered since the leader proposed this command.
-            state
-                .delivery(&receipt)
-                .is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms))
+            let delivery = self.state.delivery(&receipt);
+            delivery.is_some_and(|delivery| delivery.should_dead_letter(command, self.time_ms))
         } else {
-            self.check_receipt(state, &receipt)?
+            self.check_receipt(&receipt)?
         };
         if !should_dead_letter {
             return Ok(CommandReply::Done);
         }
-        let entry = crate::index_entry(
-            self.store,
-            receipt.topic_id(),
-            receipt.queue_id(),
-            receipt.offset(),
-        );
-        self.remove_delivery(state, ids, receipt.queue_id(), receipt.offset());
+        let entry = crate::index_entry(self.store, ids.topic, queue_id, offset);
+        self.remove_delivery(ids, queue_id, offset);
         let Some(entry) = entry else { return Ok(CommandReply::Done) };
         let name = names::dead_letter_topic(&group.name);
-        let topic_id = match state.topic_ids.get(&name) {
+        let topic_id = match self.state.topic_ids.get(&name) {
             Some(id) => *id,
             None => {
                 let record = wire::TopicRecord {
@@ -46,18 +36,18 @@ impl ApplyContext<'_> {
                     dead_letters_of: group.name,
                     ..Default::default()
                 };
-                self.add_topic(state, record).id()
+                self.add_topic(record).id()
             }
         };
         let entry = IndexEntry { dead_letter: true, ..self.requeued(entry) };
-        self.append_index_entry(state, topic_id, QueueId(0), entry);
+        self.append_index_entry(topic_id, QueueId(0), entry);
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn redrive(&mut self, state: &mut State, command: &wire::Redrive) -> ApplyResult {
-        let mut count = 0;
+    pub(super) fn redrive(&mut self, command: &wire::Redrive) -> ApplyResult {
+        let (topic_id, mut count) = (command.topic_id(), 0);
         for redriven in &command.messages {
-            let target = state.topics.get(&redriven.to_topic_id());
+            let target = self.state.topics.get(&redriven.to_topic_id());
             let is_lite = crate::is_lite(redriven.to_queue_id());
             let is_unavailable = |target: &Topic| {
                 // If the topic moved to another broker group after the leader checked it, no
@@ -67,36 +57,23 @@ impl ApplyContext<'_> {
             if target.is_none_or(is_unavailable) {
                 continue;
             }
-            state.topics.get(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
-            if let Some(entry) = self.remove_message(
-                state,
-                command.topic_id(),
-                redriven.queue_id(),
-                redriven.offset(),
-            ) {
+            self.state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+            if let Some(entry) =
+                self.remove_message(topic_id, redriven.queue_id(), redriven.offset())
+            {
                 let entry = IndexEntry { dead_letter: false, ..self.requeued(entry) };
-                self.append_index_entry(
-                    state,
-                    redriven.to_topic_id(),
-                    redriven.to_queue_id(),
-                    entry,
-                );
+                self.append_index_entry(redriven.to_topic_id(), redriven.to_queue_id(), entry);
                 count += 1;
             }
         }
         Ok(CommandReply::Processed { count })
     }
 
-    pub(super) fn discard(&mut self, state: &mut State, command: &wire::Discard) -> ApplyResult {
-        let mut count = 0;
+    pub(super) fn discard(&mut self, command: &wire::Discard) -> ApplyResult {
+        let (topic_id, mut count) = (command.topic_id(), 0);
         for position in &command.messages {
-            state.topics.get(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
-            let removed = self.remove_message(
-                state,
-                command.topic_id(),
-                position.queue_id(),
-                position.offset(),
-            );
+            self.state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
+            let removed = self.remove_message(topic_id, position.queue_id(), position.offset());
             count += u64::from(removed.is_some());
         }
         Ok(CommandReply::Processed { count })
@@ -106,13 +83,11 @@ impl ApplyContext<'_> {
     /// groups.
     pub(super) fn remove_message(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         queue_id: QueueId,
         offset: QueueOffset,
     ) -> Option<IndexEntry> {
-        let queue = state.topic_including_deleted_mut(topic_id)?.queue_mut(queue_id)?;
-        if offset < queue.min {
+        if offset < self.state.topic_including_deleted(topic_id)?.queue(queue_id)?.min {
             // The message was trimmed, possibly by this same entry.
             return None;
         }
@@ -124,13 +99,14 @@ impl ApplyContext<'_> {
         }
         // Persist the bounds: loading derives the end of a queue from its last index entry, which
         // may be the one just removed.
+        let queue = self.state.topic_including_deleted_mut(topic_id)?.queue_mut(queue_id)?;
         queue.has_holes = true;
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);
-        self.put_lite(state, topic_id, queue_id);
-        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
-            self.remove_delivery(state, ids, queue_id, offset);
-            self.remove_blocked(state, ids, (queue_id, offset), entry.message_group_hash);
+        self.put_lite(topic_id, queue_id);
+        for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
+            self.remove_delivery(ids, queue_id, offset);
+            self.remove_blocked(ids, (queue_id, offset), entry.message_group_hash);
         }
         Some(entry)
     }

@@ -11,31 +11,25 @@
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset};
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, IndexEntry, State, keys, table};
+use super::retention::delete_keys;
+use super::{ApplyContext, IndexEntry, keys, table};
 use crate::Delivery;
 
 impl ApplyContext<'_> {
     /// Defers a message that the cursor is passing.
     pub(super) fn defer(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) {
-        self.drop_replaced_deferred(state, ids, queue_id, message_group_hash);
-        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        self.drop_replaced_deferred(ids, queue_id, message_group_hash);
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         if cursor.has_deferred(message_group_hash) && !crate::is_lite(queue_id) {
             cursor.blocked_count += 1;
             self.set(keys::blocked_key(ids, queue_id, message_group_hash, offset), Vec::new());
         } else {
-            self.put_delivery(
-                state,
-                ids,
-                queue_id,
-                offset,
-                Delivery::Deferred { message_group_hash },
-            );
+            self.put_delivery(ids, queue_id, offset, Delivery::Deferred { message_group_hash });
         }
     }
 
@@ -43,14 +37,13 @@ impl ApplyContext<'_> {
     /// stopped being deferred. Returns whether there was a message to promote.
     pub(super) fn promote_blocked(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) -> bool {
-        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id));
+        let queue = self.state.queue(ids.topic, queue_id);
         let min = queue.map_or(QueueOffset(0), |queue| queue.min);
-        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         if message_group_hash == 0 || cursor.blocked_count == 0 {
             return false;
         }
@@ -63,54 +56,42 @@ impl ApplyContext<'_> {
             }
             next.is_none()
         });
-        self.delete_offsets(trimmed.iter().copied(), offset + 1..min, key);
+        delete_keys(self.batch, trimmed.iter().copied().map(key), key(offset + 1)..key(min));
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         cursor.blocked_count -= trimmed.len() as u64 + u64::from(next.is_some());
         if let Some(next) = next {
             self.unset(key(next));
-            self.put_delivery(
-                state,
-                ids,
-                queue_id,
-                next,
-                Delivery::Deferred { message_group_hash },
-            );
+            self.put_delivery(ids, queue_id, next, Delivery::Deferred { message_group_hash });
         }
-        self.put_cursor(state, ids, queue_id);
+        self.put_cursor(ids, queue_id);
         next.is_some()
     }
 
     /// Returns whether the message of a receipt is blocked. This happens when an offset reset has
     /// revoked its delivery.
-    pub(super) fn is_blocked(&self, state: &State, receipt: &wire::Receipt) -> bool {
+    pub(super) fn is_blocked(&self, receipt: &wire::Receipt) -> bool {
         let (ids, queue_id, offset) = (receipt.ids(), receipt.queue_id(), receipt.offset());
-        let cursor = state
-            .consumer_states
-            .get(&ids)
-            .and_then(|consumer_state| consumer_state.cursor(queue_id));
-        if cursor.is_none_or(|cursor| cursor.blocked_count == 0) {
+        if self.state.cursor(ids, queue_id).is_none_or(|cursor| cursor.blocked_count == 0) {
             return false;
         }
         let entry = self.get(&keys::offset_key(table::INDEX, (ids.topic, queue_id), offset));
-        let message_group_hash = entry.map(|entry| IndexEntry::decode(&entry).message_group_hash);
-        let key = |message_group_hash| keys::blocked_key(ids, queue_id, message_group_hash, offset);
-        message_group_hash
-            .is_some_and(|message_group_hash| self.get(&key(message_group_hash)).is_some())
+        let Some(entry) = entry.map(|value| IndexEntry::decode(&value)) else { return false };
+        self.get(&keys::blocked_key(ids, queue_id, entry.message_group_hash, offset)).is_some()
     }
 
     /// Removes the row of a blocked message that is being removed from its queue.
     pub(super) fn remove_blocked(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         (queue_id, offset): (QueueId, QueueOffset),
         message_group_hash: u64,
     ) {
-        let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { return };
+        let Some(cursor) = self.state.consumer_state(ids).cursor(queue_id) else { return };
         let key = keys::blocked_key(ids, queue_id, message_group_hash, offset);
         if cursor.blocked_count > 0 && self.get(&key).is_some() {
-            cursor.blocked_count -= 1;
+            self.state.consumer_state(ids).cursor_or_insert(queue_id).blocked_count -= 1;
             self.unset(key);
-            self.put_cursor(state, ids, queue_id);
+            self.put_cursor(ids, queue_id);
         }
     }
 }

@@ -31,12 +31,14 @@ const CONSUMER_STATE_TABLES: [u8; 6] = [
 
 impl ApplyContext<'_> {
     /// Removes a bounded number of consumer states of deleted topics and groups.
-    pub(super) fn collect_garbage(&mut self, state: &mut State) {
+    pub(super) fn collect_garbage(&mut self) {
         let mut count = 0;
         while count < KEYS_REMOVED_MAX {
-            let Some((ids, consumer_state)) = state.consumer_states.take_deleted() else { return };
+            let Some((ids, consumer_state)) = self.state.consumer_states.take_deleted() else {
+                return;
+            };
             count += self.delete_consumer_state_keys(ids, &consumer_state).max(MIN_KEYS_PER_STATE);
-            state.pending_drops.push(Box::new(consumer_state));
+            self.state.pending_drops.push(Box::new(consumer_state));
         }
     }
 

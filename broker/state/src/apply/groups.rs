@@ -4,23 +4,19 @@ use prost::Message;
 use raftmq_proto::ids::{GroupId, GroupTopic};
 use raftmq_proto::{names, raftmq as wire};
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 
 /// The maximum number of distinct filters per consumer group and topic. A message that matches no
 /// filter counts as consumed, so every message is evaluated against all of them.
 const SUBSCRIPTIONS_MAX: usize = 64;
 
 impl ApplyContext<'_> {
-    pub(super) fn create_group(
-        &mut self,
-        state: &mut State,
-        command: wire::CreateGroup,
-    ) -> ApplyResult {
-        if state.group_ids.contains_key(&command.name) {
+    pub(super) fn create_group(&mut self, command: wire::CreateGroup) -> ApplyResult {
+        if self.state.group_ids.contains_key(&command.name) {
             return Err(ApplyError::Exists(format!("consumer group {}", command.name)));
         }
         let record = wire::GroupRecord {
-            id: state.next_group_id.get(),
+            id: self.state.next_group_id.get(),
             name: command.name,
             max_attempts: command.max_attempts.max(1),
             created_ms: self.time_ms,
@@ -31,21 +27,18 @@ impl ApplyContext<'_> {
             lite_subscriptions_max: command.lite_subscriptions_max,
             lite_exclusive: command.lite_exclusive,
         };
-        state.next_group_id = GroupId(record.id + 1);
+        self.state.next_group_id = GroupId(record.id + 1);
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
-        state.group_ids.insert(record.name.clone(), record.id());
-        state.groups.insert(record.id(), record.clone());
-        self.bump_revision(state);
+        self.state.group_ids.insert(record.name.clone(), record.id());
+        self.state.groups.insert(record.id(), record.clone());
+        self.bump_revision();
         Ok(CommandReply::Group(record))
     }
 
-    pub(super) fn update_group(
-        &mut self,
-        state: &mut State,
-        command: &wire::UpdateGroup,
-    ) -> ApplyResult {
-        let id = state.group_ids.get(&command.name).copied();
-        let group = id.and_then(|id| state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
+    pub(super) fn update_group(&mut self, command: &wire::UpdateGroup) -> ApplyResult {
+        let id = self.state.group_ids.get(&command.name).copied();
+        let group =
+            id.and_then(|id| self.state.groups.get_mut(&id)).ok_or(ApplyError::GroupNotFound)?;
         group.receive_rate_max = command.receive_rate_max.unwrap_or(group.receive_rate_max);
         group.max_attempts = command.max_attempts.unwrap_or(group.max_attempts).max(1);
         if let Some(backoff) = &command.backoff {
@@ -56,65 +49,53 @@ impl ApplyContext<'_> {
             command.lite_subscriptions_max.unwrap_or(group.lite_subscriptions_max);
         let record = group.clone();
         self.batch.put(&keys::key(table::GROUP, record.id()), &record.encode_to_vec());
-        self.bump_revision(state);
+        self.bump_revision();
         Ok(CommandReply::Group(record))
     }
 
-    pub(super) fn delete_group(
-        &mut self,
-        state: &mut State,
-        command: &wire::DeleteGroup,
-    ) -> ApplyResult {
-        let id = state.group_ids.remove(&command.name).ok_or(ApplyError::GroupNotFound)?;
-        state.groups.remove(&id);
+    pub(super) fn delete_group(&mut self, command: &wire::DeleteGroup) -> ApplyResult {
+        let id = self.state.group_ids.remove(&command.name).ok_or(ApplyError::GroupNotFound)?;
+        self.state.groups.remove(&id);
         self.batch.delete(&keys::key(table::GROUP, id));
-        state.consumer_states.delete_group(id);
+        self.state.consumer_states.delete_group(id);
         // Also delete the retry topic of the group's remoting clients, which no other group reads.
         let name = names::retry_topic(&command.name);
-        if state.topic_ids.contains_key(&name) {
-            self.delete_topic(state, &wire::DeleteTopic { name })?;
+        if self.state.topic_ids.contains_key(&name) {
+            self.delete_topic(&wire::DeleteTopic { name })?;
         }
-        self.bump_revision(state);
+        self.bump_revision();
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn subscribe(&mut self, state: &mut State, command: wire::Subscribe) -> ApplyResult {
+    pub(super) fn subscribe(&mut self, command: wire::Subscribe) -> ApplyResult {
         let ids = command.ids();
-        if !state.topics.contains_key(&ids.topic) {
-            return Err(ApplyError::TopicNotFound);
-        }
-        if !state.groups.contains_key(&ids.group) {
-            return Err(ApplyError::GroupNotFound);
-        }
-        self.init_cursors(state, ids, command.from_first);
+        self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
+        self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        self.init_cursors(ids, command.from_first);
         let subscription = command.subscription.unwrap_or_default();
-        let subscriptions = &mut state.consumer_state(ids).subscriptions;
+        let subscriptions = &mut self.state.consumer_state(ids).subscriptions;
         if !subscriptions.contains(&subscription) {
             if subscriptions.len() >= SUBSCRIPTIONS_MAX {
                 return Err(ApplyError::TooManyFilters(subscriptions.len()));
             }
             subscriptions.push(subscription);
-            self.put_subscriptions(state, ids);
+            self.put_subscriptions(ids);
         }
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn unsubscribe(
-        &mut self,
-        state: &mut State,
-        command: wire::Unsubscribe,
-    ) -> ApplyResult {
+    pub(super) fn unsubscribe(&mut self, command: wire::Unsubscribe) -> ApplyResult {
         let ids = command.ids();
         let removed = command.subscription.unwrap_or_default();
-        if let Some(consumer_state) = state.consumer_states.get_mut(&ids) {
+        if let Some(consumer_state) = self.state.consumer_states.get_mut(&ids) {
             consumer_state.subscriptions.retain(|subscription| *subscription != removed);
-            self.put_subscriptions(state, ids);
+            self.put_subscriptions(ids);
         }
         Ok(CommandReply::Done)
     }
 
-    fn put_subscriptions(&mut self, state: &mut State, ids: GroupTopic) {
-        let consumer_state = state.consumer_state(ids);
+    fn put_subscriptions(&mut self, ids: GroupTopic) {
+        let consumer_state = self.state.consumer_state(ids);
         consumer_state.subscriptions_revision = self.index.get();
         let subscriptions = consumer_state.subscriptions.clone();
         let record = wire::SubscriptionRecord { subscriptions };

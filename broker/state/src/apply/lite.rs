@@ -11,34 +11,25 @@ use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, ta
 use crate::{EMPTY_LITE_TOPIC_TTL_MS, Queue, Topic};
 
 impl ApplyContext<'_> {
-    pub(super) fn create_lite(
-        &mut self,
-        state: &mut State,
-        command: &wire::CreateLiteTopics,
-    ) -> ApplyResult {
-        let topic = lite_parent(state, command.topic_id())?;
+    pub(super) fn create_lite(&mut self, command: &wire::CreateLiteTopics) -> ApplyResult {
+        let topic = lite_parent(self.state, command.topic_id())?;
         let new = new_names(topic, &command.names);
         topic.check_lite_quota(new.len())?;
-        self.add_lite(state, command.topic_id(), &new);
+        self.add_lite(command.topic_id(), &new);
         Ok(CommandReply::Done)
     }
 
     /// Updates a client's lite subscriptions atomically: if a quota would be exceeded, nothing
     /// changes.
-    pub(super) fn subscribe_lite(
-        &mut self,
-        state: &mut State,
-        command: &wire::SubscribeLite,
-    ) -> ApplyResult {
+    pub(super) fn subscribe_lite(&mut self, command: &wire::SubscribeLite) -> ApplyResult {
         let ids = command.ids();
-        let group = state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
-        let topic = lite_parent(state, ids.topic)?;
+        let group = self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        let topic = lite_parent(self.state, ids.topic)?;
         let exclusive = group.lite_exclusive;
         let quota = crate::lite_subscriptions_max(group);
-        let subscribed = state
-            .consumer_states
-            .get(&ids)
-            .and_then(|consumer_state| consumer_state.lite.subscriptions(&command.client_id));
+        let consumer_state = self.state.consumer_states.get(&ids);
+        let subscribed =
+            consumer_state.and_then(|consumer| consumer.lite.subscriptions(&command.client_id));
         let empty = BTreeSet::new();
         let current = subscribed.unwrap_or(&empty);
         let added: BTreeSet<&String> = command.added.iter().collect();
@@ -59,16 +50,16 @@ impl ApplyContext<'_> {
             return Err(ApplyError::TooManyLiteSubscriptions { count, quota });
         }
         topic.check_lite_quota(new.len())?;
-        self.add_lite(state, ids.topic, &new);
+        self.add_lite(ids.topic, &new);
         for queue_id in removed {
-            self.unsubscribe_lite(state, ids, &command.client_id, queue_id);
+            self.unsubscribe_lite(ids, &command.client_id, queue_id);
         }
         let mut displaced = Vec::new();
         for name in added {
-            let id = state.topics.get(&ids.topic).and_then(|topic| topic.lite.id(name));
+            let id = self.state.topics.get(&ids.topic).and_then(|topic| topic.lite.id(name));
             let Some(queue_id) = id.filter(|id| !unchanged.contains(id)) else { continue };
             if exclusive {
-                let others = state.consumer_state(ids).lite.subscribers(queue_id).cloned();
+                let others = self.state.consumer_state(ids).lite.subscribers(queue_id).cloned();
                 let others: Vec<_> = others.collect();
                 if command.complete && !others.is_empty() {
                     // The client is resending its full list and has not learned yet that another
@@ -76,12 +67,12 @@ impl ApplyContext<'_> {
                     continue;
                 }
                 for other in others {
-                    self.unsubscribe_lite(state, ids, &other, queue_id);
+                    self.unsubscribe_lite(ids, &other, queue_id);
                     displaced.push((other, name.clone()));
                 }
             }
-            self.init_lite_cursor(state, ids, queue_id, command.start.as_ref());
-            state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
+            self.init_lite_cursor(ids, queue_id, command.start.as_ref());
+            self.state.consumer_states.subscribe_lite(ids, &command.client_id, queue_id);
             let key = keys::lite_subscription_key(ids, queue_id, &command.client_id);
             self.batch.put(&key, &[]);
             self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
@@ -89,14 +80,8 @@ impl ApplyContext<'_> {
         Ok(CommandReply::SubscribedLite { displaced })
     }
 
-    fn unsubscribe_lite(
-        &mut self,
-        state: &mut State,
-        ids: GroupTopic,
-        client_id: &str,
-        queue_id: QueueId,
-    ) {
-        state.consumer_states.unsubscribe_lite(ids, client_id, queue_id);
+    fn unsubscribe_lite(&mut self, ids: GroupTopic, client_id: &str, queue_id: QueueId) {
+        self.state.consumer_states.unsubscribe_lite(ids, client_id, queue_id);
         self.batch.delete(&keys::lite_subscription_key(ids, queue_id, client_id));
         // Another subscriber may now be able to consume the lite topic.
         self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
@@ -104,14 +89,10 @@ impl ApplyContext<'_> {
 
     /// Removes up to `count` subscriptions of a disconnected client and returns how many it
     /// removed.
-    pub(super) fn release_lite_subscriptions(
-        &mut self,
-        state: &mut State,
-        client_id: &str,
-        count: usize,
-    ) -> usize {
-        let pairs = state.consumer_states.ids_for_client(client_id);
-        let consumer_states = pairs.filter_map(|ids| Some((ids, state.consumer_states.get(&ids)?)));
+    pub(super) fn release_lite_subscriptions(&mut self, client_id: &str, count: usize) -> usize {
+        let pairs = self.state.consumer_states.ids_for_client(client_id);
+        let consumer_states =
+            pairs.filter_map(|ids| Some((ids, self.state.consumer_states.get(&ids)?)));
         let mut subscribed = Vec::new();
         for (ids, consumer_state) in consumer_states {
             let queue_ids = consumer_state.lite.subscriptions(client_id).into_iter().flatten();
@@ -119,34 +100,30 @@ impl ApplyContext<'_> {
             subscribed.extend(queue_ids.take(remaining).map(|queue_id| (ids, *queue_id)));
         }
         for (ids, queue_id) in &subscribed {
-            self.unsubscribe_lite(state, *ids, client_id, *queue_id);
+            self.unsubscribe_lite(*ids, client_id, *queue_id);
         }
         subscribed.len()
     }
 
     /// Removes the listed lite topics that are still idle and have no subscribers.
-    pub(super) fn expire_lite(
-        &mut self,
-        state: &mut State,
-        command: &wire::ExpireLiteTopics,
-    ) -> ApplyResult {
+    pub(super) fn expire_lite(&mut self, command: &wire::ExpireLiteTopics) -> ApplyResult {
         let mut count = 0;
         for queue_id in command.queue_ids.iter().copied().map(QueueId) {
-            let Some(topic) = state.topics.get(&command.topic_id()) else { break };
-            if !state.is_idle_lite(topic, queue_id, self.time_ms) {
+            let Some(topic) = self.state.topics.get(&command.topic_id()) else { break };
+            if !self.state.is_idle_lite(topic, queue_id, self.time_ms) {
                 continue;
             }
             count += 1;
-            self.remove_lite(state, command.topic_id(), queue_id);
+            self.remove_lite(command.topic_id(), queue_id);
         }
         Ok(CommandReply::Processed { count })
     }
 
-    fn remove_lite(&mut self, state: &mut State, topic_id: TopicId, queue_id: QueueId) {
-        state.set_queue_head(topic_id, queue_id, None);
-        let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
+    fn remove_lite(&mut self, topic_id: TopicId, queue_id: QueueId) {
+        self.state.set_queue_head(topic_id, queue_id, None);
+        let queue = self.state.queue(topic_id, queue_id);
         let offsets = queue.map_or_else(Default::default, |queue| queue.min..queue.max);
-        if let Some(topic) = state.topics.get_mut(&topic_id) {
+        if let Some(topic) = self.state.topics.get_mut(&topic_id) {
             topic.lite.remove(queue_id);
         }
         for table in [table::LITE, table::QUEUE] {
@@ -155,42 +132,41 @@ impl ApplyContext<'_> {
         let prefix = keys::key(table::INDEX, (topic_id, queue_id));
         let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
         self.delete_prefix(&prefix, QueueOffset::range(offsets).map(key));
-        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
-            let consumer_state = state.consumer_state(ids);
+        for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
+            let consumer_state = self.state.consumer_state(ids);
             let Some(cursor) = consumer_state.lite.cursors.get(&queue_id) else { continue };
             let delivery_offsets: Vec<_> = cursor.inflight.keys().copied().collect();
             for offset in delivery_offsets {
-                self.remove_delivery(state, ids, queue_id, offset);
+                self.remove_delivery(ids, queue_id, offset);
             }
-            let consumer_state = state.consumer_state(ids);
+            let consumer_state = self.state.consumer_state(ids);
             consumer_state.lite.cursors.remove(&queue_id);
             // Keep the state if the parent's regular queues still have cursors or locks.
             if consumer_state.is_empty() {
-                state.consumer_states.remove(ids);
+                self.state.consumer_states.remove(ids);
             }
             self.batch.delete(&keys::key(table::CURSOR, (ids, queue_id)));
         }
     }
 
-    fn add_lite(&mut self, state: &mut State, topic_id: TopicId, names: &BTreeSet<&String>) {
+    fn add_lite(&mut self, topic_id: TopicId, names: &BTreeSet<&String>) {
         for name in names {
-            let Some(topic) = state.topics.get_mut(&topic_id) else { return };
-            let queue_id = topic.lite.next_id(state.last_lite_id);
-            state.last_lite_id = queue_id;
+            let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
+            let queue_id = topic.lite.next_id(self.state.last_lite_id);
+            self.state.last_lite_id = queue_id;
             topic.lite.insert(queue_id, name, self.time_ms);
-            self.put_lite(state, topic_id, queue_id);
+            self.put_lite(topic_id, queue_id);
         }
         if !names.is_empty() {
-            self.batch.put(&[table::COUNTERS, 2], &state.last_lite_id.get().to_be_bytes());
+            self.batch.put(&[table::COUNTERS, 2], &self.state.last_lite_id.get().to_be_bytes());
         }
     }
 
     /// Persists the name and last-use time of a lite topic, which cannot always be derived from its
     /// messages.
-    pub(super) fn put_lite(&mut self, state: &State, topic_id: TopicId, queue_id: QueueId) {
-        let lite =
-            state.topic_including_deleted(topic_id).and_then(|topic| topic.lite.get(queue_id));
-        let Some(lite) = lite else { return };
+    pub(super) fn put_lite(&mut self, topic_id: TopicId, queue_id: QueueId) {
+        let Some(topic) = self.state.topic_including_deleted(topic_id) else { return };
+        let Some(lite) = topic.lite.get(queue_id) else { return };
         let record =
             wire::LiteTopicRecord { name: lite.name.to_string(), touched_ms: lite.touched_ms };
         let key = keys::key(table::LITE, (topic_id, queue_id));
@@ -201,21 +177,16 @@ impl ApplyContext<'_> {
     /// takes precedence, then an existing cursor, then the group's configured start position.
     fn init_lite_cursor(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         queue_id: QueueId,
         start: Option<&wire::LiteStart>,
     ) {
-        let Some(queue) =
-            state.topics.get(&ids.topic).and_then(|topic| topic.queue(queue_id)).copied()
-        else {
-            return;
-        };
-        let has_cursor = state.consumer_state(ids).cursor(queue_id).is_some();
+        let Some(&queue) = self.state.queue(ids.topic, queue_id) else { return };
+        let has_cursor = self.state.consumer_state(ids).cursor(queue_id).is_some();
         let offset = match start.and_then(|start| start.from) {
             None if has_cursor => return,
             None => {
-                let start = state.groups.get(&ids.group).and_then(|group| group.start);
+                let start = self.state.groups.get(&ids.group).and_then(|group| group.start);
                 self.start_offset(ids.topic, queue_id, queue, &start.unwrap_or_default())
             }
             Some(From::First(_)) => queue.min,
@@ -227,7 +198,7 @@ impl ApplyContext<'_> {
                 self.start_offset(ids.topic, queue_id, queue, &wire::Start { kind, timestamp_ms })
             }
         };
-        self.move_cursor(state, ids, queue_id, offset);
+        self.move_cursor(ids, queue_id, offset);
     }
 }
 

@@ -42,13 +42,10 @@ impl LostMessages {
         let mut records = Vec::new();
         for (&TopicQueue { topic: topic_id, queue: queue_id }, (offsets, pending)) in &self.queues {
             let Some(topic) = state.topic_including_deleted(topic_id) else { continue };
+            let lite_topic = topic.lite.get(queue_id).map_or("", |lite| &lite.name);
             let record = |first_offset, count| wire::LossRecord {
                 topic: topic.record.name.clone(),
-                lite_topic: topic
-                    .lite
-                    .get(queue_id)
-                    .map(|lite| lite.name.to_string())
-                    .unwrap_or_default(),
+                lite_topic: lite_topic.to_owned(),
                 queue_id: queue_id.get(),
                 first_offset,
                 count,
@@ -66,38 +63,34 @@ impl LostMessages {
 impl ApplyContext<'_> {
     /// Removes the messages in the lost ranges. Returns `CommandReply::Done` once the ranges are
     /// recorded as lost, or `CommandReply::Processed` if the leader must repeat the command.
-    pub(super) fn accept_loss(
-        &mut self,
-        state: &mut State,
-        command: &wire::AcceptLoss,
-    ) -> CommandReply {
+    pub(super) fn accept_loss(&mut self, command: &wire::AcceptLoss) -> CommandReply {
         // The scans below do not see references that an earlier command of this entry has written.
         if self.ordinal > 0 {
             return CommandReply::Processed { count: 0 };
         }
         let limit = if command.limit == 0 { usize::MAX } else { command.limit as usize };
-        let ranges = command
-            .ranges
-            .iter()
-            .map(|range| LogIndex(range.first_index)..LogIndex(range.next_index).min(self.index));
-        let (ranges, mut removed) =
-            (ranges.filter(|range| !range.is_empty()).collect::<Vec<_>>(), LostMessages::default());
+        let entries = |range: &wire::IndexRange| {
+            LogIndex(range.first_index)..LogIndex(range.next_index).min(self.index)
+        };
+        let ranges: Vec<_> =
+            command.ranges.iter().map(entries).filter(|range| !range.is_empty()).collect();
+        let mut removed = LostMessages::default();
         for entries in &ranges {
-            self.remove_lost_timers(state, entries, limit, &mut removed);
+            self.remove_lost_timers(entries, limit, &mut removed);
             for (topic_id, queue_id, offset) in
-                self.find_lost_messages(state, entries, limit - removed.count)
+                self.find_lost_messages(entries, limit - removed.count)
             {
-                if self.remove_message(state, topic_id, queue_id, offset).is_some() {
+                if self.remove_message(topic_id, queue_id, offset).is_some() {
                     removed.add(topic_id, queue_id, Some(offset));
                 }
             }
         }
         let prefix = keys::log_index_key(table::LOSS, self.index);
-        for (number, record) in (0_u32..).zip(removed.records(state, self.time_ms)) {
-            state.lost_messages += record.count;
+        for (number, record) in (0_u32..).zip(removed.records(self.state, self.time_ms)) {
+            self.state.lost_messages += record.count;
             self.batch.put(&[&prefix[..], &number.to_be_bytes()].concat(), &record.encode_to_vec());
         }
-        self.batch.put(&[table::COUNTERS, 5], &state.lost_messages.to_be_bytes());
+        self.batch.put(&[table::COUNTERS, 5], &self.state.lost_messages.to_be_bytes());
         if removed.count == limit {
             return CommandReply::Processed { count: limit as u64 };
         }
@@ -111,7 +104,6 @@ impl ApplyContext<'_> {
     /// `entries`.
     fn remove_lost_timers(
         &mut self,
-        state: &mut State,
         entries: &Range<LogIndex>,
         limit: usize,
         removed: &mut LostMessages,
@@ -119,18 +111,15 @@ impl ApplyContext<'_> {
         let mut timers = Vec::new();
         crate::timers_in_log(self.store, entries.clone(), |timer| {
             let is_below_limit = removed.count + timers.len() < limit;
-            timers.extend(
-                self.timer_record(&timer).filter(|_| is_below_limit).map(|record| (timer, record)),
-            );
+            if is_below_limit {
+                timers.extend(self.timer_record(&timer).map(|record| (timer, record)));
+            }
             is_below_limit
         });
         for (timer, record) in timers {
-            self.remove_timer_and_message(state, &timer, &record);
-            removed.add(
-                record.topic_id(),
-                record.queue_id(),
-                record.newest.map(|compacted| compacted.queue_offset()),
-            );
+            self.remove_timer_and_message(&timer, &record);
+            let offset = record.newest.map(|compacted| compacted.queue_offset());
+            removed.add(record.topic_id(), record.queue_id(), offset);
         }
     }
 
@@ -138,7 +127,6 @@ impl ApplyContext<'_> {
     /// `entries`.
     fn find_lost_messages(
         &self,
-        state: &State,
         entries: &Range<LogIndex>,
         limit: usize,
     ) -> Vec<(TopicId, QueueId, QueueOffset)> {
@@ -146,8 +134,7 @@ impl ApplyContext<'_> {
         // First find the requeued messages, which were enqueued after their record was written.
         let requeued_key = |index| keys::log_index_key(table::REQUEUED, index);
         self.scan(&requeued_key(entries.start), &requeued_key(entries.end), |key| {
-            let (topic_id, queue_id, offset) =
-                (keys::topic_id_at(key, 9), keys::queue_id_at(key, 13), keys::offset_at(key, 17));
+            let (topic_id, queue_id, offset) = keys::requeued_position(key);
             // The row outlives its message until the next trim, so check the index entry.
             let entry = self.get(&keys::offset_key(table::INDEX, (topic_id, queue_id), offset));
             let is_lost =
@@ -155,7 +142,7 @@ impl ApplyContext<'_> {
             found.extend(is_lost.then_some((topic_id, queue_id, offset)));
             found.len() < limit
         });
-        for (&topic_id, topic) in state.topics.iter().chain(&state.deleted_topics) {
+        for (&topic_id, topic) in self.state.topics.iter().chain(&self.state.deleted_topics) {
             // The recorded head may differ between replicas, but it is never later than the first
             // message.
             let may_be_affected = |queue: &crate::Queue| {
@@ -174,10 +161,9 @@ impl ApplyContext<'_> {
                 });
                 self.index_entries(topic_id, queue_id, from, queue.max, |offset, entry| {
                     let is_within = entry.enqueued_index() < entries.end;
-                    found.extend(
-                        (is_within && entry.requeued_index.is_none())
-                            .then_some((topic_id, queue_id, offset)),
-                    );
+                    if is_within && entry.requeued_index.is_none() {
+                        found.push((topic_id, queue_id, offset));
+                    }
                     is_within && found.len() < limit
                 });
             }
@@ -190,13 +176,9 @@ impl ApplyContext<'_> {
     /// group from a backup or from stopped nodes). The skipped entries may have assigned offsets
     /// and IDs, so the numbers in `command` may now mean something else. Returns `None` if the
     /// command must be ignored.
-    pub(super) fn adapt_after_gap(
-        &mut self,
-        state: &mut State,
-        command: Command,
-    ) -> Option<Command> {
+    pub(super) fn adapt_after_gap(&mut self, command: Command) -> Option<Command> {
         match command {
-            Command::Send(send) => Some(Command::Send(self.resolve_by_name(state, send))),
+            Command::Send(send) => Some(Command::Send(self.resolve_by_name(send))),
             // Ignoring these commands can cause redeliveries but never skips a message.
             Command::Pop(_)
             | Command::Ack(_)
@@ -217,7 +199,7 @@ impl ApplyContext<'_> {
 
     /// Redirects `send` to the topic and lite topics that its records name, creating any whose
     /// creation was skipped.
-    fn resolve_by_name(&mut self, state: &mut State, mut send: command::Send) -> command::Send {
+    fn resolve_by_name(&mut self, mut send: command::Send) -> command::Send {
         let record = |message: &command::NewMessage| {
             wire::Message::decode(message.record.clone()).unwrap_or_default()
         };
@@ -226,7 +208,8 @@ impl ApplyContext<'_> {
         // Records in retry and dead-letter topics name their original topic instead.
         let is_target =
             |topic: &crate::Topic| topic.record.name == name || topic.record.name.starts_with('%');
-        if !name.is_empty() && !state.topic_including_deleted(send.topic_id).is_some_and(is_target)
+        if !name.is_empty()
+            && !self.state.topic_including_deleted(send.topic_id).is_some_and(is_target)
         {
             let create = wire::CreateTopic {
                 name: name.clone(),
@@ -235,33 +218,30 @@ impl ApplyContext<'_> {
                 compacted: matches!(first.visibility, Visibility::Compacted { .. }),
                 ..Default::default()
             };
-            if state.topic(&name).is_none() {
+            if self.state.topic(&name).is_none() {
                 let version = wire::MetadataVersion {
                     id: command::key_hash(&name) | 1,
                     ..Default::default()
                 };
-                let created = self.apply_versioned(
-                    state,
-                    Command::Versioned(Box::new(Command::CreateTopic(create)), version),
-                );
+                let create = Command::Versioned(Box::new(Command::CreateTopic(create)), version);
+                let created = self.apply_versioned(create);
                 tracing::warn!(
                     topic = name,
                     is_created = created.is_ok(),
                     "recreating a topic that a missing log entry had created"
                 );
             }
-            send.topic_id = state.topic(&name).map_or(send.topic_id, |topic| topic.id());
+            send.topic_id = self.state.topic(&name).map_or(send.topic_id, |topic| topic.id());
         }
         for message in send.messages.iter_mut().filter(|message| crate::is_lite(message.queue_id)) {
             let Some(name) = record(message).lite_topic else { continue };
             let create =
                 wire::CreateLiteTopics { topic_id: send.topic_id.get(), names: vec![name.clone()] };
-            let topic = self
-                .create_lite(state, &create)
-                .ok()
-                .and_then(|_| state.topics.get(&send.topic_id));
-            message.queue_id =
-                topic.and_then(|topic| topic.lite.id(&name)).unwrap_or(message.queue_id);
+            if self.create_lite(&create).is_ok()
+                && let Some(topic) = self.state.topics.get(&send.topic_id)
+            {
+                message.queue_id = topic.lite.id(&name).unwrap_or(message.queue_id);
+            }
         }
         send
     }

@@ -24,29 +24,29 @@ enum Change {
 impl ApplyContext<'_> {
     /// Applies a command and, if it changes shared metadata, records the new version. A command
     /// without a version takes effect at the timestamp of its entry.
-    pub(super) fn apply_versioned(&mut self, state: &mut State, command: Command) -> ApplyResult {
+    pub(super) fn apply_versioned(&mut self, command: Command) -> ApplyResult {
         let (command, incoming) = match command {
             Command::Versioned(command, incoming) => (*command, incoming),
             command => (command, wire::MetadataVersion::default()),
         };
         let Some((key, change)) = metadata_change(&command) else {
-            return self.apply_command(state, command);
+            return self.apply_command(command);
         };
         let is_local_change = last_modified_ms(&incoming) == 0;
-        if !is_shared(state, &key, &command) {
+        if !is_shared(self.state, &key, &command) {
             // The object is local to this broker group, so ignore changes from other groups.
             if !is_local_change {
                 return Ok(CommandReply::Done);
             }
             let is_new = matches!(command, Command::CreateTopic(_));
-            let reply = self.apply_command(state, command)?;
+            let reply = self.apply_command(command)?;
             if is_new {
-                self.set_uid(state, &key.1, incoming.id);
+                self.set_uid(&key.1, incoming.id);
             }
             return Ok(reply);
         }
-        let stored = state.catalog.get(key.0, &key.1);
-        let exists = state.contains(key.0, &key.1);
+        let stored = self.state.catalog.get(key.0, &key.1);
+        let exists = self.state.contains(key.0, &key.1);
         let now_ms = self.time_ms.max(last_modified_ms(&stored).saturating_add(1));
         let or_now = |time_ms: u64| if time_ms == 0 { now_ms } else { time_ms };
         let (created_ms, changed_ms) = (or_now(incoming.created_ms), or_now(incoming.changed_ms));
@@ -61,7 +61,7 @@ impl ApplyContext<'_> {
                 let targets_existing = exists && stored.id == id && stored.created_ms <= deleted_ms;
                 let version = with_deletion(stored, id, deleted_ms);
                 if is_remote_deletion && !targets_existing {
-                    self.put_version(state, key, version);
+                    self.put_version(key, version);
                     return Ok(CommandReply::Done);
                 }
                 wire::MetadataVersion { created_ms: 0, changed_ms: 0, id: 0, ..version }
@@ -84,7 +84,7 @@ impl ApplyContext<'_> {
                     if id == stored.id {
                         return Err(ApplyError::Exists(key.1));
                     }
-                    self.put_version(state, key, wire::MetadataVersion { id, ..stored });
+                    self.put_version(key, wire::MetadataVersion { id, ..stored });
                     return Ok(CommandReply::Done);
                 }
                 wire::MetadataVersion { id, changed_ms, ..stored }
@@ -101,38 +101,39 @@ impl ApplyContext<'_> {
             Command::UpdateTopic(update) if !is_local_change => update.queue_count.unwrap_or(0),
             _ => 0,
         };
-        let reply = self.apply_command(state, command)?;
+        let reply = self.apply_command(command)?;
         // Keep the old version until the topic has all its queues. The mismatch with the other
         // broker group makes a new leader add the remaining queues.
         if !matches!(&reply, CommandReply::Topic(topic) if topic.queue_count < queue_count) {
-            self.put_version(state, key, version);
+            self.put_version(key, version);
         }
         Ok(reply)
     }
 
-    fn put_version(&mut self, state: &mut State, key: MetadataKey, version: wire::MetadataVersion) {
+    fn put_version(&mut self, key: MetadataKey, version: wire::MetadataVersion) {
         if key.0 == Kind::Topic {
-            self.set_uid(state, &key.1, version.id);
+            self.set_uid(&key.1, version.id);
         }
         self.set(keys::metadata_version_key(&key), version.encode_to_vec());
-        if let Some(evicted) = state.catalog.put(key, version) {
+        if let Some(evicted) = self.state.catalog.put(key, version) {
             self.unset(keys::metadata_version_key(&evicted));
         }
     }
 
     /// Stores the cluster-wide unique ID in the record of a topic, if the topic exists.
-    fn set_uid(&mut self, state: &mut State, name: &str, uid: u64) {
-        let Some(id) = state.topic_ids.get(name).copied() else { return };
-        if let Some(topic) = state.topics.get_mut(&id).filter(|topic| topic.record.uid != uid) {
+    fn set_uid(&mut self, name: &str, uid: u64) {
+        let Some(id) = self.state.topic_ids.get(name).copied() else { return };
+        if let Some(topic) = self.state.topics.get_mut(&id).filter(|topic| topic.record.uid != uid)
+        {
             Arc::make_mut(&mut topic.record).uid = uid;
             self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
     }
 
     /// Records the cluster that this broker group belongs to. The first ID is permanent.
-    pub(super) fn join_cluster(&mut self, state: &mut State, cluster_id: u64) -> CommandReply {
-        if state.cluster_id == 0 {
-            state.cluster_id = cluster_id;
+    pub(super) fn join_cluster(&mut self, cluster_id: u64) -> CommandReply {
+        if self.state.cluster_id == 0 {
+            self.state.cluster_id = cluster_id;
             self.batch.put(&[table::COUNTERS, 6], &cluster_id.to_be_bytes());
         }
         CommandReply::Done
@@ -141,13 +142,13 @@ impl ApplyContext<'_> {
     /// Records whether this broker group is draining (being emptied for removal), and which broker
     /// group stores new messages of a topic. A topic does not move while it has unconsumed messages
     /// in this group.
-    pub(super) fn drain(&mut self, state: &mut State, command: &wire::Drain) -> CommandReply {
+    pub(super) fn drain(&mut self, command: &wire::Drain) -> CommandReply {
         let wire::Drain { draining, to_broker_group_id, .. } = *command;
         let topic_id = command.topic_id();
-        let mut is_changed = std::mem::replace(&mut state.is_draining, draining) != draining;
+        let mut is_changed = std::mem::replace(&mut self.state.is_draining, draining) != draining;
         self.batch.put(&[table::COUNTERS, 4], &[u8::from(draining)]);
-        let may_move = to_broker_group_id == 0 || state.unconsumed_count(topic_id) == 0;
-        if let Some(topic) = state.topics.get_mut(&topic_id).filter(|_| may_move) {
+        let may_move = to_broker_group_id == 0 || self.state.unconsumed_count(topic_id) == 0;
+        if let Some(topic) = self.state.topics.get_mut(&topic_id).filter(|_| may_move) {
             topic.moved_to = to_broker_group_id;
             let key = keys::key(table::MOVED_TOPIC, topic_id);
             match to_broker_group_id {
@@ -157,7 +158,7 @@ impl ApplyContext<'_> {
             is_changed = true;
         }
         if is_changed {
-            self.bump_revision(state);
+            self.bump_revision();
         }
         CommandReply::Done
     }

@@ -54,9 +54,7 @@ pub use self::retention::{
 use crate::acl::AccessControl;
 use crate::command::{Command, NewMessage, Visibility};
 use crate::keys::{IndexEntry, table};
-use crate::{
-    DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, Topic, command, key_index, keys,
-};
+use crate::{DEDUP_WINDOW_MS, NO_OFFSET, QueueHead, SharedState, State, command, key_index, keys};
 
 /// A callback that wakes waiting consumers after entries were applied. It must not block.
 ///
@@ -144,6 +142,7 @@ impl Apply for Applier {
             index: LogIndex(position.index),
             time_ms: state.time_ms,
             ordinal: 0,
+            state: &mut state,
             store,
             batch: &mut batch,
             overlay: BTreeMap::new(),
@@ -154,18 +153,12 @@ impl Apply for Applier {
         let mut replies = Vec::with_capacity(commands.len());
         for (ordinal, command) in commands.into_iter().enumerate() {
             context.ordinal = ordinal as u64;
-            let command = if self.has_skipped {
-                context.adapt_after_gap(&mut state, command)
-            } else {
-                Some(command)
-            };
+            let command =
+                if self.has_skipped { context.adapt_after_gap(command) } else { Some(command) };
             let Some(command) = command else { continue };
-            replies.push(match context.apply_versioned(&mut state, command) {
-                Ok(reply) => reply,
-                Err(error) => CommandReply::Rejected(error),
-            });
+            replies.push(context.apply_versioned(command).unwrap_or_else(CommandReply::Rejected));
         }
-        context.collect_garbage(&mut state);
+        context.collect_garbage();
         batch.put(&[table::COUNTERS, 1], &state.encode_time_and_totals());
         self.is_metadata_changed |= state.revision != revision;
         // Write before unlocking, so that readers never see a change that the store lacks.
@@ -227,8 +220,11 @@ struct ApplyContext<'a> {
     term: u64,
     /// The index of the log entry being applied.
     index: LogIndex,
+    /// The leader's timestamp, as Unix time in milliseconds.
     time_ms: u64,
+    /// The position of the current command in the log entry.
     ordinal: u64,
+    state: &'a mut State,
     store: &'a StateStore,
     batch: &'a mut Batch,
     /// This entry's writes that later commands may read back, because the store does not have them
@@ -242,55 +238,55 @@ struct ApplyContext<'a> {
 }
 
 impl ApplyContext<'_> {
-    fn apply_command(&mut self, state: &mut State, command: Command) -> ApplyResult {
+    fn apply_command(&mut self, command: Command) -> ApplyResult {
         match command {
-            Command::Send(send) => self.send(state, send),
-            Command::CreateTopic(command) => self.create_topic(state, command),
-            Command::DeleteTopic(command) => self.delete_topic(state, &command),
-            Command::CreateGroup(command) => self.create_group(state, command),
-            Command::DeleteGroup(command) => self.delete_group(state, &command),
-            Command::Pop(command) => self.pop(state, &command),
-            Command::Ack(command) => self.ack(state, &command.receipt.unwrap_or_default()),
-            Command::ChangeInvisible(command) => self.change_invisible(state, &command),
-            Command::DeadLetter(command) => self.dead_letter(state, &command),
-            Command::Renew(command) => self.renew(state, &command),
-            Command::ReleaseClient(command) => self.release_client(state, &command),
-            Command::Trim(command) => self.trim(state, &command),
-            Command::TrimQueues(command) => Ok(self.trim_queues(state, &command)),
-            Command::SetOffsets(command) => self.set_offsets(state, &command),
-            Command::CommitOffsets(command) => self.commit_offsets(state, &command),
-            Command::Subscribe(command) => self.subscribe(state, command),
-            Command::Unsubscribe(command) => self.unsubscribe(state, command),
-            Command::FireTimers(command) => Ok(self.fire_timers(state, &command)),
+            Command::Send(send) => self.send(send),
+            Command::CreateTopic(command) => self.create_topic(command),
+            Command::DeleteTopic(command) => self.delete_topic(&command),
+            Command::CreateGroup(command) => self.create_group(command),
+            Command::DeleteGroup(command) => self.delete_group(&command),
+            Command::Pop(command) => self.pop(&command),
+            Command::Ack(command) => self.ack(&command.receipt.unwrap_or_default()),
+            Command::ChangeInvisible(command) => self.change_invisible(&command),
+            Command::DeadLetter(command) => self.dead_letter(&command),
+            Command::Renew(command) => self.renew(&command),
+            Command::ReleaseClient(command) => self.release_client(&command),
+            Command::Trim(command) => self.trim(&command),
+            Command::TrimQueues(command) => Ok(self.trim_queues(&command)),
+            Command::SetOffsets(command) => self.set_offsets(&command),
+            Command::CommitOffsets(command) => self.commit_offsets(&command),
+            Command::Subscribe(command) => self.subscribe(command),
+            Command::Unsubscribe(command) => self.unsubscribe(command),
+            Command::FireTimers(command) => Ok(self.fire_timers(&command)),
             Command::Recall(command) => self.recall(&command),
-            Command::EndTransaction(command) => self.end_transaction(state, &command),
-            Command::Redrive(command) => self.redrive(state, &command),
-            Command::Discard(command) => self.discard(state, &command),
-            Command::Relocate(relocate) => Ok(self.relocate(state, &relocate)),
-            Command::UpdateTopic(command) => self.update_topic(state, &command),
-            Command::UpdateGroup(command) => self.update_group(state, &command),
-            Command::CreateLiteTopics(command) => self.create_lite(state, &command),
-            Command::SubscribeLite(command) => self.subscribe_lite(state, &command),
-            Command::ExpireLiteTopics(command) => self.expire_lite(state, &command),
-            Command::LockQueues(command) => self.lock_queues(state, &command),
-            Command::RecordBackup(command) => Ok(self.record_backup(state, command)),
-            Command::PutUser(command) => self.put_user(state, command),
-            Command::DeleteUser(command) => self.delete_user(state, command.name),
-            Command::Drain(command) => Ok(self.drain(state, &command)),
-            Command::UpdateManifest(command) => Ok(self.update_manifest(state, command)),
-            Command::AcceptLoss(command) => Ok(self.accept_loss(state, &command)),
-            Command::SplitQueues(command) => self.split_queues(state, command),
-            Command::JoinCluster(command) => Ok(self.join_cluster(state, command.cluster_id)),
-            Command::UndeleteTopic(command) => self.undelete_topic(state, command),
-            Command::PurgeTopic(command) => Ok(self.purge_topic(state, command.topic_id())),
+            Command::EndTransaction(command) => self.end_transaction(&command),
+            Command::Redrive(command) => self.redrive(&command),
+            Command::Discard(command) => self.discard(&command),
+            Command::Relocate(relocate) => Ok(self.relocate(&relocate)),
+            Command::UpdateTopic(command) => self.update_topic(&command),
+            Command::UpdateGroup(command) => self.update_group(&command),
+            Command::CreateLiteTopics(command) => self.create_lite(&command),
+            Command::SubscribeLite(command) => self.subscribe_lite(&command),
+            Command::ExpireLiteTopics(command) => self.expire_lite(&command),
+            Command::LockQueues(command) => self.lock_queues(&command),
+            Command::RecordBackup(command) => Ok(self.record_backup(command)),
+            Command::PutUser(command) => self.put_user(command),
+            Command::DeleteUser(command) => self.delete_user(command.name),
+            Command::Drain(command) => Ok(self.drain(&command)),
+            Command::UpdateManifest(command) => Ok(self.update_manifest(command)),
+            Command::AcceptLoss(command) => Ok(self.accept_loss(&command)),
+            Command::SplitQueues(command) => self.split_queues(command),
+            Command::JoinCluster(command) => Ok(self.join_cluster(command.cluster_id)),
+            Command::UndeleteTopic(command) => self.undelete_topic(command),
+            Command::PurgeTopic(command) => Ok(self.purge_topic(command.topic_id())),
             Command::Versioned(..) => panic!("versioned commands must not be nested"),
         }
     }
 
     /// Stores each message that is not a duplicate: enqueues it, delays it, or keeps it as a half
     /// message.
-    fn send(&mut self, state: &mut State, send: command::Send) -> ApplyResult {
-        let topic = state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
+    fn send(&mut self, send: command::Send) -> ApplyResult {
+        let topic = self.state.topics.get(&send.topic_id).ok_or(ApplyError::TopicNotFound)?;
         if topic.moved_to != 0 {
             return Err(ApplyError::TopicMoved);
         }
@@ -302,19 +298,20 @@ impl ApplyContext<'_> {
         for message in send.messages {
             sent.push(match self.find_duplicate(send.topic_id, &message.message_id) {
                 Some(original) => original,
-                None => self.store_message(state, send.topic_id, message)?,
+                None => self.store_message(send.topic_id, message)?,
             });
         }
-        state.messages_in.current += sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
+        self.state.messages_in.current +=
+            sent.iter().filter(|sent| !sent.is_duplicate).count() as u64;
         Ok(CommandReply::Sent(sent))
     }
 
     fn store_message(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         message: NewMessage,
     ) -> Result<Sent, ApplyError> {
+        let topic = self.state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
         let entry = IndexEntry {
             log_index: self.index,
             offset: message.record_offset,
@@ -323,16 +320,15 @@ impl ApplyContext<'_> {
             message_group_hash: message.message_group_hash,
             stored_ms: self.time_ms,
             // Remoting consumers dead-letter a message by sending it to the dead-letter topic.
-            dead_letter: state.topics.get(&topic_id).is_some_and(Topic::is_dead_letter_topic),
+            dead_letter: topic.is_dead_letter_topic(),
             requeued_index: None,
         };
         let not_enqueued =
             |queue_id, timer| Sent { queue_id, offset: NO_OFFSET, is_duplicate: false, timer };
-        let topic = state.topics.get(&topic_id).ok_or(ApplyError::TopicNotFound)?;
         let queue_id = topics::queue_after_splits(&topic.record, &message);
         let sent = match message.visibility {
             Visibility::Delayed(due_ms) if due_ms > self.time_ms => {
-                let timer = self.delay(state, topic_id, due_ms, entry, &message);
+                let timer = self.delay(topic_id, due_ms, entry, &message);
                 not_enqueued(queue_id, Some(timer))
             }
             // The deduplication window has passed, but the transaction is still pending. Keep the
@@ -343,16 +339,16 @@ impl ApplyContext<'_> {
                 return Ok(Sent { is_duplicate: true, ..not_enqueued(queue_id, None) });
             }
             Visibility::OnCommit(check_ms) => {
-                self.begin_transaction(state, topic_id, check_ms, entry, &message);
+                self.begin_transaction(topic_id, check_ms, entry, &message);
                 not_enqueued(queue_id, None)
             }
             Visibility::Immediate | Visibility::Delayed(_) => {
-                let sent = self.enqueue(state, topic_id, queue_id, entry, &message.key_hashes);
+                let sent = self.enqueue(topic_id, queue_id, entry, &message.key_hashes);
                 sent.ok_or(ApplyError::TopicNotFound)?
             }
-            Visibility::Compacted { key_hash, is_tombstone: deletes } => {
+            Visibility::Compacted { key_hash, is_tombstone } => {
                 let position =
-                    self.store_compacted(state, topic_id, queue_id, entry, (key_hash, deletes));
+                    self.store_compacted(topic_id, queue_id, entry, (key_hash, is_tombstone));
                 let (queue_id, offset) = position.ok_or(ApplyError::TopicNotFound)?;
                 Sent { queue_id, offset, is_duplicate: false, timer: None }
             }
@@ -369,12 +365,8 @@ impl ApplyContext<'_> {
         let original =
             key_index::find_since(get, topic_id, message_id, window_start, self.time_ms)?;
         let offset = original.position.map_or(NO_OFFSET, |(_, offset)| offset);
-        Some(Sent {
-            queue_id: original.queue_id,
-            offset,
-            is_duplicate: true,
-            timer: original.timer,
-        })
+        let key_index::DedupEntry { queue_id, timer, .. } = original;
+        Some(Sent { queue_id, offset, is_duplicate: true, timer })
     }
 
     fn record_message_id(&mut self, topic_id: TopicId, message_id: &[u8], sent: &Sent) {
@@ -481,7 +473,6 @@ impl ApplyContext<'_> {
     /// wraps around, because it may come from a topic that had more queues.
     fn append_index_entry(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         queue_id: QueueId,
         entry: IndexEntry,
@@ -493,28 +484,28 @@ impl ApplyContext<'_> {
             "index entries must be enqueued in log order"
         );
         // A deleted topic still receives delayed messages, because it may be restored.
-        let topic = state.topic_including_deleted_mut(topic_id)?;
+        let topic = self.state.topic_including_deleted_mut(topic_id)?;
         let is_lite = crate::is_lite(queue_id);
         let queue_id =
             if is_lite { queue_id } else { QueueId(queue_id.get() % topic.queues.len() as u32) };
         let queue = topic.queue_mut(queue_id)?;
         let (offset, was_empty) = (queue.max, queue.min == queue.max);
         queue.max += 1;
-        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        self.batch.put(&key, &entry.encode());
-        if let Some(enqueued_index) = entry.requeued_index {
-            let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
-            self.set(key, enqueued_index.get().to_be_bytes().to_vec());
-        }
         if is_lite {
             topic.lite.touch(queue_id, self.time_ms);
             self.lite_topics_to_wake.push(TopicQueue::new(topic_id, queue_id));
         } else {
             self.queues_to_wake.push(TopicQueue::new(topic_id, queue_id));
         }
-        state.index_cache.add((topic_id, queue_id, offset), entry);
+        let key = keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
+        self.batch.put(&key, &entry.encode());
+        if let Some(enqueued_index) = entry.requeued_index {
+            let key = keys::requeued_key(entry.log_index, topic_id, queue_id, offset);
+            self.set(key, enqueued_index.get().to_be_bytes().to_vec());
+        }
+        self.state.index_cache.add((topic_id, queue_id, offset), entry);
         if was_empty {
-            state.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
+            self.state.set_queue_head(topic_id, queue_id, Some(QueueHead::from_entry(&entry)));
         }
         Some((queue_id, offset))
     }
@@ -522,13 +513,12 @@ impl ApplyContext<'_> {
     /// Appends an index entry to a queue and adds the message's keys to the key index.
     fn enqueue(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         queue_id: QueueId,
         entry: IndexEntry,
         key_hashes: &[u64],
     ) -> Option<Sent> {
-        let (queue_id, offset) = self.append_index_entry(state, topic_id, queue_id, entry)?;
+        let (queue_id, offset) = self.append_index_entry(topic_id, queue_id, entry)?;
         for hash in key_hashes {
             let key = keys::key_index_key(self.time_ms, topic_id, *hash, (queue_id, offset));
             self.batch.put(&key, &[]);
@@ -542,20 +532,20 @@ impl ApplyContext<'_> {
         IndexEntry { stored_ms: self.time_ms, requeued_index: Some(self.index), ..entry }
     }
 
-    fn bump_revision(&mut self, state: &mut State) {
-        state.revision = self.index.get();
-        self.batch.put(&[table::COUNTERS], &state.encode_counters());
+    fn bump_revision(&mut self) {
+        self.state.revision = self.index.get();
+        self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
     }
 
-    fn record_backup(&mut self, state: &mut State, backup: wire::RecordBackup) -> CommandReply {
+    fn record_backup(&mut self, backup: wire::RecordBackup) -> CommandReply {
         self.batch.put(&[table::COUNTERS, 3], &backup.encode_to_vec());
-        state.backup = backup;
+        self.state.backup = backup;
         CommandReply::Done
     }
 
-    fn update_manifest(&mut self, state: &State, update: wire::UpdateManifest) -> CommandReply {
+    fn update_manifest(&mut self, update: wire::UpdateManifest) -> CommandReply {
         // A segment must not expire while queues still reference its messages.
-        let expire_before = update.expire_before.min(state.trimmed_before.get());
+        let expire_before = update.expire_before.min(self.state.trimmed_before.get());
         self.batch.update_manifest(wire::UpdateManifest { expire_before, ..update });
         CommandReply::Done
     }

@@ -3,6 +3,7 @@
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicQueue};
 use raftmq_proto::raftmq as wire;
 
+use super::retention::delete_keys;
 use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
 
 impl ApplyContext<'_> {
@@ -10,75 +11,62 @@ impl ApplyContext<'_> {
     /// be delivered later) messages are discarded: receipts become invalid, and messages after the
     /// new cursor are delivered as if for the first time. Other queues get a cursor when the group
     /// first receives from them.
-    pub(super) fn set_offsets(
-        &mut self,
-        state: &mut State,
-        command: &wire::SetOffsets,
-    ) -> ApplyResult {
+    pub(super) fn set_offsets(&mut self, command: &wire::SetOffsets) -> ApplyResult {
         let ids = command.ids();
-        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
-            self.move_cursor(state, ids, queue_id, offset);
+        for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
+            self.move_cursor(ids, queue_id, offset);
         }
         Ok(CommandReply::Done)
     }
 
     /// Moves cursors forward. A queue keeps its in-flight and deferred messages as long as any of
     /// them is still invisible.
-    pub(super) fn commit_offsets(
-        &mut self,
-        state: &mut State,
-        command: &wire::CommitOffsets,
-    ) -> ApplyResult {
+    pub(super) fn commit_offsets(&mut self, command: &wire::CommitOffsets) -> ApplyResult {
         let ids = command.ids();
-        for (queue_id, offset) in clamp_offsets(state, ids, &command.queues)? {
-            let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+        for (queue_id, offset) in clamp_offsets(self.state, ids, &command.queues)? {
+            let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
             if offset < cursor.next_offset {
                 // A later commit has already moved the cursor further.
                 continue;
             }
             if cursor.has_inflight_at(self.time_ms) {
                 cursor.next_offset = offset;
-                self.put_cursor(state, ids, queue_id);
+                self.put_cursor(ids, queue_id);
             } else {
-                self.move_cursor(state, ids, queue_id, offset);
+                self.move_cursor(ids, queue_id, offset);
             }
         }
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn move_cursor(
-        &mut self,
-        state: &mut State,
-        ids: GroupTopic,
-        queue_id: QueueId,
-        offset: QueueOffset,
-    ) {
-        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+    pub(super) fn move_cursor(&mut self, ids: GroupTopic, queue_id: QueueId, offset: QueueOffset) {
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         let (previous_offset, had_in_flight) = (cursor.next_offset, !cursor.inflight.is_empty());
         let key = |offset| keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
-        self.delete_offsets(cursor.inflight.keys().copied(), QueueOffset(0)..QueueOffset::MAX, key);
+        let inflight = cursor.inflight.keys().copied().map(key);
+        delete_keys(self.batch, inflight, key(QueueOffset(0))..key(QueueOffset::MAX));
         if cursor.blocked_count > 0 {
             self.unset_prefix(keys::key(table::BLOCKED, (ids, queue_id)));
         }
-        state.consumer_states.reset(ids, queue_id, offset);
-        self.put_cursor(state, ids, queue_id);
+        self.state.consumer_states.reset(ids, queue_id, offset);
+        self.put_cursor(ids, queue_id);
         // A plain offset commit does not count as a reset, so that it does not block other
         // consumers.
         if offset < previous_offset || had_in_flight {
-            state.consumer_state(ids).last_reset_index = self.index;
+            self.state.consumer_state(ids).last_reset_index = self.index;
             self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         }
         if crate::is_lite(queue_id) {
             self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else {
-            self.wake_after_split(state, ids.topic, (queue_id, previous_offset));
+            self.wake_after_split(ids.topic, (queue_id, previous_offset));
         }
     }
 
     /// Persists a group's cursor in a queue, together with its number of blocked messages, which
     /// wait behind a deferred message of their message group.
-    pub(super) fn put_cursor(&mut self, state: &mut State, ids: GroupTopic, queue_id: QueueId) {
-        let cursor = state.consumer_state(ids).cursor_or_insert(queue_id);
+    pub(super) fn put_cursor(&mut self, ids: GroupTopic, queue_id: QueueId) {
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(queue_id);
         let mut value = cursor.next_offset.get().to_be_bytes().to_vec();
         if cursor.blocked_count > 0 {
             value.extend_from_slice(&cursor.blocked_count.to_be_bytes());

@@ -7,37 +7,29 @@ use prost::Message;
 use raftmq_proto::ids::{GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Popped, State, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, Popped, keys, table};
 use crate::{Delivery, Inflight, PopContext, Queue};
 
 impl ApplyContext<'_> {
-    pub(super) fn pop(&mut self, state: &mut State, command: &wire::Pop) -> ApplyResult {
+    pub(super) fn pop(&mut self, command: &wire::Pop) -> ApplyResult {
         let ids = command.ids();
-        if !state.topics.contains_key(&ids.topic) {
-            return Err(ApplyError::TopicNotFound);
-        }
-        if !state.groups.contains_key(&ids.group) {
-            return Err(ApplyError::GroupNotFound);
-        }
-        self.init_cursors(state, ids, false);
+        self.state.topics.get(&ids.topic).ok_or(ApplyError::TopicNotFound)?;
+        self.state.groups.get(&ids.group).ok_or(ApplyError::GroupNotFound)?;
+        self.init_cursors(ids, false);
         let context = &PopContext::new(command, self.nonce(), self.time_ms);
         let mut popped = Vec::new();
         for part in &command.queues {
-            let cursor = state
-                .consumer_states
-                .get(&ids)
-                .and_then(|consumer_state| consumer_state.cursor(part.queue_id()));
-            if cursor.is_none() {
+            if self.state.cursor(ids, part.queue_id()).is_none() {
                 continue;
             }
             for offset in part.dropped.iter().copied().map(QueueOffset) {
-                let delivery = state.consumer_state(ids).delivery(part.queue_id(), offset);
+                let delivery = self.state.consumer_state(ids).delivery(part.queue_id(), offset);
                 if delivery.is_some_and(|delivery| delivery.is_visible(self.time_ms)) {
-                    self.remove_delivery(state, ids, part.queue_id(), offset);
+                    self.remove_delivery(ids, part.queue_id(), offset);
                 }
             }
-            self.pop_existing(state, context, part, &mut popped);
-            self.pop_new(state, context, part, &mut popped);
+            self.pop_existing(context, part, &mut popped);
+            self.pop_new(context, part, &mut popped);
         }
         Ok(CommandReply::Popped(popped))
     }
@@ -45,24 +37,27 @@ impl ApplyContext<'_> {
     /// Creates a group's missing cursors in a topic, at the group's configured start position or,
     /// with `from_first`, at the first message. The cursors are persisted immediately, so that
     /// later retention cannot change the start position.
-    pub(super) fn init_cursors(&mut self, state: &mut State, ids: GroupTopic, from_first: bool) {
+    pub(super) fn init_cursors(&mut self, ids: GroupTopic, from_first: bool) {
         // A lite topic's cursor is created when a client subscribes to it.
-        let topic = state.topics.get(&ids.topic).filter(|topic| !topic.is_lite());
+        let topic = self.state.topics.get(&ids.topic).filter(|topic| !topic.is_lite());
         let queues = topic.map_or(&[][..], |topic| &topic.queues);
-        let cursor_count =
-            state.consumer_states.get(&ids).map_or(0, |consumer_state| consumer_state.queues.len());
+        let cursor_count = self
+            .state
+            .consumer_states
+            .get(&ids)
+            .map_or(0, |consumer_state| consumer_state.queues.len());
         if cursor_count == queues.len() {
             return;
         }
-        let start = state.groups.get(&ids.group).and_then(|group| group.start);
+        let start = self.state.groups.get(&ids.group).and_then(|group| group.start);
         let start = start.filter(|_| !from_first).unwrap_or_default();
         for (queue_id, queue) in QueueId::all().zip(queues.to_vec()) {
-            if state.consumer_state(ids).cursor(queue_id).is_some() {
+            if self.state.consumer_state(ids).cursor(queue_id).is_some() {
                 continue;
             }
             let offset = self.start_offset(ids.topic, queue_id, queue, &start);
-            state.consumer_state(ids).cursor_or_insert(queue_id).next_offset = offset;
-            self.put_cursor(state, ids, queue_id);
+            self.state.consumer_state(ids).cursor_or_insert(queue_id).next_offset = offset;
+            self.put_cursor(ids, queue_id);
         }
     }
 
@@ -92,7 +87,6 @@ impl ApplyContext<'_> {
     /// expired deliveries and deferred messages, which were never delivered.
     fn pop_existing(
         &mut self,
-        state: &mut State,
         context: &PopContext<'_>,
         part: &wire::QueuePop,
         popped: &mut Vec<Popped>,
@@ -101,22 +95,20 @@ impl ApplyContext<'_> {
         let reread = part.reread.iter().map(|offset| (QueueOffset(*offset), true));
         let again = part.again.iter().map(|offset| (QueueOffset(*offset), false));
         for (offset, is_reread) in reread.chain(again) {
-            let consumer_state = state.consumer_states.get(&ids);
-            let delivery = consumer_state
-                .and_then(|consumer_state| consumer_state.delivery(part.queue_id(), offset));
-            let record = delivery.and_then(|delivery| {
-                if is_reread {
-                    context.retried_delivery(delivery)
-                } else {
-                    context.next_delivery(delivery)
-                }
-            });
+            let cursor = self.state.cursor(ids, part.queue_id());
+            let Some(delivery) = cursor.and_then(|cursor| cursor.inflight.get(&offset)) else {
+                continue;
+            };
+            let record = if is_reread {
+                context.retried_delivery(delivery)
+            } else {
+                context.next_delivery(delivery)
+            };
             let Some(record) = record else { continue };
             // Its predecessor in the message group may have been delivered to another consumer
             // since.
-            if self.is_next_in_order(state, ids, part.queue_id(), offset, record.message_group_hash)
-            {
-                self.record_popped(state, ids, (part.queue_id(), offset), record, popped);
+            if self.is_next_in_order(ids, part.queue_id(), offset, record.message_group_hash) {
+                self.record_popped(ids, (part.queue_id(), offset), record, popped);
             }
         }
     }
@@ -125,7 +117,6 @@ impl ApplyContext<'_> {
     /// does not start at the cursor was superseded by a leader change and delivers nothing.
     fn pop_new(
         &mut self,
-        state: &mut State,
         context: &PopContext<'_>,
         part: &wire::QueuePop,
         popped: &mut Vec<Popped>,
@@ -134,7 +125,7 @@ impl ApplyContext<'_> {
         if part.next_offset() == part.from_offset() {
             return;
         }
-        let cursor = state.consumer_state(ids).cursor_or_insert(part.queue_id());
+        let cursor = self.state.consumer_state(ids).cursor_or_insert(part.queue_id());
         if cursor.next_offset != part.from_offset() {
             return;
         }
@@ -143,9 +134,9 @@ impl ApplyContext<'_> {
             "a pop must not move the cursor back: {part:?}"
         );
         cursor.next_offset = part.next_offset();
-        self.wake_after_split(state, ids.topic, (part.queue_id(), part.from_offset()));
+        self.wake_after_split(ids.topic, (part.queue_id(), part.from_offset()));
         // Skip messages that were removed after the leader selected them.
-        let queue = state.topics.get(&ids.topic).and_then(|topic| topic.queue(part.queue_id()));
+        let queue = self.state.queue(ids.topic, part.queue_id());
         let has_holes = queue.is_some_and(|queue| queue.has_holes);
         let index_key =
             |offset| keys::offset_key(table::INDEX, (ids.topic, part.queue_id()), offset);
@@ -153,16 +144,14 @@ impl ApplyContext<'_> {
             if has_holes && self.get(&index_key(offset)).is_none() {
                 continue;
             }
-            if is_taken
-                && self.is_next_in_order(state, ids, part.queue_id(), offset, message_group_hash)
-            {
+            if is_taken && self.is_next_in_order(ids, part.queue_id(), offset, message_group_hash) {
                 let record = context.first_delivery(message_group_hash);
-                self.record_popped(state, ids, (part.queue_id(), offset), record, popped);
+                self.record_popped(ids, (part.queue_id(), offset), record, popped);
             } else {
-                self.defer(state, ids, (part.queue_id(), offset), message_group_hash);
+                self.defer(ids, (part.queue_id(), offset), message_group_hash);
             }
         }
-        self.put_cursor(state, ids, part.queue_id());
+        self.put_cursor(ids, part.queue_id());
     }
 
     /// Returns whether all earlier messages of the message group are consumed or delivered by this
@@ -170,14 +159,12 @@ impl ApplyContext<'_> {
     /// been applied since.
     fn is_next_in_order(
         &self,
-        state: &State,
         ids: GroupTopic,
         queue_id: QueueId,
         offset: QueueOffset,
         message_group_hash: u64,
     ) -> bool {
-        let Some(consumer_state) = state.consumer_states.get(&ids) else { return true };
-        let Some(cursor) = consumer_state.cursor(queue_id) else { return true };
+        let Some(cursor) = self.state.cursor(ids, queue_id) else { return true };
         cursor.before_in_message_group(message_group_hash, offset).all(|before| {
             let record = cursor.inflight.get(&before).and_then(Delivery::inflight);
             record.is_some_and(|record| record.nonce == self.nonce())
@@ -186,7 +173,6 @@ impl ApplyContext<'_> {
 
     fn record_popped(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         (queue_id, offset): (QueueId, QueueOffset),
         record: Inflight,
@@ -194,18 +180,17 @@ impl ApplyContext<'_> {
     ) {
         let (attempt, nonce) = (record.attempt, record.nonce);
         popped.push(Popped { queue_id, offset, attempt, nonce });
-        let previous = state.consumer_state(ids).delivery(queue_id, offset);
+        let previous = self.state.consumer_state(ids).delivery(queue_id, offset);
         let was_deferred = previous.is_some_and(Delivery::is_deferred);
         let message_group_hash = record.message_group_hash;
-        self.put_delivery(state, ids, queue_id, offset, record.into());
+        self.put_delivery(ids, queue_id, offset, record.into());
         if was_deferred {
-            self.promote_blocked(state, ids, (queue_id, offset), message_group_hash);
+            self.promote_blocked(ids, (queue_id, offset), message_group_hash);
         }
     }
 
     pub(super) fn put_delivery(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         queue_id: QueueId,
         offset: QueueOffset,
@@ -213,31 +198,29 @@ impl ApplyContext<'_> {
     ) {
         let key = keys::offset_key(table::INFLIGHT, (ids, queue_id), offset);
         self.batch.put(&key, &delivery.to_record().encode_to_vec());
-        state.put_delivery(ids, queue_id, offset, delivery);
+        self.state.put_delivery(ids, queue_id, offset, delivery);
     }
 
     pub(super) fn remove_delivery(
         &mut self,
-        state: &mut State,
         ids: GroupTopic,
         queue_id: QueueId,
         offset: QueueOffset,
     ) {
-        let removed = state.consumer_states.remove_delivery(ids, queue_id, offset);
+        let removed = self.state.consumer_states.remove_delivery(ids, queue_id, offset);
         let Some((delivery, next)) = removed else { return };
         self.batch.delete(&keys::offset_key(table::INFLIGHT, (ids, queue_id), offset));
-        let (was_deferred, message_group_hash) =
-            (delivery.is_deferred(), delivery.message_group_hash());
+        let message_group_hash = delivery.message_group_hash();
         let has_next = next.is_some()
-            || (was_deferred
-                && self.promote_blocked(state, ids, (queue_id, offset), message_group_hash));
+            || (delivery.is_deferred()
+                && self.promote_blocked(ids, (queue_id, offset), message_group_hash));
         if crate::is_lite(queue_id) {
             self.lite_topics_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else if has_next {
             // A consumer may be waiting for the next message of the message group.
             self.queues_to_wake.push(TopicQueue::new(ids.topic, queue_id));
         } else {
-            self.wake_after_split(state, ids.topic, (queue_id, offset));
+            self.wake_after_split(ids.topic, (queue_id, offset));
         }
     }
 }
@@ -252,12 +235,9 @@ fn new_messages(part: &wire::QueuePop) -> Vec<(QueueOffset, u64, bool)> {
         // The list of hashes may be shorter than the list of offsets if there are no message
         // groups.
         let groups = groups.iter().copied().chain(iter::repeat(0));
-        messages.extend(
-            offsets
-                .iter()
-                .zip(groups)
-                .map(|(offset, group)| (QueueOffset(*offset), group, is_taken)),
-        );
+        for (offset, group) in offsets.iter().zip(groups) {
+            messages.push((QueueOffset(*offset), group, is_taken));
+        }
     }
     messages.sort_unstable();
     messages

@@ -56,6 +56,16 @@ pub enum CommandReply {
     Rejected(ApplyError),
 }
 
+impl CommandReply {
+    /// Converts a rejection into an error, and returns any other reply unchanged.
+    pub fn into_result(self) -> Result<Self, ApplyError> {
+        match self {
+            Self::Rejected(rejection) => Err(rejection),
+            reply => Ok(reply),
+        }
+    }
+}
+
 /// The result of storing one message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sent {

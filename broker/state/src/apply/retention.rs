@@ -9,7 +9,7 @@ use std::ops::Range;
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueId, QueueOffset, TopicId, TopicQueue};
 use raftmq_proto::raftmq as wire;
 use raftmq_raft_store::LogIndex;
-use raftmq_raft_store::state::StateStore;
+use raftmq_raft_store::state::{Batch, StateStore};
 
 use super::{ApplyContext, ApplyResult, CommandReply, RELEASE_BATCH_MAX, State, keys, table};
 use crate::command::CHANGES_MAX;
@@ -24,6 +24,9 @@ const QUEUE_COST_MIN: usize = 5;
 /// The maximum number of keys to delete individually instead of by range. Every range tombstone
 /// slows later reads of the store.
 pub(super) const POINT_DELETES_MAX: usize = 64;
+
+/// The new minimum offset of each queue that a trim changes.
+type Cuts = BTreeMap<TopicQueue, QueueOffset>;
 
 /// The budget that one trim has used. Each trimmed queue costs one unit per consumer group of its
 /// topic, and at least `QUEUE_COST_MIN`, so a trim covers at most 200 queues.
@@ -41,112 +44,91 @@ impl TrimBudget {
 }
 
 impl ApplyContext<'_> {
-    pub(super) fn trim(&mut self, state: &mut State, command: &wire::Trim) -> ApplyResult {
-        self.trim_expired(state);
+    pub(super) fn trim(&mut self, command: &wire::Trim) -> ApplyResult {
+        self.trim_expired();
         let before = LogIndex(command.before_log_index);
-        let mut cuts = self.plan_cuts(state, before);
-        let partial = limit_cuts(state, &mut cuts);
-        if is_any_pinned(state, &cuts, command.held_since_ms) {
+        let mut cuts = self.plan_cuts(before);
+        let partial = limit_cuts(self.state, &mut cuts, RELEASE_BATCH_MAX);
+        if is_any_pinned(self.state, &cuts, command.held_since_ms) {
             // A consumer now holds an affected message. The leader will reevaluate the trim.
             return Ok(CommandReply::Done);
         }
-        for (ids, min) in cuts {
-            self.trim_queue(state, ids.topic, ids.queue, min);
-        }
-        if let Some(count) = partial.or_else(|| self.prune_requeued(state, before)) {
+        self.apply_cuts(cuts);
+        if let Some(count) = partial.or_else(|| self.prune_requeued(before)) {
             // The next trim continues the work.
             return Ok(CommandReply::Processed { count });
         }
-        state.trimmed_before = state.trimmed_before.max(before);
+        self.state.trimmed_before = self.state.trimmed_before.max(before);
         self.delete_old_buckets(table::MESSAGE_ID, command.stored_before_ms, DEDUP_WINDOW_MS);
         self.delete_old_buckets(table::KEY_INDEX, command.stored_before_ms, 0);
         self.delete_old_buckets(table::TRANSACTION_OUTCOME, u64::MAX, TRANSACTION_OUTCOME_TTL_MS);
         self.delete_old_buckets(table::RECALLED, u64::MAX, DEDUP_WINDOW_MS);
-        self.batch.put(&[table::COUNTERS], &state.encode_counters());
+        self.batch.put(&[table::COUNTERS], &self.state.encode_counters());
         Ok(CommandReply::Done)
     }
 
     /// Trims only the listed queues, ahead of a full trim.
-    pub(super) fn trim_queues(
-        &mut self,
-        state: &mut State,
-        command: &wire::TrimQueues,
-    ) -> CommandReply {
+    pub(super) fn trim_queues(&mut self, command: &wire::TrimQueues) -> CommandReply {
+        let before = LogIndex(command.before_log_index);
         let mut cuts = BTreeMap::new();
         for TrimCandidate { topic_id, queue_id, queue, .. } in
-            trim_candidates(state, &command.queues)
+            trim_candidates(self.state, &command.queues)
         {
-            let min = first_retained_offset(
-                queue,
-                LogIndex(command.before_log_index),
-                |from, to, visit| {
-                    self.index_entries(topic_id, queue_id, from, to, visit);
-                },
-            );
+            let min = self.first_retained(topic_id, queue_id, queue, before);
             if min != queue.min {
                 cuts.insert(TopicQueue::new(topic_id, queue_id), min);
             }
         }
-        let partial = limit_cuts_to(state, &mut cuts, CHANGES_MAX);
-        if is_any_pinned(state, &cuts, command.held_since_ms) {
+        let partial = limit_cuts(self.state, &mut cuts, CHANGES_MAX);
+        if is_any_pinned(self.state, &cuts, command.held_since_ms) {
             return CommandReply::Done;
         }
-        for (ids, min) in cuts {
-            self.trim_queue(state, ids.topic, ids.queue, min);
-        }
+        self.apply_cuts(cuts);
         partial.map_or(CommandReply::Done, |count| CommandReply::Processed { count })
     }
 
     /// Trims messages that have exceeded their topic's retention period. This frees no disk space:
     /// segments hold messages of all topics and follow the node's retention settings.
-    fn trim_expired(&mut self, state: &mut State) {
+    fn trim_expired(&mut self) {
         // Sort the expired queues, so that every replica picks the same ones if they exceed the
         // budget.
-        state.mark_overdue(self.time_ms);
-        let view = &*state;
+        self.state.mark_overdue(self.time_ms);
+        let view = &*self.state;
         let cuts = trim_candidates_by_age(view, self.time_ms).filter_map(|candidate| {
             let TrimCandidate { topic_id, queue_id, queue, stored_before_ms } = candidate;
             let first = |from, to| self.first_index_entry(topic_id, queue_id, from, to);
             let first_unexpired =
                 crate::search_queue(queue, first, |entry| entry.stored_ms >= stored_before_ms);
-            Some((
-                TopicQueue::new(topic_id, queue_id),
-                candidate.new_min_offset(view, first_unexpired)?,
-            ))
+            let min = candidate.new_min_offset(view, first_unexpired)?;
+            Some((TopicQueue::new(topic_id, queue_id), min))
         });
         let mut budget = TrimBudget::default();
         let cuts = cuts.take_while(|(ids, _)| budget.charge(view, ids.topic));
-        let mut cuts: BTreeMap<TopicQueue, QueueOffset> = cuts.collect();
-        limit_cuts(state, &mut cuts);
-        for (ids, min) in cuts {
-            self.trim_queue(state, ids.topic, ids.queue, min);
-        }
+        let mut cuts: Cuts = cuts.collect();
+        limit_cuts(self.state, &mut cuts, RELEASE_BATCH_MAX);
+        self.apply_cuts(cuts);
     }
 
     /// Returns the new minimum offset of each queue that changes when all messages enqueued before
     /// log index `before` are trimmed.
-    fn plan_cuts(&self, state: &mut State, before: LogIndex) -> BTreeMap<TopicQueue, QueueOffset> {
+    fn plan_cuts(&mut self, before: LogIndex) -> Cuts {
         let mut cuts = BTreeMap::new();
         for (index, topic_id, queue_id) in
-            state.queues_older_than(before, Default::default()).collect::<Vec<_>>()
+            self.state.queues_older_than(before, Default::default()).collect::<Vec<_>>()
         {
-            let queue = state.topics.get(&topic_id).and_then(|topic| topic.queue(queue_id));
-            let Some(queue) = queue.copied() else {
+            let Some(&queue) = self.state.queue(topic_id, queue_id) else {
                 // This is a lite topic of a deleted topic. Remove it from `queues_by_age` so that
                 // later trims skip it.
-                state.queues_by_age.remove(&(index, topic_id, queue_id));
+                self.state.queues_by_age.remove(&(index, topic_id, queue_id));
                 continue;
             };
-            let min = first_retained_offset(queue, before, |from, to, visit| {
-                self.index_entries(topic_id, queue_id, from, to, visit);
-            });
+            let min = self.first_retained(topic_id, queue_id, queue, before);
             if min != queue.min {
                 cuts.insert(TopicQueue::new(topic_id, queue_id), min);
             } else {
                 // The oldest messages were removed individually. Update the head so that the next
                 // trim skips this queue.
-                let head = self.read_head(topic_id, queue_id, queue);
-                state.set_queue_head(topic_id, queue_id, head);
+                self.refresh_head(topic_id, queue_id, queue);
             }
         }
         cuts
@@ -154,40 +136,53 @@ impl ApplyContext<'_> {
 
     /// Catches a restored topic up on the trims that it missed while deleted, and adds its queues
     /// back to the retention indexes.
-    pub(super) fn trim_restored(&mut self, state: &mut State, topic_id: TopicId) {
-        let Some(topic) = state.topics.get(&topic_id) else { return };
+    pub(super) fn trim_restored(&mut self, topic_id: TopicId) {
+        let Some(topic) = self.state.topics.get(&topic_id) else { return };
         let queues = topic
             .queues_from(QueueId(0))
             .filter(|(_, queue)| queue.min < queue.max && queue.compacted.is_none());
         for (queue_id, queue) in
             queues.map(|(queue_id, queue)| (queue_id, *queue)).collect::<Vec<_>>()
         {
-            let before = state.trimmed_before;
+            let before = self.state.trimmed_before;
             // The recorded head is a lower bound for the first message, so most queues need no
             // read.
             if queue.head.enqueued_index >= before {
-                state.set_queue_head(topic_id, queue_id, Some(queue.head));
+                self.state.set_queue_head(topic_id, queue_id, Some(queue.head));
                 continue;
             }
-            let min = first_retained_offset(queue, before, |from, to, visit| {
-                self.index_entries(topic_id, queue_id, from, to, visit);
-            });
+            let min = self.first_retained(topic_id, queue_id, queue, before);
             if min == queue.min {
-                state.set_queue_head(topic_id, queue_id, self.read_head(topic_id, queue_id, queue));
+                self.refresh_head(topic_id, queue_id, queue);
             } else {
-                self.trim_queue(state, topic_id, queue_id, min);
+                self.trim_queue(topic_id, queue_id, min);
             }
         }
     }
 
-    /// Reads the head of a queue from the store. Returns `None` if the queue is empty.
-    fn read_head(&self, topic_id: TopicId, queue_id: QueueId, queue: Queue) -> Option<QueueHead> {
-        match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
+    /// Returns the first offset that remains in a queue when all messages enqueued before log index
+    /// `before` are trimmed.
+    fn first_retained(
+        &self,
+        topic_id: TopicId,
+        queue_id: QueueId,
+        queue: Queue,
+        before: LogIndex,
+    ) -> QueueOffset {
+        first_retained_offset(queue, before, |from, to, visit| {
+            self.index_entries(topic_id, queue_id, from, to, visit);
+        })
+    }
+
+    /// Updates the recorded head (the age of the first message) of a queue from the store.
+    fn refresh_head(&mut self, topic_id: TopicId, queue_id: QueueId, queue: Queue) {
+        let head = match self.first_index_entry(topic_id, queue_id, queue.min, queue.max) {
             Some((_, entry)) => Some(QueueHead::from_entry(&entry)),
             // Messages appended by this entry are not in the store yet.
             None => (queue.min < queue.max)
                 .then_some(QueueHead { enqueued_index: self.index, stored_ms: self.time_ms }),
-        }
+        };
+        self.state.set_queue_head(topic_id, queue_id, head);
     }
 
     /// Deletes the hour buckets of a table that end before `before_ms` and are older than
@@ -208,30 +203,10 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Deletes the keys of `offsets`, which must be the only keys in `range`.
-    pub(super) fn delete_offsets(
-        &mut self,
-        offsets: impl Iterator<Item = QueueOffset>,
-        range: Range<QueueOffset>,
-        key: impl Fn(QueueOffset) -> Vec<u8>,
-    ) {
-        self.delete_keys(offsets.map(&key), key(range.start)..key(range.end));
-    }
-
-    /// Deletes `keys`, which must be the only keys in `range`.
-    fn delete_keys(&mut self, keys: impl Iterator<Item = Vec<u8>>, range: Range<Vec<u8>>) {
-        let few = keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>();
-        if few.len() <= POINT_DELETES_MAX {
-            few.iter().for_each(|key| self.batch.delete(key));
-        } else {
-            self.batch.delete_range(&range.start, &range.end);
-        }
-    }
-
     /// Deletes all keys with this prefix. `keys` must include every such key that may exist.
     pub(super) fn delete_prefix(&mut self, prefix: &[u8], keys: impl Iterator<Item = Vec<u8>>) {
-        let (few, end) =
-            (keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>(), keys::prefix_end(prefix));
+        let few = keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>();
+        let end = keys::prefix_end(prefix);
         if few.len() <= POINT_DELETES_MAX {
             self.batch.delete_range_by_keys(prefix, &end, &few);
         } else {
@@ -250,29 +225,30 @@ impl ApplyContext<'_> {
         self.delete_prefix(prefix, found.into_iter());
     }
 
-    fn trim_queue(
-        &mut self,
-        state: &mut State,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        min: QueueOffset,
-    ) {
-        let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+    fn apply_cuts(&mut self, cuts: Cuts) {
+        for (ids, min) in cuts {
+            self.trim_queue(ids.topic, ids.queue, min);
+        }
+    }
+
+    fn trim_queue(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
+        let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
         let Some(queue) = topic.queue_mut(queue_id) else { return };
         assert!(
             (queue.min..=queue.max).contains(&min),
             "trim offset {min} is out of range for queue {queue_id} of topic {topic_id}: {queue:?}"
         );
         let key = |offset| keys::offset_key(table::INDEX, (topic_id, queue_id), offset);
-        self.delete_offsets(QueueOffset::range(queue.min..min), queue.min..min, key);
+        let trimmed = QueueOffset::range(queue.min..min).map(key);
+        delete_keys(self.batch, trimmed, key(queue.min)..key(min));
         queue.min = min;
         let queue = *queue;
         self.put_queue(topic_id, queue_id, queue);
-        state.set_queue_head(topic_id, queue_id, self.read_head(topic_id, queue_id, queue));
+        self.refresh_head(topic_id, queue_id, queue);
         if crate::is_lite(queue_id) {
-            self.put_lite(state, topic_id, queue_id);
+            self.put_lite(topic_id, queue_id);
         }
-        self.skip_trimmed(state, topic_id, queue_id, min);
+        self.skip_trimmed(topic_id, queue_id, min);
     }
 
     /// Deletes a bounded number of stale rows from the table of requeued index entries (those
@@ -281,14 +257,14 @@ impl ApplyContext<'_> {
     ///
     /// The scan stops at the first live row. The log is retained from that row's record onward (see
     /// [`State::first_needed_index`]), and later rows are retained equally long.
-    fn prune_requeued(&mut self, state: &State, before: LogIndex) -> Option<u64> {
+    fn prune_requeued(&mut self, before: LogIndex) -> Option<u64> {
         // Also stop at the first row that this entry wrote. It is not in the store yet, and a range
         // deletion would remove it.
         let first_new_row =
             self.overlay.range(vec![table::REQUEUED]..).find(|(_, value)| value.is_some());
         let mut stale = Vec::new();
         crate::requeued_before(self.store, before, |key, requeued| {
-            let is_live = !state.is_trimmed(&requeued, before)
+            let is_live = !self.state.is_trimmed(&requeued, before)
                 || first_new_row.is_some_and(|(first, _)| key > first.as_slice());
             if !is_live {
                 stale.push(key.to_vec());
@@ -296,7 +272,7 @@ impl ApplyContext<'_> {
             !is_live && stale.len() < REQUEUED_SCAN_MAX
         });
         let (count, range) = (stale.len(), stale.first()?.clone()..keys::prefix_end(stale.last()?));
-        self.delete_keys(stale.into_iter(), range);
+        delete_keys(self.batch, stale.into_iter(), range);
         (count == REQUEUED_SCAN_MAX).then_some(count as u64)
     }
 
@@ -304,40 +280,50 @@ impl ApplyContext<'_> {
         let mut value = queue.min.get().to_be_bytes().to_vec();
         value.extend_from_slice(&queue.max.get().to_be_bytes());
         value.push(queue.has_holes.into());
-        if let Some(newest) = queue.compacted {
-            value.extend_from_slice(&newest.count.to_be_bytes());
-            value.extend_from_slice(&newest.bytes.to_be_bytes());
+        if let Some(stats) = queue.compacted {
+            value.extend_from_slice(&stats.count.to_be_bytes());
+            value.extend_from_slice(&stats.bytes.to_be_bytes());
         }
         self.batch.put(&keys::key(table::QUEUE, (topic_id, queue_id)), &value);
     }
 
     /// Advances the cursors of all consumer groups past the trimmed offsets and drops their
     /// deliveries.
-    fn skip_trimmed(
-        &mut self,
-        state: &mut State,
-        topic_id: TopicId,
-        queue_id: QueueId,
-        min: QueueOffset,
-    ) {
-        for ids in state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
-            let Some(cursor) = state.consumer_state(ids).cursor_mut(queue_id) else { continue };
+    fn skip_trimmed(&mut self, topic_id: TopicId, queue_id: QueueId, min: QueueOffset) {
+        for ids in self.state.consumer_states.ids_for_topic(topic_id).collect::<Vec<_>>() {
+            let Some(cursor) = self.state.consumer_state(ids).cursor_mut(queue_id) else {
+                continue;
+            };
             let trimmed: Vec<_> = cursor.inflight.range(..min).map(|(offset, _)| *offset).collect();
             let advances = cursor.next_offset < min;
             let unconsumed = cursor.unconsumed_count() + min.distance_from(cursor.next_offset);
             cursor.next_offset = cursor.next_offset.max(min);
             for offset in trimmed {
-                self.remove_delivery(state, ids, queue_id, offset);
+                self.remove_delivery(ids, queue_id, offset);
             }
             if advances {
-                self.put_cursor(state, ids, queue_id);
+                self.put_cursor(ids, queue_id);
             }
-            let consumer_state = state.consumer_state(ids);
+            let consumer_state = self.state.consumer_state(ids);
             let left =
                 consumer_state.cursor(queue_id).map_or(0, crate::QueueCursor::unconsumed_count);
             let count = unconsumed.saturating_sub(left);
             consumer_state.add_expired(self.term, count, self.time_ms);
         }
+    }
+}
+
+/// Deletes `keys`, which must be the only keys in `range`.
+pub(super) fn delete_keys(
+    batch: &mut Batch,
+    keys: impl Iterator<Item = Vec<u8>>,
+    range: Range<Vec<u8>>,
+) {
+    let few = keys.take(POINT_DELETES_MAX + 1).collect::<Vec<_>>();
+    if few.len() <= POINT_DELETES_MAX {
+        few.iter().for_each(|key| batch.delete(key));
+    } else {
+        batch.delete_range(&range.start, &range.end);
     }
 }
 
@@ -386,28 +372,17 @@ pub struct TrimCandidate {
 
 /// Returns a trim candidate for each listed queue that exists and is not compacted.
 pub fn trim_candidates(state: &State, queues: &[wire::QueueId]) -> Vec<TrimCandidate> {
-    let candidates = queues.iter().filter_map(|queue| {
-        let (topic_id, queue_id) = (queue.topic_id(), queue.queue_id());
-        let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
-        queue.compacted.is_none().then_some(TrimCandidate {
-            topic_id,
-            queue_id,
-            queue,
-            stored_before_ms: 0,
-        })
-    });
-    candidates.collect()
+    let ids = queues.iter().map(|queue| (queue.topic_id(), queue.queue_id()));
+    ids.filter_map(|(topic_id, queue_id)| TrimCandidate::by_index(state, topic_id, queue_id))
+        .collect()
 }
 
 /// Returns the queues that may contain messages enqueued before log index `before`.
 pub fn trim_candidates_by_index(state: &State, before: LogIndex) -> Vec<TrimCandidate> {
-    let candidates = state.queues_older_than(before, Default::default()).filter_map(
-        |(_, topic_id, queue_id)| {
-            let queue = *state.topics.get(&topic_id)?.queue(queue_id)?;
-            Some(TrimCandidate { topic_id, queue_id, queue, stored_before_ms: 0 })
-        },
-    );
-    candidates.collect()
+    let queues = state.queues_older_than(before, Default::default());
+    queues
+        .filter_map(|(_, topic_id, queue_id)| TrimCandidate::by_index(state, topic_id, queue_id))
+        .collect()
 }
 
 /// Iterates over the queues that have messages older than their topic's retention period. Queues
@@ -433,17 +408,21 @@ impl PinHint {
         let ids = GroupTopic::new(self.0, topic_id);
         let last = state.consumer_states.get(&ids).map(|consumer_state| (ids, consumer_state));
         let all = std::iter::once_with(|| state.consumer_states.for_topic(topic_id)).flatten();
-        let found = last.into_iter().chain(all).find(|(_, consumer_state)| {
-            let cursor = consumer_state.cursor(queue_id);
-            cursor.is_some_and(|cursor| {
-                cursor.first_pinned(queue.min + 1, stored_before_ms).is_some()
-            })
+        let found = last.into_iter().chain(all).find_map(|(ids, consumer_state)| {
+            consumer_state.cursor(queue_id)?.first_pinned(queue.min + 1, stored_before_ms)?;
+            Some(ids.group)
         });
-        found.inspect(|(ids, _)| self.0 = ids.group).is_some()
+        found.inspect(|group_id| self.0 = *group_id).is_some()
     }
 }
 
 impl TrimCandidate {
+    /// Returns a candidate for trimming by log index, if the queue exists and is not compacted.
+    fn by_index(state: &State, topic_id: TopicId, queue_id: QueueId) -> Option<Self> {
+        let queue = *state.queue(topic_id, queue_id)?;
+        queue.compacted.is_none().then_some(Self { topic_id, queue_id, queue, stored_before_ms: 0 })
+    }
+
     /// Returns a candidate for trimming by age. Returns `None`, without reading the store, if the
     /// queue has no expired message or a group pins its first message.
     fn by_age(
@@ -535,21 +514,9 @@ pub(super) fn prefetch_trim(
     });
 }
 
-/// Shortens the cuts so that one entry removes at most about `RELEASE_BATCH_MAX` deliveries, the
-/// per-group records of unacknowledged messages. Returns the number of deliveries to remove if any
-/// cut was shortened.
-fn limit_cuts(state: &State, cuts: &mut BTreeMap<TopicQueue, QueueOffset>) -> Option<u64> {
-    limit_cuts_to(state, cuts, RELEASE_BATCH_MAX)
-}
-
-/// Shortens the cuts so that they remove at most about `max` deliveries; see
-/// `ConsumerStates::limit_trim`. Returns the number of deliveries to remove if any cut was
-/// shortened.
-fn limit_cuts_to(
-    state: &State,
-    cuts: &mut BTreeMap<TopicQueue, QueueOffset>,
-    max: usize,
-) -> Option<u64> {
+/// Shortens the cuts so that they remove at most about `max` deliveries, the per-group records of
+/// unacknowledged messages. Returns the number of deliveries to remove if any cut was shortened.
+fn limit_cuts(state: &State, cuts: &mut Cuts, max: usize) -> Option<u64> {
     let (mut count, mut is_complete) = (0, true);
     for (ids, min) in cuts {
         let budget = max.saturating_sub(count);
@@ -563,13 +530,11 @@ fn limit_cuts_to(
 
 /// Returns whether a consumer group holds a message that the cuts would remove. The group may have
 /// received it after the leader proposed the trim.
-fn is_any_pinned(state: &State, cuts: &BTreeMap<TopicQueue, QueueOffset>, since_ms: u64) -> bool {
+fn is_any_pinned(state: &State, cuts: &Cuts, since_ms: u64) -> bool {
     cuts.iter().any(|(ids, min)| {
-        let mut groups = state.consumer_states.for_topic(ids.topic);
-        groups.any(|(_, consumer_state)| {
-            let cursor = consumer_state.cursor(ids.queue);
-            cursor.is_some_and(|cursor| cursor.first_pinned(*min, since_ms).is_some())
-        })
+        let groups = state.consumer_states.for_topic(ids.topic);
+        let mut cursors = groups.filter_map(|(_, consumer_state)| consumer_state.cursor(ids.queue));
+        cursors.any(|cursor| cursor.first_pinned(*min, since_ms).is_some())
     })
 }
 

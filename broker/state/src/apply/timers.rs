@@ -9,8 +9,7 @@ use raftmq_proto::ids::TopicId;
 use raftmq_proto::raftmq as wire;
 
 use super::{
-    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, State, keys,
-    table,
+    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, keys, table,
 };
 use crate::DEDUP_WINDOW_MS;
 use crate::command::{NewMessage, Relocate};
@@ -19,7 +18,6 @@ impl ApplyContext<'_> {
     /// Sets a timer that enqueues the message at `due_ms`.
     pub(super) fn delay(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         due_ms: u64,
         entry: IndexEntry,
@@ -35,12 +33,11 @@ impl ApplyContext<'_> {
             key_hashes: message.key_hashes.clone(),
             newest: None,
         };
-        self.set_timer(state, due_ms, &entry, &record)
+        self.set_timer(due_ms, &entry, &record)
     }
 
     pub(super) fn set_timer(
         &mut self,
-        state: &mut State,
         due_ms: u64,
         entry: &IndexEntry,
         record: &wire::TimerRecord,
@@ -48,19 +45,13 @@ impl ApplyContext<'_> {
         let timer = wire::Timer { due_ms, log_index: entry.log_index.get(), offset: entry.offset };
         self.set(keys::timer_key(&timer), record.encode_to_vec());
         self.batch.put(&keys::timer_by_log_key(entry, &timer), &[]);
-        state.next_due_ms = state.next_due_ms.min(due_ms);
+        self.state.next_due_ms = self.state.next_due_ms.min(due_ms);
         timer
     }
 
     /// Returns the record of a pending timer of any kind.
     pub(super) fn timer_record(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
         self.get(&keys::timer_key(timer)).map(|value| crate::decode(&value))
-    }
-
-    /// Returns the record of a timer for a delayed message or half message. Ignores timers of
-    /// compacted topics.
-    fn pending_message_timer(&self, timer: &wire::Timer) -> Option<wire::TimerRecord> {
-        self.timer_record(timer).filter(|record| record.newest.is_none())
     }
 
     pub(super) fn remove_timer(&mut self, timer: &wire::Timer, entry: &IndexEntry) {
@@ -71,37 +62,32 @@ impl ApplyContext<'_> {
     /// Removes a timer together with its delayed message, half message or compacted message.
     pub(super) fn remove_timer_and_message(
         &mut self,
-        state: &mut State,
         timer: &wire::Timer,
         record: &wire::TimerRecord,
     ) {
         self.remove_timer(timer, &IndexEntry::decode(&record.entry));
-        self.remove_compacted_key(state, record);
+        self.remove_compacted_key(record);
         if record.check {
             self.unset(keys::half_message_key(record.topic_id(), &record.message_id));
         }
     }
 
-    pub(super) fn fire_timers(
-        &mut self,
-        state: &mut State,
-        command: &wire::FireTimers,
-    ) -> CommandReply {
+    pub(super) fn fire_timers(&mut self, command: &wire::FireTimers) -> CommandReply {
         let until_ms = command.until_ms.min(self.time_ms);
         let count = command.count as usize;
-        let timers = self.next_timers(state.next_due_ms, until_ms, count + 1);
+        let timers = self.next_timers(self.state.next_due_ms, until_ms, count + 1);
         let due = timers.iter().take(count).take_while(|timer| timer.due_ms <= until_ms).count();
-        state.next_due_ms = timers.get(due).map_or(u64::MAX, |timer| timer.due_ms);
+        self.state.next_due_ms = timers.get(due).map_or(u64::MAX, |timer| timer.due_ms);
         let mut fired = FiredTimers::default();
         for timer in &timers[..due] {
             let Some(record) = self.timer_record(timer) else { continue };
             let entry = IndexEntry::decode(&record.entry);
             self.remove_timer(timer, &entry);
             if record.newest.is_some() {
-                self.remove_compacted_key(state, &record);
+                self.remove_compacted_key(&record);
             } else if record.check {
-                self.check_transaction(state, command, &record, entry, &mut fired);
-            } else if self.enqueue_delayed(state, &record, entry) {
+                self.check_transaction(command, &record, entry, &mut fired);
+            } else if self.enqueue_delayed(&record, entry) {
                 fired.late_ms.push(self.time_ms.saturating_sub(timer.due_ms));
             }
         }
@@ -133,15 +119,10 @@ impl ApplyContext<'_> {
     }
 
     /// Enqueues a delayed message. Returns `false` if its topic has been purged.
-    fn enqueue_delayed(
-        &mut self,
-        state: &mut State,
-        record: &wire::TimerRecord,
-        entry: IndexEntry,
-    ) -> bool {
+    fn enqueue_delayed(&mut self, record: &wire::TimerRecord, entry: IndexEntry) -> bool {
         let entry = self.requeued(entry);
         let wire::TimerRecord { key_hashes, message_id, .. } = record;
-        let sent = self.enqueue(state, record.topic_id(), record.queue_id(), entry, key_hashes);
+        let sent = self.enqueue(record.topic_id(), record.queue_id(), entry, key_hashes);
         let Some(sent) = sent else { return false };
         self.record_message_id(record.topic_id(), message_id, &sent);
         true
@@ -150,9 +131,10 @@ impl ApplyContext<'_> {
     pub(super) fn recall(&mut self, command: &wire::Recall) -> ApplyResult {
         let timer = command.timer.unwrap_or_default();
         let recalled = keys::recalled_key(&timer);
-        let record = self
-            .pending_message_timer(&timer)
-            .filter(|record| !record.check && record.topic_id() == command.topic_id());
+        // Transaction checks and compacted topics also use timers, which cannot be recalled.
+        let record =
+            self.timer_record(&timer).filter(|record| !record.check && record.newest.is_none());
+        let record = record.filter(|record| record.topic_id() == command.topic_id());
         if let Some(record) = record {
             self.remove_timer(&timer, &IndexEntry::decode(&record.entry));
             self.set(recalled, record.message_id.to_vec());
@@ -175,23 +157,23 @@ impl ApplyContext<'_> {
     }
 
     /// Points timers at the copies of their message records in this log entry.
-    pub(super) fn relocate(&mut self, state: &mut State, relocate: &Relocate) -> CommandReply {
+    pub(super) fn relocate(&mut self, relocate: &Relocate) -> CommandReply {
         for relocated in &relocate.records {
             let Some(record) = self.timer_record(&relocated.timer) else { continue };
             let previous = IndexEntry::decode(&record.entry);
             // The leader omits the records of deleted topics, which must not delay retention.
             let is_omitted = relocated.record.is_empty() && previous.length > 0;
-            if is_omitted && state.topics.contains_key(&record.topic_id()) {
+            if is_omitted && self.state.topics.contains_key(&record.topic_id()) {
                 // The topic has since been restored. The leader relocates the record in its next
                 // round.
                 continue;
             }
-            if state.topic_including_deleted(record.topic_id()).is_none() {
+            if self.state.topic_including_deleted(record.topic_id()).is_none() {
                 self.remove_timer(&relocated.timer, &previous);
                 continue;
             }
             if is_omitted {
-                self.remove_timer_and_message(state, &relocated.timer, &record);
+                self.remove_timer_and_message(&relocated.timer, &record);
                 continue;
             }
             let entry = IndexEntry {

@@ -8,7 +8,7 @@ use raftmq_proto::names::{COPY_OF, DEAD_LETTER_PREFIX};
 use raftmq_proto::raftmq as wire;
 
 use super::retention::POINT_DELETES_MAX;
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys, table};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys, table};
 use crate::command::NewMessage;
 use crate::{Queue, Splits, Topic};
 
@@ -35,64 +35,51 @@ pub(super) fn queue_after_splits(topic: &wire::TopicRecord, message: &NewMessage
 }
 
 impl ApplyContext<'_> {
-    pub(super) fn create_topic(
-        &mut self,
-        state: &mut State,
-        command: wire::CreateTopic,
-    ) -> ApplyResult {
-        if state.topic_ids.contains_key(&command.name) {
+    pub(super) fn create_topic(&mut self, command: wire::CreateTopic) -> ApplyResult {
+        if self.state.topic_ids.contains_key(&command.name) {
             return Err(ApplyError::Exists(format!("topic {}", command.name)));
         }
         let group = command.name.strip_prefix(DEAD_LETTER_PREFIX);
-        let record = self.add_topic(
-            state,
-            wire::TopicRecord {
-                dead_letters_of: group.unwrap_or_default().to_owned(),
-                name: command.name,
-                queue_count: command.queue_count.max(1),
-                message_types: command.message_types,
-                retention_ms: command.retention_ms,
-                send_rate_max: command.send_rate_max,
-                lite_topics_max: command.lite_topics_max,
-                lite_expiration_ms: command.lite_expiration_ms,
-                compacted: command.compacted,
-                ..Default::default()
-            },
-        );
-        Ok(CommandReply::Topic(record))
+        let record = wire::TopicRecord {
+            dead_letters_of: group.unwrap_or_default().to_owned(),
+            name: command.name,
+            queue_count: command.queue_count.max(1),
+            message_types: command.message_types,
+            retention_ms: command.retention_ms,
+            send_rate_max: command.send_rate_max,
+            lite_topics_max: command.lite_topics_max,
+            lite_expiration_ms: command.lite_expiration_ms,
+            compacted: command.compacted,
+            ..Default::default()
+        };
+        Ok(CommandReply::Topic(self.add_topic(record)))
     }
 
-    pub(super) fn update_topic(
-        &mut self,
-        state: &mut State,
-        command: &wire::UpdateTopic,
-    ) -> ApplyResult {
-        let id = state.topic_ids.get(&command.name).copied().ok_or(ApplyError::TopicNotFound)?;
+    pub(super) fn update_topic(&mut self, command: &wire::UpdateTopic) -> ApplyResult {
+        let id =
+            self.state.topic_ids.get(&command.name).copied().ok_or(ApplyError::TopicNotFound)?;
         if let Some(count) = command.queue_count {
-            self.add_queues(state, id, count);
+            self.add_queues(id, count);
         }
         if let Some(retention_ms) = command.retention_ms {
-            state.set_retention(id, retention_ms);
+            self.state.set_retention(id, retention_ms);
         }
-        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
+        let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
         record.send_rate_max = command.send_rate_max.unwrap_or(record.send_rate_max);
         record.lite_topics_max = command.lite_topics_max.unwrap_or(record.lite_topics_max);
         record.lite_expiration_ms = command.lite_expiration_ms.unwrap_or(record.lite_expiration_ms);
         let record = record.clone();
-        self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
-        self.bump_revision(state);
+        self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
+        self.bump_revision();
         Ok(CommandReply::Topic(record))
     }
 
     /// Adds queues that take over message groups from existing queues.
-    pub(super) fn split_queues(
-        &mut self,
-        state: &mut State,
-        command: wire::SplitQueues,
-    ) -> ApplyResult {
-        self.add_queues(state, command.topic_id(), command.queue_count);
-        let topic = state.topics.get_mut(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
+    pub(super) fn split_queues(&mut self, command: wire::SplitQueues) -> ApplyResult {
+        self.add_queues(command.topic_id(), command.queue_count);
+        let topic =
+            self.state.topics.get_mut(&command.topic_id()).ok_or(ApplyError::TopicNotFound)?;
         let splits = Splits::new(&topic.record);
         let added = splits.queue_count()..topic.record.queue_count;
         let parents = added.filter_map(|queue_id| splits.parent(QueueId(queue_id)));
@@ -101,7 +88,7 @@ impl ApplyContext<'_> {
         Arc::make_mut(&mut topic.record).split_offsets.extend(offsets);
         let record = wire::TopicRecord::clone(&topic.record);
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
-        self.bump_revision(state);
+        self.bump_revision();
         Ok(CommandReply::Topic(record))
     }
 
@@ -109,11 +96,10 @@ impl ApplyContext<'_> {
     /// offset, which a consumer group has now passed.
     pub(super) fn wake_after_split(
         &mut self,
-        state: &State,
         topic_id: TopicId,
         (queue_id, offset): (QueueId, QueueOffset),
     ) {
-        let topic = state.topics.get(&topic_id);
+        let topic = self.state.topics.get(&topic_id);
         if topic.is_some_and(|topic| Splits::new(&topic.record).blocks_child(queue_id, offset)) {
             self.queues_to_wake.push(TopicQueue::new(topic_id, queue_id));
         }
@@ -121,15 +107,13 @@ impl ApplyContext<'_> {
 
     /// Grows a topic to `count` queues, or to fewer if that would create too many cursors. Message
     /// groups stay in the existing queues.
-    fn add_queues(&mut self, state: &mut State, topic_id: TopicId, count: u32) {
+    fn add_queues(&mut self, topic_id: TopicId, count: u32) {
         // Groups that already consume the topic read new queues from the first message, regardless
         // of their start position.
-        let active_groups = state
-            .consumer_states
-            .for_topic(topic_id)
-            .filter(|(_, consumer_state)| !consumer_state.queues.is_empty());
-        let active_groups = active_groups.map(|(ids, _)| ids).collect::<Vec<_>>();
-        let Some(topic) = state.topics.get_mut(&topic_id) else { return };
+        let groups = self.state.consumer_states.for_topic(topic_id);
+        let active = groups.filter(|(_, consumer_state)| !consumer_state.queues.is_empty());
+        let active_groups: Vec<_> = active.map(|(ids, _)| ids).collect();
+        let Some(topic) = self.state.topics.get_mut(&topic_id) else { return };
         let previous_count = topic.record.queue_count;
         let added_max = (CURSORS_ADDED_MAX / active_groups.len().max(1)).max(1) as u32;
         let count = count.min(previous_count + added_max);
@@ -145,90 +129,80 @@ impl ApplyContext<'_> {
         for ids in active_groups {
             (previous_count..count)
                 .map(QueueId)
-                .for_each(|queue_id| self.put_cursor(state, ids, queue_id));
+                .for_each(|queue_id| self.put_cursor(ids, queue_id));
         }
     }
 
-    pub(super) fn add_topic(
-        &mut self,
-        state: &mut State,
-        record: wire::TopicRecord,
-    ) -> wire::TopicRecord {
-        let record =
-            wire::TopicRecord { id: state.next_topic_id.get(), created_ms: self.time_ms, ..record };
-        state.next_topic_id = TopicId(record.id + 1);
+    pub(super) fn add_topic(&mut self, record: wire::TopicRecord) -> wire::TopicRecord {
+        let record = wire::TopicRecord {
+            id: self.state.next_topic_id.get(),
+            created_ms: self.time_ms,
+            ..record
+        };
+        self.state.next_topic_id = TopicId(record.id + 1);
         self.batch.put(&keys::key(table::TOPIC, record.id()), &record.encode_to_vec());
-        state.insert_topic(record.clone());
-        self.bump_revision(state);
+        self.state.insert_topic(record.clone());
+        self.bump_revision();
         record
     }
 
-    pub(super) fn delete_topic(
-        &mut self,
-        state: &mut State,
-        command: &wire::DeleteTopic,
-    ) -> ApplyResult {
-        let id = state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
-        let topic = state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
+    pub(super) fn delete_topic(&mut self, command: &wire::DeleteTopic) -> ApplyResult {
+        let id = self.state.topic_ids.remove(&command.name).ok_or(ApplyError::TopicNotFound)?;
+        let topic = self.state.topics.get_mut(&id).ok_or(ApplyError::TopicNotFound)?;
         let is_restorable = topic.record.uid != 0 && topic.is_local();
         if is_restorable {
             Arc::make_mut(&mut topic.record).deleted_ms = self.time_ms.max(1);
             self.batch.put(&keys::key(table::TOPIC, id), &topic.record.encode_to_vec());
         }
-        state.hide_topic(id);
+        self.state.hide_topic(id);
         if !is_restorable {
-            self.purge_topic(state, id);
-        } else if state.deleted_topics.len() > DELETED_TOPICS_MAX {
+            self.purge_topic(id);
+        } else if self.state.deleted_topics.len() > DELETED_TOPICS_MAX {
             let retention_priority = |topic: &&Topic| {
                 let was_used = !topic.lite.is_empty()
                     || topic.queues.iter().any(|queue| queue.max > QueueOffset(0));
                 (was_used, topic.record.deleted_ms)
             };
-            let victim = state
-                .deleted_topics
-                .values()
-                .min_by_key(retention_priority)
-                .map(|topic| topic.id());
-            self.purge_topic(state, victim.unwrap_or(id));
+            let victim = self.state.deleted_topics.values().min_by_key(retention_priority);
+            self.purge_topic(victim.map_or(id, Topic::id));
         }
-        self.bump_revision(state);
+        self.bump_revision();
         Ok(CommandReply::Done)
     }
 
     /// Restores a deleted topic under the given name, with the messages that retention has kept.
-    pub(super) fn undelete_topic(
-        &mut self,
-        state: &mut State,
-        command: wire::UndeleteTopic,
-    ) -> ApplyResult {
+    pub(super) fn undelete_topic(&mut self, command: wire::UndeleteTopic) -> ApplyResult {
         let (id, name) = (command.topic_id(), command.name);
-        if state.topic_ids.contains_key(&name) {
+        if self.state.topic_ids.contains_key(&name) {
             return Err(ApplyError::Exists(format!("topic {name}")));
         }
-        let mut topic = state.deleted_topics.remove(&id).ok_or(ApplyError::TopicNotFound)?;
+        let mut topic = self.state.deleted_topics.remove(&id).ok_or(ApplyError::TopicNotFound)?;
         let record = Arc::make_mut(&mut topic.record);
         record.was_renamed |= record.name != name;
         record.name = name;
         record.deleted_ms = 0;
         let record = record.clone();
         self.batch.put(&keys::key(table::TOPIC, id), &record.encode_to_vec());
-        state.topic_ids.insert(record.name.clone(), id);
+        self.state.topic_ids.insert(record.name.clone(), id);
         if record.compacted {
-            state.compacted.insert(id);
+            self.state.compacted.insert(id);
         }
-        state.topics.insert(id, topic);
-        state.consumer_states.unhide_topic(id);
-        self.trim_restored(state, id);
-        self.bump_revision(state);
+        self.state.topics.insert(id, topic);
+        self.state.consumer_states.unhide_topic(id);
+        self.trim_restored(id);
+        self.bump_revision();
         Ok(CommandReply::Topic(record))
     }
 
     /// Permanently removes a deleted topic. Does nothing if the topic was already restored or
     /// purged.
-    pub(super) fn purge_topic(&mut self, state: &mut State, id: TopicId) -> CommandReply {
-        let Some(topic) = state.deleted_topics.remove(&id) else { return CommandReply::Done };
+    pub(super) fn purge_topic(&mut self, id: TopicId) -> CommandReply {
+        let Some(topic) = self.state.deleted_topics.remove(&id) else { return CommandReply::Done };
         let queues = || topic.queues_from(QueueId(0));
         self.batch.delete(&keys::key(table::TOPIC, id));
+        if topic.moved_to != 0 {
+            self.batch.delete(&keys::key(table::MOVED_TOPIC, id));
+        }
         // Timers are not deleted here. When they fire, they find that the topic no longer exists.
         let prefix = |table| keys::key(table, id);
         let queue_keys = queues().map(|(queue_id, _)| keys::key(table::QUEUE, (id, queue_id)));
@@ -252,10 +226,10 @@ impl ApplyContext<'_> {
             self.scan_and_delete_prefix(&prefix(table::COMPACTED_KEY));
         }
         match topic.lite.len() {
-            0 => state.pending_drops.push(Box::new(topic)),
-            _ => state.purged_lite_parents.push((topic, QueueId(0))),
+            0 => self.state.pending_drops.push(Box::new(topic)),
+            _ => self.state.purged_lite_parents.push((topic, QueueId(0))),
         }
-        state.consumer_states.delete_topic(id);
+        self.state.consumer_states.delete_topic(id);
         CommandReply::Done
     }
 }

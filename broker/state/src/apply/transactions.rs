@@ -11,8 +11,8 @@ use raftmq_proto::raftmq::TransactionResolution;
 use raftmq_proto::raftmq::transaction_outcome_record::Outcome;
 
 use super::{
-    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, State,
-    TransactionCheck, keys,
+    ApplyContext, ApplyError, ApplyResult, CommandReply, FiredTimers, IndexEntry, TransactionCheck,
+    keys,
 };
 use crate::TRANSACTION_OUTCOME_TTL_MS;
 use crate::command::NewMessage;
@@ -20,14 +20,13 @@ use crate::command::NewMessage;
 impl ApplyContext<'_> {
     pub(super) fn begin_transaction(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         check_ms: u64,
         entry: IndexEntry,
         message: &NewMessage,
     ) {
         let transaction_id = &message.message_id;
-        let timer = self.schedule_check(state, topic_id, check_ms, &entry, transaction_id);
+        let timer = self.schedule_check(topic_id, check_ms, &entry, transaction_id);
         let half = wire::HalfMessageRecord {
             queue_id: message.queue_id.get(),
             entry: entry.encode().into(),
@@ -41,7 +40,6 @@ impl ApplyContext<'_> {
 
     fn schedule_check(
         &mut self,
-        state: &mut State,
         topic_id: TopicId,
         check_ms: u64,
         entry: &IndexEntry,
@@ -49,14 +47,12 @@ impl ApplyContext<'_> {
     ) -> wire::Timer {
         let record = wire::TimerRecord {
             topic_id: topic_id.get(),
-            queue_id: 0,
             entry: entry.encode().into(),
             message_id: transaction_id.to_vec().into(),
             check: true,
-            key_hashes: Vec::new(),
-            newest: None,
+            ..Default::default()
         };
-        self.set_timer(state, check_ms, entry, &record)
+        self.set_timer(check_ms, entry, &record)
     }
 
     /// Returns whether a transaction with this ID awaits a commit or rollback.
@@ -73,23 +69,16 @@ impl ApplyContext<'_> {
             .map(|value| crate::decode(&value))
     }
 
-    pub(super) fn end_transaction(
-        &mut self,
-        state: &mut State,
-        command: &wire::EndTransaction,
-    ) -> ApplyResult {
+    pub(super) fn end_transaction(&mut self, command: &wire::EndTransaction) -> ApplyResult {
         let (topic_id, transaction_id) = (command.topic_id(), &command.transaction_id);
-        if !state.topics.contains_key(&topic_id) {
+        if !self.state.topics.contains_key(&topic_id) {
             return Err(ApplyError::TopicNotFound);
         }
         let Some(half) = self.half_message(topic_id, transaction_id) else {
-            return self
-                .find_outcome(topic_id, transaction_id)
-                .map(CommandReply::TransactionEnded)
-                .ok_or_else(|| {
-                    let id = String::from_utf8_lossy(transaction_id);
-                    ApplyError::TransactionNotFound(id.into_owned())
-                });
+            let not_found =
+                || ApplyError::TransactionNotFound(String::from_utf8_lossy(transaction_id).into());
+            let ended = self.find_outcome(topic_id, transaction_id).ok_or_else(not_found)?;
+            return Ok(CommandReply::TransactionEnded(ended));
         };
         let entry = IndexEntry::decode(&half.entry);
         if let Some(timer) = &half.timer {
@@ -99,7 +88,7 @@ impl ApplyContext<'_> {
             wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
         if command.resolution == i32::from(TransactionResolution::Commit) {
             let entry = self.requeued(entry);
-            let sent = self.enqueue(state, topic_id, half.queue_id(), entry, &half.key_hashes);
+            let sent = self.enqueue(topic_id, half.queue_id(), entry, &half.key_hashes);
             let sent = sent.ok_or(ApplyError::TopicNotFound)?;
             self.record_message_id(topic_id, transaction_id, &sent);
             ended.set_how(Outcome::Committed);
@@ -142,29 +131,22 @@ impl ApplyContext<'_> {
     /// rolls back if the check limit is reached.
     pub(super) fn check_transaction(
         &mut self,
-        state: &mut State,
         command: &wire::FireTimers,
         record: &wire::TimerRecord,
         entry: IndexEntry,
         fired: &mut FiredTimers,
     ) {
         let (topic_id, transaction_id) = (record.topic_id(), &record.message_id);
-        if state.topic_including_deleted(topic_id).is_none() {
+        if self.state.topic_including_deleted(topic_id).is_none() {
             // The half message was purged with its topic. If this entry purged it, the store does
             // not reflect that yet.
             return;
         }
-        let Some(half) = self.half_message(topic_id, transaction_id) else { return };
-        if state.deleted_topics.contains_key(&topic_id) {
-            // Producers cannot end a transaction in a deleted topic. Checks resume if the topic is
-            // restored.
-            let next_ms = self.time_ms + command.check_interval_ms.max(1);
-            let timer = self.schedule_check(state, topic_id, next_ms, &entry, transaction_id);
-            let half = wire::HalfMessageRecord { timer: Some(timer), ..half };
-            self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
-            return;
-        }
-        if half.checks >= command.check_max {
+        let Some(mut half) = self.half_message(topic_id, transaction_id) else { return };
+        // Producers cannot end a transaction in a deleted topic. Checks resume if the topic is
+        // restored.
+        let is_paused = self.state.deleted_topics.contains_key(&topic_id);
+        if !is_paused && half.checks >= command.check_max {
             let mut ended =
                 wire::TransactionOutcomeRecord { ended_ms: self.time_ms, ..Default::default() };
             ended.set_how(Outcome::GivenUp);
@@ -173,14 +155,13 @@ impl ApplyContext<'_> {
             return;
         }
         let next_ms = self.time_ms + command.check_interval_ms.max(1);
-        let timer = self.schedule_check(state, topic_id, next_ms, &entry, transaction_id);
-        let half = wire::HalfMessageRecord { checks: half.checks + 1, timer: Some(timer), ..half };
+        half.timer = Some(self.schedule_check(topic_id, next_ms, &entry, transaction_id));
+        if !is_paused {
+            half.checks += 1;
+            let transaction_id = transaction_id.clone();
+            fired.checks.push(TransactionCheck { topic_id, transaction_id, entry });
+        }
         self.set(keys::half_message_key(topic_id, transaction_id), half.encode_to_vec());
-        fired.checks.push(TransactionCheck {
-            topic_id,
-            transaction_id: transaction_id.clone(),
-            entry,
-        });
     }
 
     /// Updates the index entry of a half message whose record was relocated (copied to the tail of

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use prost::Message;
 use raftmq_proto::raftmq as wire;
 
-use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, State, keys};
+use super::{ApplyContext, ApplyError, ApplyResult, CommandReply, keys};
 
 impl ApplyContext<'_> {
-    pub(super) fn put_user(&mut self, state: &mut State, command: wire::PutUser) -> ApplyResult {
+    pub(super) fn put_user(&mut self, command: wire::PutUser) -> ApplyResult {
         let mut user = command.user.unwrap_or_default();
-        let revision = state.acl.user(&user.name).map_or(0, |existing| existing.revision);
+        let revision = self.state.acl.user(&user.name).map_or(0, |existing| existing.revision);
         if revision != command.replaces {
             return Err(match command.replaces {
                 0 => ApplyError::Exists(format!("user {}", user.name)),
@@ -23,15 +23,15 @@ impl ApplyContext<'_> {
         user.revision = self.index.get();
         let record = user.encode_to_vec();
         let key = keys::user_key(&user.name);
-        if !Arc::make_mut(&mut state.acl).put(user) {
-            return Err(ApplyError::TooManyUsers(state.acl.users().count()));
+        if !Arc::make_mut(&mut self.state.acl).put(user) {
+            return Err(ApplyError::TooManyUsers(self.state.acl.users().count()));
         }
         self.batch.put(&key, &record);
         Ok(CommandReply::Done)
     }
 
-    pub(super) fn delete_user(&mut self, state: &mut State, name: String) -> ApplyResult {
-        if !Arc::make_mut(&mut state.acl).remove(&name) {
+    pub(super) fn delete_user(&mut self, name: String) -> ApplyResult {
+        if !Arc::make_mut(&mut self.state.acl).remove(&name) {
             return Err(ApplyError::UserNotFound(name));
         }
         self.batch.delete(&keys::user_key(&name));

@@ -4,7 +4,7 @@
 use raftmq_proto::ids::QueueOffset;
 use raftmq_proto::raftmq as wire;
 use raftmq_state::command::{Command, Relocate, RelocatedRecord};
-use raftmq_state::{ApplyError, CommandReply};
+use raftmq_state::{ApplyError, CommandReply, MOVING};
 
 use crate::replica::{Replica, commands};
 use crate::setup;
@@ -12,6 +12,7 @@ use crate::setup;
 const TOPIC_TABLE: u8 = 1;
 const INDEX_TABLE: u8 = 3;
 const CURSOR_TABLE: u8 = 5;
+const MOVED_TOPIC_TABLE: u8 = 24;
 
 /// Attaches a topic's random ID to `command`, as the leader does before it proposes the command.
 fn with_id(id: u64, command: Command) -> Command {
@@ -95,6 +96,22 @@ fn purged_topic_leaves_no_keys_and_cannot_be_restored() {
     assert_eq!(restored, CommandReply::Rejected(ApplyError::TopicNotFound));
     for table in [TOPIC_TABLE, INDEX_TABLE, CURSOR_TABLE] {
         assert!(replica.keys(table).is_empty(), "table {table}");
+    }
+}
+
+#[test]
+fn moved_topic_row_is_removed_with_its_topic() {
+    // A topic that has moved is purged at once. One that is still moving can be restored.
+    for (to_broker_group_id, rows_after_delete) in [(9, 0), (MOVING, 1)] {
+        let mut replica = new_replica();
+        let drain = wire::Drain { draining: true, topic_id: 1, to_broker_group_id };
+        setup::apply_one(&mut replica, 10, Command::Drain(drain));
+        assert_eq!(replica.keys(MOVED_TOPIC_TABLE).len(), 1);
+        setup::apply_one(&mut replica, 11, delete("t"));
+        assert_eq!(replica.keys(MOVED_TOPIC_TABLE).len(), rows_after_delete);
+        replica.reload();
+        setup::apply_one(&mut replica, 12, Command::PurgeTopic(wire::PurgeTopic { topic_id: 1 }));
+        assert!(replica.keys(MOVED_TOPIC_TABLE).is_empty());
     }
 }
 

@@ -175,8 +175,11 @@ fn peer_request(random: &mut ChaCha8Rng) -> (&'static str, Vec<u8>) {
             let request = wire::SnapshotOffer {
                 vote,
                 snapshot_id: invalid_name(random),
-                last_log_id: log_id(random),
-                files: vec![file; random.random_range(0..5)],
+                manifest: Some(wire::SnapshotManifest {
+                    last_log_id: log_id(random),
+                    files: vec![file; random.random_range(0..5)],
+                    ..Default::default()
+                }),
                 ..Default::default()
             };
             ("/raftmq.v1.Peer/InstallSnapshot", request.with_checksum().encode_to_vec())

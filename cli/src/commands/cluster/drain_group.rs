@@ -70,8 +70,7 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
     // The broker group's count of sent messages, and the time at which it last changed.
     let mut last_send = (0, Instant::now());
     loop {
-        let response = broker_group.call(request, AdminClient::drain_broker_group).await;
-        let remaining = match response {
+        let remaining = match broker_group.call(request, AdminClient::drain_broker_group).await {
             Ok(remaining) => remaining,
             Err(error) => {
                 tolerate_transient(error, &mut last_response_at)?;
@@ -82,13 +81,9 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
         last_response_at = Some(Instant::now());
         request.has_begun = true;
         if args.cancel {
-            let view = DrainView::new(args.name, remaining, false);
-            return output.print(&view, |view| {
-                format!(
-                    "drain canceled; producers send to broker group {} again",
-                    view.broker_group
-                )
-            });
+            let text =
+                format!("drain canceled; producers send to broker group {} again", args.name);
+            return output.print(&DrainView::new(args.name, remaining, false), |_| text);
         }
         if remaining.sent_count != last_send.0 {
             last_send = (remaining.sent_count, Instant::now());
@@ -97,11 +92,8 @@ pub async fn run(args: DrainGroupArgs, admin: &Admin, output: OutputArgs) -> Res
             && remaining.fifo_topic_count == 0
             && remaining.compacted_topics.is_empty()
             && remaining.next_due_ms == 0;
-        let view = DrainView::new(
-            args.name.clone(),
-            remaining,
-            is_empty && last_send.1.elapsed() >= QUIET_PERIOD,
-        );
+        let can_be_removed = is_empty && last_send.1.elapsed() >= QUIET_PERIOD;
+        let view = DrainView::new(args.name.clone(), remaining, can_be_removed);
         if view.can_be_removed || args.no_wait {
             return output.print(&view, text);
         }

@@ -52,12 +52,9 @@ pub async fn accept(
 }
 
 fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
+    let entries = |range: &IndexRange| EntriesView::from(&(range.first_index..range.next_index));
     let view = LossesView {
-        unavailable_entries: losses
-            .unavailable
-            .iter()
-            .map(|range| (&(range.first_index..range.next_index)).into())
-            .collect(),
+        unavailable_entries: losses.unavailable.iter().map(entries).collect(),
         accepted: losses.accepted.iter().map(LossView::from).collect(),
         lost_messages: losses.lost_messages,
     };
@@ -67,17 +64,15 @@ fn print(losses: &ListLossesResponse, admin: &Admin, output: OutputArgs) -> Resu
         if view.unavailable_entries.is_empty() {
             return accepted;
         }
-        let ranges = losses
-            .unavailable
-            .iter()
-            .map(|range| format!("{}-{}", range.first_index, range.next_index - 1));
+        let argument =
+            |range: &IndexRange| format!("{}-{}", range.first_index, range.next_index - 1);
         format!(
             "{}\nNo node or object store has an intact copy of these log entries: {}. If no copy \
              can be restored, remove their messages permanently:\n  \
              raftmq cluster accept-loss {}{}",
             accepted.trim_end(),
             recovery::entries_text(&view.unavailable_entries),
-            ranges.collect::<Vec<_>>().join(" "),
+            losses.unavailable.iter().map(argument).collect::<Vec<_>>().join(" "),
             admin.broker_group().map(|name| format!(" --broker-group {name}")).unwrap_or_default()
         )
     })

@@ -180,9 +180,8 @@ async fn merge(
     survivors.iter().try_for_each(|survivor| recovery.add_survivor(survivor))?;
     let mut bytes = survivors.iter().map(|survivor| survivor.bytes).sum();
     if let Some(url) = &args.backup {
-        bytes +=
-            backup::add_newest(&mut recovery, url, &format!("{group_id:016x}"), target, output)
-                .await?;
+        let group_id = format!("{group_id:016x}");
+        bytes += backup::add_newest(&mut recovery, url, &group_id, target, output).await?;
     }
     if let Some(url) = &args.tier_to {
         let store = backup::BackupStore::open(url)?;
@@ -242,10 +241,8 @@ impl From<&Survivor> for NodeView {
             last_index: survivor.last.index,
             last_term: survivor.last.term,
             gap_entries: gaps.map(entry_count).sum(),
-            last_written: match command::entry_time_ms(&survivor.last_commands) {
-                Some(time_ms) => output::time_ms(time_ms),
-                None => String::new(),
-            },
+            last_written: command::entry_time_ms(&survivor.last_commands)
+                .map_or_else(String::new, output::time_ms),
             damages: corruptions.map(corruption_text).collect(),
         }
     }
@@ -256,37 +253,24 @@ fn entry_count(corruption: &Corruption) -> u64 {
 }
 
 fn corruption_text(corruption: &Corruption) -> String {
-    let Corruption { path, entries, reason: what, .. } = corruption;
+    let Corruption { path, entries, reason, .. } = corruption;
     let entries = match entry_count(corruption) {
         0 => String::new(),
         _ => format!(" (entries {})", recovery::entries_text(&[entries.into()])),
     };
-    format!("{}: {what}{entries}", path.display())
+    format!("{}: {reason}{entries}", path.display())
 }
 
 fn text(view: &RecoveryView, args: &RecoverArgs) -> String {
-    let mut table = Table::new([
-        ">NODE",
-        ">FIRST",
-        ">LAST",
-        ">TERM",
-        ">GAPS",
-        "LAST WRITTEN",
-        "DATA",
-        "DAMAGE",
-    ]);
-    for node in &view.nodes {
-        table.row([
-            node.node_id.to_string(),
-            node.first_index.to_string(),
-            node.last_index.to_string(),
-            node.last_term.to_string(),
-            node.gap_entries.to_string(),
-            node.last_written.clone(),
-            node.data_dir.clone(),
-            node.damages.join("; "),
-        ]);
-    }
+    let table = Table::new(&view.nodes)
+        .column(">NODE", |node| node.node_id)
+        .column(">FIRST", |node| node.first_index)
+        .column(">LAST", |node| node.last_index)
+        .column(">TERM", |node| node.last_term)
+        .column(">GAPS", |node| node.gap_entries)
+        .column("LAST WRITTEN", |node| &node.last_written)
+        .column("DATA", |node| &node.data_dir)
+        .column("DAMAGE", |node| node.damages.join("; "));
     let RecoveryView { broker_group_id, last_written, data_dir, .. } = view;
     let next = if view.executed {
         let old = view.replaced.as_ref().map(|folder| {

@@ -34,14 +34,11 @@ pub struct PeekArgs {
 pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
     let request = PeekMessagesRequest {
         topic: dead_letter_topic(&args.group),
-        queue_id: None,
         offset: args.offset,
         count: args.count,
-        this_node: false,
         ..PeekMessagesRequest::default()
     };
-    let peeked = admin.query_all(request, AdminClient::peek_messages).await;
-    let parts = match peeked {
+    let parts = match admin.query_all(request, AdminClient::peek_messages).await {
         Ok(parts) => parts,
         // The dead-letter topic is created only with the first dead letter.
         Err(error) if error.is_not_found() => {
@@ -51,10 +48,7 @@ pub async fn run(args: PeekArgs, admin: &Admin, output: OutputArgs) -> Result<()
         Err(error) => return Err(error.into()),
     };
     let letters = parts.into_iter().flat_map(|(broker_group, part)| {
-        part.messages.into_iter().map(move |message| DeadLetterView {
-            broker_group: broker_group.clone(),
-            ..DeadLetterView::from(message)
-        })
+        part.messages.into_iter().map(move |message| DeadLetterView::new(&broker_group, message))
     });
     let letters: Vec<_> = letters.collect();
     output.print(&letters, |letters| {
@@ -91,13 +85,13 @@ struct DeadLetterView {
     body: BodyView,
 }
 
-impl From<Message> for DeadLetterView {
-    fn from(message: Message) -> Self {
+impl DeadLetterView {
+    fn new(broker_group: &str, message: Message) -> Self {
         let system = message.system_properties.unwrap_or_default();
         let dead = system.store_timestamp.and_then(|stored| SystemTime::try_from(stored).ok());
         Self {
             message_id: system.message_id,
-            broker_group: String::new(),
+            broker_group: broker_group.to_owned(),
             queue_offset: system.queue_offset.unwrap_or_default(),
             origin_topic: system.dead_letter_queue.unwrap_or_default().topic,
             attempts: system.delivery_attempt,
@@ -154,7 +148,7 @@ mod tests {
         };
         let message =
             Message { system_properties: Some(system), body: "hello".into(), ..Message::default() };
-        let shown = text(&DeadLetterView::from(message));
+        let shown = text(&DeadLetterView::new("", message));
         assert_eq!(
             shown,
             "id  offset 4  from topic orders  after 17 attempts  tag new  key k\n  hello\n"

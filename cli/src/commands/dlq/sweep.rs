@@ -122,8 +122,7 @@ async fn sweep(
     let mut next = Some(first);
     while let Some(from_offset) = next.filter(|next| *next < end) {
         let count = u64::from(throttle.page_size()).min(end - from_offset) as u32;
-        let request = request(args, from_offset, count);
-        let page = action.process_page(admin, request).await?;
+        let page = action.process_page(admin, request(args, from_offset, count)).await?;
         swept.done_count += page.done_count;
         swept.skipped_count += page.skipped_count;
         next = page.next_offset;
@@ -140,11 +139,8 @@ async fn sweep(
 /// dead letter.
 async fn range(admin: &Admin, args: &SweepArgs) -> Result<Option<(u64, u64)>, AdminError> {
     let request = DescribeTopicRequest { name: dead_letter_topic(&args.group), this_node: false };
-    let described = admin.call(request, AdminClient::describe_topic).await;
-    match described {
-        Ok(described) => {
-            Ok(described.queues.first().map(|queue| (queue.min_offset, queue.max_offset)))
-        }
+    match admin.call(request, AdminClient::describe_topic).await {
+        Ok(topic) => Ok(topic.queues.first().map(|queue| (queue.min_offset, queue.max_offset))),
         Err(error) if error.is_not_found() => check_group(admin, &args.group).await.map(|()| None),
         Err(error) => Err(error),
     }

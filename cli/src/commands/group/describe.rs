@@ -23,8 +23,7 @@ pub async fn run(
     output: OutputArgs,
 ) -> Result<(), Failure> {
     let request = DescribeGroupRequest { name, this_node: read.this_node };
-    let admin = read.scoped_admin(admin);
-    let parts = admin.query_all(request, AdminClient::describe_group).await?;
+    let parts = read.scoped_admin(admin).query_all(request, AdminClient::describe_group).await?;
     output.print(&DescriptionView::from_responses(parts), text)
 }
 
@@ -89,13 +88,15 @@ impl ProgressView {
         }
     }
 
-    /// Formats a queue id or an offset. A row that aggregates lite topics has neither, and shows
-    /// `-`.
-    fn position_cell(&self, position: impl ToString) -> String {
-        match self.lite_topic_count {
-            Some(_) => "-".to_owned(),
-            None => position.to_string(),
+    /// Formats the queue's name and its minimum, committed, next and maximum offsets. A row that
+    /// aggregates lite topics has none of these, and shows `-`.
+    fn positions(&self) -> [String; 5] {
+        if self.lite_topic_count.is_some() {
+            return ["-"; 5].map(str::to_owned);
         }
+        let offsets = [self.min_offset, self.commit_offset, self.next_offset, self.max_offset];
+        let [min, committed, next, max] = offsets.map(|offset| offset.to_string());
+        [queue_name(&self.broker_group, self.queue_id), min, committed, next, max]
     }
 }
 
@@ -166,11 +167,7 @@ fn text(description: &DescriptionView) -> String {
     if description.progress.is_empty() {
         text.push_str("\nthe group has not received any messages yet\n");
     } else {
-        text.push_str(&format!(
-            "  {}\n\n{}",
-            description.total.text(),
-            progress_table(description)
-        ));
+        text += &format!("  {}\n\n{}", description.total.text(), progress_table(description));
     }
     if !description.clients.is_empty() {
         text.push_str(&format!("\n{}", client_table(&description.clients)));
@@ -178,67 +175,39 @@ fn text(description: &DescriptionView) -> String {
     text
 }
 
-fn progress_table(description: &DescriptionView) -> Table {
-    let mut table = Table::new([
-        "TOPIC",
-        ">QUEUE",
-        ">MIN OFFSET",
-        ">COMMITTED",
-        ">NEXT",
-        ">MAX OFFSET",
-        ">READY",
-        ">IN FLIGHT",
-        ">RETRY",
-        ">HELD",
-        ">LAG",
-        ">OLDEST",
-    ]);
+/// Lists the queues of each topic. A topic with several queues also gets a row with their total.
+fn progress_table(description: &DescriptionView) -> String {
+    let mut rows = Vec::new();
     for topic in &description.topics {
         let queues = description.progress.iter().filter(|queue| queue.topic == topic.topic);
-        for queue in queues.clone() {
-            let [ready, inflight, retry, held, lag, age] = queue.lag.cells();
-            table.row([
-                queue.topic.clone(),
-                queue.position_cell(queue_name(&queue.broker_group, queue.queue_id)),
-                queue.position_cell(queue.min_offset),
-                queue.position_cell(queue.commit_offset),
-                queue.position_cell(queue.next_offset),
-                queue.position_cell(queue.max_offset),
-                ready,
-                inflight,
-                retry,
-                held,
-                lag,
-                age,
-            ]);
-        }
+        rows.extend(queues.clone().map(|queue| (&topic.topic, queue.positions(), queue.lag)));
         if queues.count() > 1 {
-            let [ready, inflight, retry, held, lag, age] = topic.lag.cells();
-            let none = String::new;
-            let (topic, all) = (topic.topic.clone(), "all".to_owned());
-            let cells = [topic, all, none(), none(), none(), none()];
-            let [topic, all, min, committed, next, max] = cells;
-            table.row([
-                topic, all, min, committed, next, max, ready, inflight, retry, held, lag, age,
-            ]);
+            rows.push((&topic.topic, ["all", "", "", "", ""].map(str::to_owned), topic.lag));
         }
     }
-    table
+    Table::new(&rows)
+        .column("TOPIC", |(topic, ..)| topic)
+        .column(">QUEUE", |(_, [queue, ..], _)| queue)
+        .column(">MIN OFFSET", |(_, [_, min, ..], _)| min)
+        .column(">COMMITTED", |(_, [_, _, committed, ..], _)| committed)
+        .column(">NEXT", |(_, [.., next, _], _)| next)
+        .column(">MAX OFFSET", |(_, [.., max], _)| max)
+        .column(">READY", |(.., lag)| lag.ready_count)
+        .column(">IN FLIGHT", |(.., lag)| lag.inflight_count)
+        .column(">RETRY", |(.., lag)| lag.retry_count)
+        .column(">HELD", |(.., lag)| lag.held_count)
+        .column(">LAG", |(.., lag)| lag.lag_count)
+        .column(">OLDEST", |(.., lag)| lag.age())
+        .to_string()
 }
 
-fn client_table(clients: &[ClientView]) -> Table {
-    let mut table = Table::new(["CLIENT", "LANGUAGE", "TYPE", ">HAS", ">SEEN"]);
-    for client in clients {
-        let seen = output::duration_ms(client.last_seen_ms_ago);
-        table.row([
-            client.client_id.clone(),
-            client.language.clone(),
-            client.client_type.clone(),
-            client.kept_count.to_string(),
-            format!("{seen} ago"),
-        ]);
-    }
-    table
+fn client_table(clients: &[ClientView]) -> Table<'_, ClientView> {
+    Table::new(clients)
+        .column("CLIENT", |client| &client.client_id)
+        .column("LANGUAGE", |client| &client.language)
+        .column("TYPE", |client| &client.client_type)
+        .column(">HAS", |client| client.kept_count)
+        .column(">SEEN", |client| format!("{} ago", output::duration_ms(client.last_seen_ms_ago)))
 }
 
 #[cfg(test)]

@@ -40,14 +40,11 @@ pub struct ResetArgs {
 
 /// Parses `offset:N` or a start position (`first`, `last` or a timestamp).
 fn parse_target(text: &str) -> Result<To, String> {
-    match text.strip_prefix("offset:") {
-        Some(offset) => {
-            let invalid =
-                |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
-            offset.parse().map(To::Offset).map_err(invalid)
-        }
-        None => parse::position(text).map(To::Position),
-    }
+    let Some(offset) = text.strip_prefix("offset:") else {
+        return parse::position(text).map(To::Position);
+    };
+    let invalid = |_| format!("invalid offset {offset:?}: expected a value such as offset:100");
+    offset.parse().map(To::Offset).map_err(invalid)
 }
 
 pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(), Failure> {
@@ -59,18 +56,12 @@ pub async fn run(args: ResetArgs, admin: &Admin, output: OutputArgs) -> Result<(
         dry_run: !args.execute,
         lite_topic: args.lite_topic,
     };
-    let reset = admin.apply_to_all(request, AdminClient::reset_offset);
-    let parts = reset.await?;
+    let parts = admin.apply_to_all(request, AdminClient::reset_offset).await?;
     let queues = parts.into_iter().flat_map(|(broker_group, part)| {
         part.queues.into_iter().map(move |queue| QueueView::new(broker_group.clone(), &queue))
     });
-    let view = ResetView {
-        group: args.group,
-        topic: args.topic,
-        executed: args.execute,
-        queues: queues.collect(),
-    };
-    output.print(&view, text)
+    let ResetArgs { group, topic, execute: executed, .. } = args;
+    output.print(&ResetView { group, topic, executed, queues: queues.collect() }, text)
 }
 
 #[derive(Serialize)]
@@ -114,16 +105,12 @@ impl QueueView {
 }
 
 fn text(reset: &ResetView) -> String {
-    let mut table = Table::new([">QUEUE", ">FROM", ">TO", "MESSAGES", ">IN FLIGHT, FORGOTTEN"]);
-    for queue in &reset.queues {
-        table.row([
-            queue_name(&queue.broker_group, queue.queue_id),
-            queue.from_offset.to_string(),
-            queue.to_offset.to_string(),
-            queue.effect(),
-            queue.inflight_count.to_string(),
-        ]);
-    }
+    let table = Table::new(&reset.queues)
+        .column(">QUEUE", |queue| queue_name(&queue.broker_group, queue.queue_id))
+        .column(">FROM", |queue| queue.from_offset)
+        .column(">TO", |queue| queue.to_offset)
+        .column("MESSAGES", |queue| queue.effect())
+        .column(">IN FLIGHT, FORGOTTEN", |queue| queue.inflight_count);
     let (group, topic) = (&reset.group, &reset.topic);
     if reset.executed {
         format!("{table}\nreset the offsets of consumer group {group} in topic {topic}\n")

@@ -8,11 +8,12 @@ use raftmq_proto::raftmq::find_messages_request::By;
 use raftmq_proto::raftmq::found_message::Whereabouts;
 use raftmq_proto::raftmq::group_state::State;
 use raftmq_proto::raftmq::{
-    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, MessagePlace, TimeRange,
+    FindMessagesRequest, FoundMessage, GroupState, MessageHistoryRequest, TimeRange,
 };
 use serde::Serialize;
 
 use super::history::HistoryView;
+use super::history::PositionView;
 use super::peek;
 use super::peek::MessageView;
 use crate::commands::{AdminArgs, ReadArgs};
@@ -121,12 +122,11 @@ async fn history(
     found: &FoundView,
     this_node: bool,
 ) -> Result<Option<HistoryView>, Failure> {
-    let (Some(queue_id), Some(offset)) = (found.queue_id, found.queue_offset) else {
+    let ("in queue", Some(queue_id), Some(offset)) =
+        (found.whereabouts, found.queue_id, found.queue_offset)
+    else {
         return Ok(None);
     };
-    if found.whereabouts != "in queue" {
-        return Ok(None);
-    }
     let request = MessageHistoryRequest { topic: topic.to_owned(), queue_id, offset, this_node };
     let admin = admin.for_listed_group(&found.broker_group);
     let response = admin.call(request, AdminClient::message_history).await?;
@@ -167,16 +167,6 @@ struct GroupView {
     attempt: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<String>,
-}
-
-/// The position of a message. The queue and offset are `None` until the message enters a queue.
-#[derive(Serialize)]
-pub struct PositionView {
-    pub topic: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub queue_id: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub queue_offset: Option<u64>,
 }
 
 impl FoundView {
@@ -223,33 +213,8 @@ impl From<GroupState> for GroupView {
     }
 }
 
-impl From<MessagePlace> for PositionView {
-    fn from(position: MessagePlace) -> Self {
-        let in_queue = position.offset != u64::MAX;
-        Self {
-            topic: position.topic,
-            queue_id: in_queue.then_some(position.queue_id),
-            queue_offset: in_queue.then_some(position.offset),
-        }
-    }
-}
-
-impl PositionView {
-    pub fn text(&self) -> String {
-        match (self.queue_id, self.queue_offset) {
-            (Some(queue_id), Some(offset)) => {
-                format!("{} queue {queue_id} offset {offset}", self.topic)
-            }
-            _ => self.topic.clone(),
-        }
-    }
-}
-
 fn text(found: &FoundView) -> String {
-    let mut text = match &found.message {
-        Some(message) => peek::text(message),
-        None => String::new(),
-    };
+    let mut text = found.message.as_ref().map(peek::text).unwrap_or_default();
     if found.whereabouts != "in queue" {
         let next = found.next.as_ref().map(|next| format!(", next at {next}")).unwrap_or_default();
         let checks =

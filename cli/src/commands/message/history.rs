@@ -1,10 +1,10 @@
 //! Formats the delivery history of a message for `raftmq message find --history`.
 
+use raftmq_proto::raftmq::MessagePlace;
 use raftmq_proto::raftmq::history_event::Kind;
 use raftmq_proto::raftmq::{HistoryEvent, MessageHistoryResponse};
 use serde::Serialize;
 
-use super::find::PositionView;
 use crate::output;
 
 /// The events of one message, in log order.
@@ -130,6 +130,38 @@ impl EventView {
             text += &format!("  ({})", position.text());
         }
         text
+    }
+}
+
+/// The position of a message. The queue and offset are `None` until the message enters a queue.
+#[derive(Serialize)]
+pub struct PositionView {
+    pub topic: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue_id: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue_offset: Option<u64>,
+}
+
+impl From<MessagePlace> for PositionView {
+    fn from(position: MessagePlace) -> Self {
+        let in_queue = position.offset != u64::MAX;
+        Self {
+            topic: position.topic,
+            queue_id: in_queue.then_some(position.queue_id),
+            queue_offset: in_queue.then_some(position.offset),
+        }
+    }
+}
+
+impl PositionView {
+    pub fn text(&self) -> String {
+        match (self.queue_id, self.queue_offset) {
+            (Some(queue_id), Some(offset)) => {
+                format!("{} queue {queue_id} offset {offset}", self.topic)
+            }
+            _ => self.topic.clone(),
+        }
     }
 }
 

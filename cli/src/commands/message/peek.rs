@@ -79,17 +79,14 @@ pub struct MessageView {
 impl MessageView {
     pub fn new(broker_group: &str, message: Message) -> Self {
         let system = message.system_properties.unwrap_or_default();
+        let content =
+            ContentView::new(&message.body, system.tag, system.keys, message.user_properties);
         Self {
             message_id: system.message_id,
             broker_group: broker_group.to_owned(),
             queue_id: system.queue_id,
             queue_offset: system.queue_offset.unwrap_or_default(),
-            content: ContentView::new(
-                &message.body,
-                system.tag,
-                system.keys,
-                message.user_properties,
-            ),
+            content,
             stored: system.store_timestamp.map(|stored| stored.to_string()),
         }
     }

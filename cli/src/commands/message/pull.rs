@@ -83,37 +83,22 @@ struct MessageView {
 
 impl From<Pulled> for PulledView {
     fn from(pulled: Pulled) -> Self {
-        let messages = pulled.deliveries.into_iter().map(MessageView::from).collect();
-        Self { messages, next_offset: pulled.next_offset }
-    }
-}
-
-impl From<Delivery> for MessageView {
-    fn from(delivery: Delivery) -> Self {
-        Self {
+        let message = |delivery: Delivery| MessageView {
+            content: ContentView::from_delivery(&delivery),
             message_id: delivery.message_id,
             queue_offset: delivery.queue_offset,
-            content: ContentView::new(
-                &delivery.body,
-                delivery.tag,
-                delivery.keys,
-                delivery.properties,
-            ),
-        }
+        };
+        let messages = pulled.deliveries.into_iter().map(message).collect();
+        Self { messages, next_offset: pulled.next_offset }
     }
 }
 
 fn text(pulled: &PulledView) -> String {
     let mut text = String::new();
-    for message in &pulled.messages {
-        let tag =
-            message.content.tag.as_ref().map(|tag| format!("  tag {tag}")).unwrap_or_default();
-        text.push_str(&format!(
-            "{}  offset {}{tag}\n  {}\n",
-            message.message_id,
-            message.queue_offset,
-            message.content.body.excerpt()
-        ));
+    for MessageView { message_id, queue_offset, content } in &pulled.messages {
+        let tag = content.tag.as_ref().map(|tag| format!("  tag {tag}")).unwrap_or_default();
+        let body = content.body.excerpt();
+        text += &format!("{message_id}  offset {queue_offset}{tag}\n  {body}\n");
     }
     text.push_str(&format!("continue with --offset {}\n", pulled.next_offset));
     text

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use clap::Args;
-use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions, Received};
+use raftmq_client::{Consumer, ConsumerOptions, Delivery, ReceiveOptions};
 use raftmq_proto::names;
 use serde::Serialize;
 
@@ -100,7 +100,11 @@ async fn receive(
             break;
         }
         count += received.deliveries.len() as u64;
-        show(&received, args.no_ack, output)?;
+        let arrived = SystemTime::now();
+        for delivery in &received.deliveries {
+            let view = DeliveryView::new(delivery, &received.address, arrived);
+            output.print(&view, |view| text(view, args.no_ack))?;
+        }
         if !args.no_ack {
             // Acknowledge only after printing, so that a message that could not be printed is
             // redelivered.
@@ -108,14 +112,6 @@ async fn receive(
         }
     }
     Ok(count)
-}
-
-fn show(received: &Received, no_ack: bool, output: OutputArgs) -> Result<(), Failure> {
-    let arrived = SystemTime::now();
-    received.deliveries.iter().try_for_each(|delivery| {
-        let view = DeliveryView::new(delivery, &received.address, arrived);
-        output.print(&view, |view| text(view, no_ack))
-    })
 }
 
 fn timeout_failure(args: &ReceiveArgs, count: u64) -> Failure {
@@ -162,12 +158,7 @@ impl DeliveryView {
             queue_id: delivery.queue_id,
             queue_offset: delivery.queue_offset,
             attempt: delivery.attempt,
-            content: ContentView::new(
-                &delivery.body,
-                delivery.tag.clone(),
-                delivery.keys.clone(),
-                delivery.properties.clone(),
-            ),
+            content: ContentView::from_delivery(delivery),
             broker_name: delivery.broker_name.clone(),
             address: address.to_owned(),
             born_to_stored_us: between(delivery.born, delivery.stored),
@@ -179,25 +170,22 @@ impl DeliveryView {
 }
 
 fn text(delivery: &DeliveryView, no_ack: bool) -> String {
+    let DeliveryView { message_id, queue_id, queue_offset, attempt, broker_name, address, .. } =
+        delivery;
     let mut lines = vec![format!(
-        "{}  queue {}  offset {}  attempt {}  from {} at {}",
-        delivery.message_id,
-        delivery.queue_id,
-        delivery.queue_offset,
-        delivery.attempt,
-        delivery.broker_name,
-        delivery.address,
+        "{message_id}  queue {queue_id}  offset {queue_offset}  attempt {attempt}  from \
+         {broker_name} at {address}"
     )];
     let labels = delivery.content.labels();
     if !labels.is_empty() {
-        lines.push(format!("  {}", labels.join("  ")));
+        lines.push(labels.join("  "));
     }
-    lines.push(format!("  {}", latency_text(delivery, no_ack)));
+    lines.push(latency_text(delivery, no_ack));
     if delivery.is_corrupted {
-        lines.push("  THE BODY DOES NOT MATCH ITS DIGEST".to_owned());
+        lines.push("THE BODY DOES NOT MATCH ITS DIGEST".to_owned());
     }
-    lines.push(format!("  {}", delivery.content.body.excerpt()));
-    lines.join("\n")
+    lines.push(delivery.content.body.excerpt());
+    lines.join("\n  ")
 }
 
 fn latency_text(delivery: &DeliveryView, no_ack: bool) -> String {

@@ -164,14 +164,10 @@ fn text(sent: &SentView) -> String {
         sent.attempts,
         latency(sent.latency_us),
     );
-    for (number, failed) in sent.failed_attempts.iter().enumerate() {
-        text.push_str(&format!(
-            "  attempt {} at {} failed after {}: {}\n",
-            number + 1,
-            failed.broker_name,
-            latency(failed.latency_us),
-            failed.error
-        ));
+    for (number, failed) in (1..).zip(&sent.failed_attempts) {
+        let AttemptView { broker_name, latency_us, error } = failed;
+        let latency = latency(*latency_us);
+        text += &format!("  attempt {number} at {broker_name} failed after {latency}: {error}\n");
     }
     text
 }

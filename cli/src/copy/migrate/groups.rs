@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 use super::queue::{CopiedOffset, MigratedQueue};
 use crate::copy::queue::QueueCopier;
-use crate::copy::{metadata, offsets, retries};
+use crate::copy::remote_queue::RemoteQueue;
+use crate::copy::{metadata, retries};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -23,14 +24,13 @@ struct Groups {
 /// Returns an error if a broker cannot list its groups or a group fails. The remaining groups are
 /// still copied.
 pub async fn copy(
-    from: &Arc<Cluster>,
-    to: &Arc<Cluster>,
+    from: &Cluster,
     topic: &str,
     queues: &[Arc<MigratedQueue>],
 ) -> Result<usize, RemotingError> {
     let (mut groups, mut failure) = (Vec::new(), None);
     let brokers: BTreeSet<&String> =
-        queues.iter().map(|queue| &queue.copier.source.broker).collect();
+        queues.iter().map(|queue| &queue.copier.source.queue.broker).collect();
     for broker in brokers {
         let request = Frame::request(codes::QUERY_TOPIC_CONSUME_BY_WHO).with("topic", topic);
         match from.call_broker(broker, request).await {
@@ -43,7 +43,7 @@ pub async fn copy(
     groups.retain(|group| !metadata::is_system_group(group));
     let mut count = 0;
     for group in &groups {
-        match copy_group(from, to, group, queues).await {
+        match copy_group(group, queues).await {
             Ok(()) => count += 1,
             Err(error) if was_deleted(from, group, &error).await => {}
             Err(error) => failure = failure.or(Some(error)),
@@ -64,15 +64,11 @@ async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool
 /// A group with members in the target cluster has moved. Its offsets are left unchanged, and its
 /// retry messages are moved once it has no members at the source. Even if its members disconnect
 /// later, its offsets are never rewound.
-async fn copy_group(
-    from: &Arc<Cluster>,
-    to: &Arc<Cluster>,
-    group: &str,
-    queues: &[Arc<MigratedQueue>],
-) -> Result<(), RemotingError> {
-    if has_members(to, group, &queues[0].copier.target.broker).await? {
-        if !has_members(from, group, &queues[0].copier.source.broker).await? {
-            retries::move_retries(from, to, group).await?;
+async fn copy_group(group: &str, queues: &[Arc<MigratedQueue>]) -> Result<(), RemotingError> {
+    let QueueCopier { source, target, .. } = &queues[0].copier;
+    if has_members(target, group).await? {
+        if !has_members(source, group).await? {
+            retries::move_retries(&source.cluster, &target.cluster, group).await?;
         }
         for queue in queues {
             queue.offsets.lock().entry(group.to_owned()).or_default();
@@ -85,9 +81,10 @@ async fn copy_group(
     Ok(())
 }
 
-async fn has_members(cluster: &Cluster, group: &str, broker: &str) -> Result<bool, RemotingError> {
+/// Returns whether any member of `group` is connected to the broker of `queue`.
+async fn has_members(queue: &RemoteQueue, group: &str) -> Result<bool, RemotingError> {
     let request = Frame::request(codes::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", group);
-    match cluster.call_broker(broker, request).await {
+    match queue.call(request).await {
         Ok(_) => Ok(true),
         Err(error) if error.has_code(codes::CONSUMER_NOT_ONLINE) => Ok(false),
         Err(error) => Err(error),
@@ -96,8 +93,7 @@ async fn has_members(cluster: &Cluster, group: &str, broker: &str) -> Result<boo
 
 async fn copy_one(group: &str, queue: &MigratedQueue) -> Result<(), RemotingError> {
     let copier = &queue.copier;
-    let QueueCopier { from, to, topic, .. } = copier;
-    let Some(source) = offsets::get(from, topic, group, &copier.source).await? else {
+    let Some(source) = copier.source.group_offset(group).await? else {
         return Ok(());
     };
     let known = queue.offsets.lock().get(group).copied();
@@ -105,14 +101,14 @@ async fn copy_one(group: &str, queue: &MigratedQueue) -> Result<(), RemotingErro
     if known.is_some_and(|last| last.source == Some(source)) {
         return Ok(());
     }
-    let current = offsets::get(to, topic, group, &copier.target).await?;
+    let current = copier.target.group_offset(group).await?;
     // RocketMQ 4 keeps the offsets of a deleted topic. An offset in a queue that started empty is
     // therefore stale and may be overwritten.
     let first = CopiedOffset { source: None, target: current.filter(|_| queue.is_new()) };
     let last = *queue.offsets.lock().entry(group.to_owned()).or_insert(first);
     let Some(offset) = queue.translate(source).await? else { return Ok(()) };
     if should_update(current, offset, last.target) {
-        offsets::set(to, topic, group, &copier.target, offset).await?;
+        copier.target.commit_offset(group, offset).await?;
     }
     let copied = CopiedOffset { source: Some(source), target: Some(offset) };
     queue.offsets.lock().insert(group.to_owned(), copied);
@@ -138,9 +134,9 @@ mod tests {
         let busy =
             |request: &Frame| request.response_with_remark(codes::SYSTEM_ERROR, String::new());
         let cluster = Arc::new(cluster(busy).await);
-        let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
-        let queue = QueueCopier::new(cluster.clone(), cluster.clone(), topic, queue.clone(), queue);
-        let copied = copy(&cluster, &cluster, "t", &[Arc::new(MigratedQueue::new(queue))]).await;
+        let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
+        let queue = QueueCopier::new(queue.clone(), queue);
+        let copied = copy(&cluster, "t", &[Arc::new(MigratedQueue::new(queue))]).await;
         assert!(copied.is_err(), "`raftmq migrate --once` would exit without copying offsets");
     }
 

@@ -3,12 +3,13 @@
 //! RaftMQ does not expose these counts through the remoting protocol.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use raftmq_client::remoting::{Cluster, Queue, RemotingError};
 use raftmq_proto::remoting::{Frame, codes};
 use serde::{Deserialize, Serialize};
 
-use crate::copy::offsets;
+use crate::copy::remote_queue::RemoteQueue;
 
 /// RocketMQ's topic for half messages, and the consumer group with which its broker checks them.
 const HALF_MESSAGE_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
@@ -30,7 +31,7 @@ struct RuntimeInfo {
 }
 
 /// Counts the pending messages on all brokers. Returns `None` if the cluster is a RaftMQ cluster.
-pub async fn count(cluster: &Cluster) -> Result<Option<PendingMessages>, RemotingError> {
+pub async fn count(cluster: &Arc<Cluster>) -> Result<Option<PendingMessages>, RemotingError> {
     let mut waiting = PendingMessages::default();
     for broker in cluster.brokers().await? {
         let request = Frame::request(codes::GET_BROKER_RUNTIME_INFO);
@@ -59,12 +60,10 @@ fn delayed(table: &HashMap<String, String>) -> i64 {
     counts.sum()
 }
 
-async fn transactions(cluster: &Cluster, broker: String) -> Result<i64, RemotingError> {
-    let queue = Queue { broker, id: 0 };
-    let end = offsets::end(cluster, HALF_MESSAGE_TOPIC, &queue).await?;
-    let checked = offsets::get(cluster, HALF_MESSAGE_TOPIC, TRANSACTION_CHECK_GROUP, &queue)
-        .await?
-        .unwrap_or(0);
+async fn transactions(cluster: &Arc<Cluster>, broker: String) -> Result<i64, RemotingError> {
+    let queue = RemoteQueue::new(cluster, HALF_MESSAGE_TOPIC, Queue { broker, id: 0 });
+    let end = queue.end_offset().await?;
+    let checked = queue.group_offset(TRANSACTION_CHECK_GROUP).await?.unwrap_or(0);
     Ok((end - checked).max(0))
 }
 

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raftmq_client::remoting::RemotingError;
+use raftmq_proto::remoting::record::Record;
 
 use crate::copy::offset_sync::OffsetSync;
 use crate::copy::queue::{Batch, Cursor, PULL_MAX, PullMode, QueueCopier};
-use crate::copy::{RETRY_DELAY, metadata, offsets};
+use crate::copy::{RETRY_DELAY, metadata};
 
 /// The maximum number of messages to scan backwards for the last copy, past messages that producers
 /// have already sent to the target.
@@ -90,16 +91,13 @@ impl MigratedQueue {
     /// source `offset`.
     async fn find_copy(&self, offset: i64, sync: OffsetSync) -> Result<i64, RemotingError> {
         let copier = &self.copier;
-        let mut begin = offsets::start(&copier.to, &copier.topic, &copier.target).await?;
+        let mut begin = copier.target.start_offset().await?;
         let mut end = sync.target;
         // The first probe is exact unless the source offsets in between have gaps.
         let mut probe = (sync.target - (sync.source - offset)).max(begin);
         while begin < end {
             let records = copier.read_target(probe).await?.records;
-            let copy = records
-                .iter()
-                .find_map(|record| Some((record.queue_offset, copier.origin(record)?)));
-            match copy {
+            match records.iter().find_map(|record| self.copy_and_origin(record)) {
                 Some((copy, original)) if original == offset => return Ok(copy),
                 Some((copy, original)) if original < offset => begin = copy + 1,
                 _ => end = probe,
@@ -107,6 +105,11 @@ impl MigratedQueue {
             probe = begin + (end - begin) / 2;
         }
         Ok(begin)
+    }
+
+    /// Returns the target and source offsets of `record`, if it is a copy from the source queue.
+    fn copy_and_origin(&self, record: &Record) -> Option<(i64, i64)> {
+        Some((record.queue_offset, self.copier.origin(record)?))
     }
 
     /// Copies messages until the future is dropped, starting at the position that [`Self::resume`]
@@ -131,13 +134,13 @@ impl MigratedQueue {
         let copier = &self.copier;
         // A dead-letter queue mixes copies from several source brokers with the target cluster's
         // own dead letters.
-        let is_mixed = metadata::is_dead_letter_topic(&copier.topic);
+        let is_mixed = metadata::is_dead_letter_topic(&copier.source.topic);
         if is_mixed {
             // A dead-letter topic is created by its first read.
             copier.read_target(0).await?;
         }
-        let end = offsets::end(&copier.to, &copier.topic, &copier.target).await?;
-        let begin = offsets::start(&copier.to, &copier.topic, &copier.target).await?;
+        let end = copier.target.end_offset().await?;
+        let begin = copier.target.start_offset().await?;
         let mut from = end;
         while from > begin && (is_mixed || end - from < RESUME_SCAN_MAX) {
             let until = from;
@@ -146,10 +149,8 @@ impl MigratedQueue {
             // A response contains fewer messages than requested if they are large.
             while next < until {
                 let batch = copier.read_target(next).await?;
-                let copies = batch.records.iter().rev();
-                let found = copies
-                    .filter_map(|record| Some((record.queue_offset, copier.origin(record)?)))
-                    .next();
+                let found =
+                    batch.records.iter().rev().find_map(|record| self.copy_and_origin(record));
                 last = found.or(last);
                 next = batch.next.unwrap_or(until).max(next + 1);
             }
@@ -169,10 +170,10 @@ impl MigratedQueue {
                 "queue {} of broker {} has messages, but none of the latest is a copy from this \
                  source. If its producers have already moved, the migration cannot be restarted; \
                  otherwise copy into an empty topic",
-                copier.target.id, copier.target.broker
+                copier.target.queue.id, copier.target.queue.broker
             )));
         }
-        let first = offsets::start(&copier.from, &copier.topic, &copier.source).await?;
+        let first = copier.source.start_offset().await?;
         let mut progress = self.progress.lock();
         progress.sync = Some(OffsetSync::new(first, 0));
         progress.is_new = end == 0;
@@ -210,6 +211,7 @@ mod tests {
 
     use super::*;
     use crate::copy::fake::cluster;
+    use crate::copy::remote_queue::RemoteQueue;
 
     #[tokio::test]
     async fn resume_keeps_its_position_when_the_last_copy_is_not_found() {
@@ -220,8 +222,8 @@ mod tests {
                 request.response(codes::SUCCESS).with("offset", offset)
             });
             let cluster = Arc::new(cluster.await);
-            let (queue, topic) = (Queue { broker: "b".to_owned(), id: 0 }, "t".to_owned());
-            let copier = QueueCopier::new(cluster.clone(), cluster, topic, queue.clone(), queue);
+            let queue = RemoteQueue::new(&cluster, "t", Queue { broker: "b".to_owned(), id: 0 });
+            let copier = QueueCopier::new(queue.clone(), queue);
             let queue = MigratedQueue::new(copier);
             queue.progress.lock().sync = Some(OffsetSync::new(5, 7));
             queue.resume().await.unwrap();

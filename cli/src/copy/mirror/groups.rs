@@ -76,8 +76,8 @@ async fn copy(
         let is_active_at_source = source.is_active && !target.is_active;
         for ((topic, queue), (offset, _)) in &source.offsets {
             let mut pairs = topics.get(topic).into_iter().flat_map(|topic| &topic.pairs);
-            let Some(pair) = pairs.find(|pair| pair.queues[side] == *queue) else { continue };
-            let key = (topic.clone(), pair.queues[1 - side].clone());
+            let Some(pair) = pairs.find(|pair| pair.sides[side].queue == *queue) else { continue };
+            let key = (topic.clone(), pair.sides[1 - side].queue.clone());
             let current = target.offsets.get(&key).map(|(offset, _)| *offset);
             // The group has never consumed this queue in the other cluster.
             let is_missing = current.is_none() && pair.is_copied(side, *offset);
@@ -162,7 +162,7 @@ mod tests {
         let clusters = [Arc::new(one.await), Arc::new(other.await)];
         let pair = |id| {
             let queue = Queue { broker: "b".to_owned(), id };
-            Arc::new(QueuePair::new(clusters.clone(), "t".to_owned(), [queue.clone(), queue]))
+            Arc::new(QueuePair::new(&clusters, "t", [queue.clone(), queue]))
         };
         let topic = MirroredTopic { pairs: vec![pair(0), pair(1)], ..MirroredTopic::default() };
         let topics = BTreeMap::from([("t".to_owned(), topic)]);

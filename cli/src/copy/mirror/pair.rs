@@ -20,7 +20,8 @@ use serde_json::json;
 use crate::copy::metadata::TopicIds;
 use crate::copy::offset_sync::OffsetSyncs;
 use crate::copy::queue::{Batch, Cursor, PullMode, QueueCopier};
-use crate::copy::{RETRY_DELAY, metadata, offsets};
+use crate::copy::remote_queue::RemoteQueue;
+use crate::copy::{RETRY_DELAY, metadata};
 use crate::parse;
 
 /// The progress of one mirroring direction.
@@ -55,17 +56,16 @@ struct Direction {
 /// One queue in both clusters. The arrays are indexed by side (0 or 1), and direction `n` copies
 /// from cluster `n`.
 pub struct QueuePair {
-    clusters: [Arc<Cluster>; 2],
-    topic: String,
-    pub queues: [Queue; 2],
+    pub sides: [RemoteQueue; 2],
     directions: [Mutex<Direction>; 2],
     last_error: Mutex<Option<String>>,
 }
 
 impl QueuePair {
-    pub fn new(clusters: [Arc<Cluster>; 2], topic: String, queues: [Queue; 2]) -> Self {
-        let (directions, last_error) = Default::default();
-        Self { clusters, topic, queues, directions, last_error }
+    pub fn new(clusters: &[Arc<Cluster>; 2], topic: &str, queues: [Queue; 2]) -> Self {
+        let sides =
+            [0, 1].map(|side| RemoteQueue::new(&clusters[side], topic, queues[side].clone()));
+        Self { sides, directions: Default::default(), last_error: Mutex::default() }
     }
 
     pub fn last_error(&self) -> Option<String> {
@@ -123,10 +123,9 @@ impl QueuePair {
     /// Finds the resume position of both directions. Returns the consumer group that stores the
     /// progress, and the copier of each direction.
     async fn resume(&self) -> Result<(String, [QueueCopier; 2]), RemotingError> {
-        let id = |side: usize| {
-            metadata::topic_ids(&self.clusters[side], &self.topic, &self.queues[side].broker)
-        };
-        let (one, other) = tokio::try_join!(id(0), id(1))?;
+        let [first, second] = &self.sides;
+        let (one, other) =
+            tokio::try_join!(metadata::topic_ids(first), metadata::topic_ids(second))?;
         let group = group_name(&one, &other)?;
         let copies = [self.copy_from(0, &one.topic), self.copy_from(1, &other.topic)];
         let (one, other) = tokio::try_join!(self.range(0), self.range(1))?;
@@ -158,7 +157,7 @@ impl QueuePair {
                      record of which are copies. Each cluster may have the only copy of some. Stop \
                      the producers of topic {} in one cluster and let its consumers read it to the \
                      end there; only then delete it there, and the mirror refills it",
-                    self.queues[0].id, self.queues[0].broker, self.topic
+                    first.queue.id, first.queue.broker, first.topic
                 )));
             }
             let next =
@@ -181,24 +180,18 @@ impl QueuePair {
             // it in a pair that appears initialized.
             for side in order {
                 let next = self.directions[side].lock().next;
-                let (cluster, queue) = (&self.clusters[side], &self.queues[side]);
-                offsets::set(cluster, &self.topic, &group, queue, next.max(ranges[side].start))
-                    .await?;
+                self.sides[side].commit_offset(&group, next.max(ranges[side].start)).await?;
             }
         }
         Ok((group, copies))
     }
 
     fn copy_from(&self, side: usize, topic_id: &str) -> QueueCopier {
-        let [from, to] = [side, 1 - side]
-            .map(|index| (self.clusters[index].clone(), self.queues[index].clone()));
-        QueueCopier::new(from.0, to.0, self.topic.clone(), from.1, to.1).with_id(topic_id)
+        QueueCopier::new(self.sides[side].clone(), self.sides[1 - side].clone()).with_id(topic_id)
     }
 
     async fn range(&self, side: usize) -> Result<Range<i64>, RemotingError> {
-        let (cluster, queue) = (&self.clusters[side], &self.queues[side]);
-        let start = offsets::start(cluster, &self.topic, queue).await?;
-        Ok(start..offsets::end(cluster, &self.topic, queue).await?)
+        Ok(self.sides[side].start_offset().await?..self.sides[side].end_offset().await?)
     }
 
     /// Returns the mirror's committed offset in cluster `side`, if any. Creates the consumer group
@@ -208,10 +201,10 @@ impl QueuePair {
         side: usize,
         group: &str,
     ) -> Result<Option<i64>, RemotingError> {
-        let cluster = &self.clusters[side];
-        match offsets::committed(cluster, &self.topic, group, &self.queues[side]).await {
+        let queue = &self.sides[side];
+        match queue.committed_offset(group).await {
             Err(error) if error.has_code(codes::SUBSCRIPTION_GROUP_NOT_EXIST) => {
-                metadata::create_group(cluster, &json!({ "groupName": group })).await?;
+                metadata::create_group(&queue.cluster, &json!({ "groupName": group })).await?;
                 Ok(None)
             }
             result => result,
@@ -242,10 +235,8 @@ impl QueuePair {
             if self.directions[side].lock().offset_syncs.covers(mirrored_end) {
                 continue;
             }
-            let (cluster, queue) = (&self.clusters[side], &self.queues[side]);
-            let end = offsets::end(cluster, &self.topic, queue).await;
             // Ignore errors here, because the copy task reports them.
-            if let Ok(end) = end {
+            if let Ok(end) = self.sides[side].end_offset().await {
                 self.directions[side].lock().offset_syncs.checkpoint(end, mirrored_end);
             }
         }
@@ -270,14 +261,10 @@ impl QueuePair {
         if current == Some(to) {
             return Ok(());
         }
-        let (cluster, queue) = (&self.clusters[1 - side], &self.queues[1 - side]);
+        let target = &self.sides[1 - side];
         // Clamp the offset, because retention may have deleted older messages in the target.
-        let to = to.max(offsets::start(cluster, &self.topic, queue).await?);
-        if current == Some(to) {
-            Ok(())
-        } else {
-            offsets::set(cluster, &self.topic, group, queue, to).await
-        }
+        let to = to.max(target.start_offset().await?);
+        if current == Some(to) { Ok(()) } else { target.commit_offset(group, to).await }
     }
 }
 
@@ -300,7 +287,7 @@ impl Cursor for MirrorCursor<'_> {
     /// offset in the other cluster if it came from there.
     fn find_existing(&mut self, batch: &mut Batch) -> Result<Vec<Option<i64>>, RemotingError> {
         if batch.next_offset() < batch.offset {
-            let text = format!("a queue of topic {} has been truncated", self.pair.topic);
+            let text = format!("a queue of topic {} has been truncated", self.pair.sides[0].topic);
             return Err(RemotingError::Permanent(text));
         }
         let mut direction = self.pair.directions[self.side].lock();
@@ -312,10 +299,8 @@ impl Cursor for MirrorCursor<'_> {
             // Copies arrive in the order of their originals. A marker with an older offset means
             // that an application resent the message with all its properties, so it is a new
             // message.
-            let origin = self
-                .back
-                .origin(record)
-                .filter(|origin| *origin >= direction.next_origin_offset)?;
+            let origin = self.back.origin(record);
+            let origin = origin.filter(|origin| *origin >= direction.next_origin_offset)?;
             direction.next_origin_offset = origin + 1;
             Some(origin)
         });
@@ -375,7 +360,7 @@ mod tests {
             |request: &Frame| request.response_with_remark(codes::SYSTEM_ERROR, String::new());
         let clusters = [Arc::new(cluster(busy).await), Arc::new(cluster(busy).await)];
         let queue = Queue { broker: "a".to_owned(), id: 0 };
-        let pair = Arc::new(QueuePair::new(clusters, "t".to_owned(), [queue.clone(), queue]));
+        let pair = Arc::new(QueuePair::new(&clusters, "t", [queue.clone(), queue]));
         pair.directions[0].lock().end = Some(0);
         assert_eq!(pair.lag(0).lag_messages, Some(0));
         let copying = tokio::spawn(pair.clone().run());

@@ -18,11 +18,10 @@ use tonic::{Status, Streaming};
 
 use crate::network::probe::STATUS_TIMEOUT;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream};
-use crate::node::{Member, RaftHandle, install, leadership};
+use crate::node::{Member, install, leadership};
 use crate::segments::{CHUNK_BYTES, Peers, Sources};
 use crate::snapshot::Incoming;
-use crate::types;
-use crate::types::NodeId;
+use crate::types::{self, NodeId};
 
 /// The interval between two comparisons, and between two attempts to rebuild.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -41,10 +40,7 @@ pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::R
             Ok(true) if member.log.can_rejoin() => {
                 let reason =
                     format!("its state store is corrupt ({})", *corruption.borrow_and_update());
-                Some((
-                    reason,
-                    member.segments.peers.all().into_iter().map(|peer| peer.1).collect::<Vec<_>>(),
-                ))
+                Some((reason, peer_addresses(&member)))
             }
             _ => compare(&member).await,
         };
@@ -55,11 +51,15 @@ pub(crate) async fn verify_forever(member: Arc<Member>, mut corruption: watch::R
     }
 }
 
+fn peer_addresses(member: &Member) -> Vec<String> {
+    member.segments.peers.all().into_iter().map(|(_, address)| address).collect()
+}
+
 /// Compares state hashes once. If a quorum agrees on a different state, returns a description and
 /// the addresses of nodes that have that state.
 async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
     let membership = member.server_metrics().membership_config;
-    let (own_id, group_id) = (member.config.node_id, member.log.identity().group_id);
+    let (own_id, group_id) = (member.config.node_id, member.broker_group_id());
     let others = membership.nodes().filter(|(id, _)| **id != own_id && member.is_member());
     let requests = others.filter_map(|(id, _)| member.address_book.get(*id)).map(async |node| {
         let mut client = member.segments.peers.client(&node.peer_address);
@@ -74,11 +74,8 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
         let is_same = member.shared.state_hash_at(status.applied_index)? == status.state_hash;
         Some((status.node_id, (is_same, status)))
     });
-    let compared = futures::future::join_all(requests.collect::<Vec<_>>())
-        .await
-        .into_iter()
-        .flatten()
-        .collect::<BTreeMap<_, _>>();
+    let compared = futures::future::join_all(requests.collect::<Vec<_>>()).await;
+    let compared: BTreeMap<_, _> = compared.into_iter().flatten().collect();
     *member.matching_peers.lock() =
         compared.iter().filter(|(_, comparison)| comparison.0).map(|(id, _)| *id).collect();
 
@@ -106,10 +103,8 @@ async fn compare(member: &Member) -> Option<(String, Vec<String>)> {
 async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
     tracing::error!(reason, "this node is quarantined and is rebuilding its state");
     metrics::counter!("raftmq_state_rebuilds_total").increment(1);
-    member.set_problem(
-        PROBLEM_SOURCE,
-        format!("this node is rebuilding its state, because {reason}"),
-    );
+    let problem = format!("this node is rebuilding its state, because {reason}");
+    member.set_problem(PROBLEM_SOURCE, problem);
     member.set_quarantined(true);
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
@@ -117,8 +112,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
             tracing::warn!(error, "failed to transfer leadership from a quarantined node");
         }
         // The membership may have changed since the comparison, so try the current members too.
-        let members = member.segments.peers.all().into_iter().map(|(_, address)| address);
-        let sources: Vec<_> = sources.iter().cloned().chain(members).collect();
+        let sources = [sources, &peer_addresses(member)].concat();
         let Some(source) = sources.get(attempt % sources.len().max(1)).cloned() else { break };
         // The rebuild blocks on file writes.
         let rebuilt = task::spawn_blocking_future(rebuild(member.clone(), source.clone())).await;
@@ -140,7 +134,7 @@ async fn rebuild(member: Arc<Member>, source: String) -> io::Result<()> {
     let incoming = Incoming::new(member.config.directory.join(REBUILD_DIR));
     let (offer, _guard) = request_snapshot(&segments.peers, &source, 0).await?;
     install::fetch_state(&segments.peers, &incoming, snapshots, &offer).await?;
-    let snapshot = incoming.describe(&offer)?;
+    let snapshot = incoming.describe(&offer);
     // Raft must not see the state jump ahead of what it has applied.
     let last = snapshot.last().map(|last| last.index);
     let wait = member.raft.wait(Some(Duration::from_secs(60)));
@@ -184,17 +178,17 @@ pub(crate) async fn request_snapshot(
 impl Member {
     /// Handles the request sent by [`request_snapshot`].
     pub(crate) async fn offer_snapshot(
-        self: &Arc<Self>,
+        &self,
         min_index: u64,
     ) -> Result<ChunkStream<wire::SnapshotOffer>, Status> {
-        let applied = self.shared.applied().index();
+        let applied = self.applied().index();
         if self.is_quarantined() {
             return Err(Status::unavailable("this node is rebuilding its state"));
         } else if applied < min_index {
             let text = format!("this node has applied entry {applied}, but {min_index} is needed");
             return Err(Status::unavailable(text));
         }
-        let snapshot = RaftHandle { member: self.clone() }.fresh_snapshot().await;
+        let snapshot = self.fresh_snapshot().await;
         let snapshot = snapshot.map_err(Status::unavailable)?;
         let offer = snapshot.offer(self.config.local_peer_address()).with_checksum();
         Ok(guarded_stream(snapshot, offer))

@@ -3,23 +3,23 @@
 //! Raft cannot start without its entries and a state store. Two nodes that each need the other's
 //! data would deadlock unless a third node is up, but serving entries requires only the log.
 //!
-//! All other peer requests are rejected until Raft runs. The rejection of a status request names
+//! All other peer requests are rejected until Raft runs. The rejection names
 //! this node's volume (data directory), so that no other process takes over its node id.
 
+use std::convert::Infallible;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
 use raftmq_env::net;
-use raftmq_proto::raftmq as wire;
-use raftmq_proto::raftmq::peer_server::{Peer, PeerServer};
-use tonic::{Request, Response, Status, Streaming};
+use raftmq_proto::{codec::Codec, raftmq as wire};
+use tonic::{Request, Response, Status, body::Body, codegen::http, server::Grpc};
+use tower::service_fn;
 
 use crate::config::RaftConfig;
 use crate::network::{PEER_MESSAGE_BYTES_MAX, TargetIdentity};
-use crate::node::server::snapshot::ChunkStream;
+use crate::node::server::RpcResult;
+use crate::node::wait_until;
 use crate::segments::Segments;
 use crate::types::NodeId;
 
@@ -29,12 +29,9 @@ const SERVE_DELAY: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 /// The maximum wait for the peer port to be released.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The metadata key for this node's volume id in a rejected status request.
+/// The metadata key for this node's volume id in a rejection.
 const VOLUME_HEADER: &str = "raftmq-volume";
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 /// A peer service that needs only the log.
 #[derive(Clone)]
@@ -71,42 +68,35 @@ impl StartupLogServer {
             }
         };
         // The port is released shortly after the server is dropped, and must be bound again.
-        let closed = async {
-            while net::Listener::bind(&address).is_err() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        // If the port is still in use, the next bind reports the error.
-        let _ = tokio::time::timeout(PORT_RELEASE_TIMEOUT, closed).await;
+        // If it is still in use after the timeout, that bind reports the error.
+        wait_until(PORT_RELEASE_TIMEOUT, || net::Listener::bind(&address).is_ok()).await;
         done
     }
 
     async fn serve(self) -> io::Result<()> {
         let incoming = net::incoming(net::Listener::bind(&self.address)?, CONNECTIONS_MAX)?;
         tracing::info!("serving log entries to peers during startup");
-        let service = PeerServer::new(self).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        tonic::transport::Server::builder()
-            .add_service(net::bind_service_to_node(service))
-            // With a shutdown signal, dropping this future closes the connections, so peers
-            // reconnect.
-            .serve_with_incoming_shutdown(incoming, std::future::pending())
-            .await
-            .map_err(io::Error::other)
+        let service = net::bind_service_to_node(service_fn(move |call| self.clone().handle(call)));
+        // With a shutdown signal, dropping this future closes the connections, so peers reconnect.
+        let server = tonic::transport::Server::builder();
+        let served = server.serve_with_incoming_shutdown(service, incoming, std::future::pending());
+        served.await.map_err(io::Error::other)
     }
-}
 
-fn reject<T>() -> RpcResult<T> {
-    Err(Status::unavailable("this node is starting and is waiting for a peer"))
-}
+    async fn handle(self, call: http::Request<Body>) -> Result<http::Response<Body>, Infallible> {
+        if call.uri().path() == "/raftmq.v1.Peer/ReadLog" {
+            let read_log = service_fn(move |request| self.clone().read_log(request));
+            let mut grpc =
+                Grpc::new(Codec::default()).max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
+            return Ok(grpc.unary(read_log, call).await);
+        }
+        let mut error = Status::unavailable("this node is starting and is waiting for a peer");
+        let volume = self.segments.log.identity().volume().parse();
+        error.metadata_mut().insert(VOLUME_HEADER, volume.expect("a volume id is hexadecimal"));
+        Ok(error.into_http())
+    }
 
-/// Returns the volume id that a starting node includes when it rejects a status request.
-pub(crate) fn volume_from_error(error: &Status) -> Option<&str> {
-    error.metadata().get(VOLUME_HEADER)?.to_str().ok()
-}
-
-#[tonic::async_trait]
-impl Peer for StartupLogServer {
-    async fn read_log(&self, request: Request<wire::ReadLogRequest>) -> RpcResult<wire::LogChunk> {
+    async fn read_log(self, request: Request<wire::ReadLogRequest>) -> RpcResult<wire::LogChunk> {
         let identity = self.segments.log.identity();
         let own = TargetIdentity::new(identity.group_id, self.node_id, &identity.volume());
         own.check_group(request.metadata())?;
@@ -114,72 +104,11 @@ impl Peer for StartupLogServer {
         let chunk = self.segments.serve(request.into_inner(), self.committed_next).await;
         chunk.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
+}
 
-    type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
-
-    async fn append(
-        &self,
-        _: Request<Streaming<wire::AppendRequest>>,
-    ) -> RpcResult<Self::AppendStream> {
-        reject()
-    }
-
-    async fn append_one(&self, _: Request<wire::AppendRequest>) -> RpcResult<wire::AppendResponse> {
-        reject()
-    }
-
-    async fn vote(&self, _: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
-        reject()
-    }
-
-    async fn transfer_leader(
-        &self,
-        _: Request<wire::TransferLeaderRequest>,
-    ) -> RpcResult<wire::TransferLeaderResponse> {
-        reject()
-    }
-
-    async fn install_snapshot(
-        &self,
-        _: Request<wire::SnapshotOffer>,
-    ) -> RpcResult<wire::SnapshotResponse> {
-        reject()
-    }
-
-    type OfferSnapshotStream = ChunkStream<wire::SnapshotOffer>;
-
-    async fn offer_snapshot(
-        &self,
-        _: Request<wire::OfferSnapshotRequest>,
-    ) -> RpcResult<Self::OfferSnapshotStream> {
-        reject()
-    }
-
-    type ReadSnapshotFileStream = ChunkStream<wire::SnapshotFileChunk>;
-
-    async fn read_snapshot_file(
-        &self,
-        _: Request<wire::ReadSnapshotFileRequest>,
-    ) -> RpcResult<Self::ReadSnapshotFileStream> {
-        reject()
-    }
-
-    async fn join(&self, _: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
-        reject()
-    }
-
-    async fn node_status(
-        &self,
-        _: Request<wire::NodeStatusRequest>,
-    ) -> RpcResult<wire::NodeStatusResponse> {
-        reject().map_err(|mut error: Status| {
-            // Hexadecimal digits are always a valid metadata value.
-            if let Ok(volume) = self.segments.log.identity().volume().parse() {
-                error.metadata_mut().insert(VOLUME_HEADER, volume);
-            }
-            error
-        })
-    }
+/// Returns the volume id that a starting node includes when it rejects a status request.
+pub(crate) fn volume_from_error(error: &Status) -> Option<&str> {
+    error.metadata().get(VOLUME_HEADER)?.to_str().ok()
 }
 
 #[cfg(all(test, not(feature = "simulation")))]

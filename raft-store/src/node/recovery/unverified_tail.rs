@@ -15,8 +15,7 @@ use tonic::Status;
 use crate::commit_log::LogPosition;
 use crate::network::probe::fetch_statuses;
 use crate::node::{Member, Metrics};
-use crate::types;
-use crate::types::Node;
+use crate::types::{self, Node};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The key of this module's problem in the node status.
@@ -46,7 +45,7 @@ async fn is_log_complete(member: &Member) -> bool {
     // in the current term (Raft thesis §3.6.2).
     let committed = metrics.cluster_committed.as_ref().map(types::position);
     let is_known = committed.is_some_and(|committed| committed.term == metrics.current_term);
-    if is_known && member.shared.applied().position >= committed {
+    if is_known && member.applied().position >= committed {
         return true;
     }
     let furthest = max_peer_position(member, &metrics).await;
@@ -56,7 +55,7 @@ async fn is_log_complete(member: &Member) -> bool {
 
 /// Returns the highest last log position of the other voters, or `None` unless all report one.
 async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosition> {
-    let membership = metrics.membership_config.membership();
+    let membership = &metrics.membership_config;
     let others = membership.voter_ids().filter(|node_id| *node_id != member.config.node_id);
     let others = others.map(|node_id| {
         let recorded = || membership.get_node(&node_id).cloned().unwrap_or_default();
@@ -66,7 +65,7 @@ async fn max_peer_position(member: &Member, metrics: &Metrics) -> Option<LogPosi
     let statuses =
         fetch_statuses(&others.iter().map(|node| node.peer_address.clone()).collect()).await;
     let mut ends = others.iter().map(|node| last_entry(node, statuses.get(&node.peer_address)?));
-    ends.try_fold(LogPosition { term: 0, index: 0 }, |end, other| Some(end.max(other?)))
+    ends.try_fold(LogPosition::default(), |end, other| Some(end.max(other?)))
 }
 
 /// Returns the last log position of `node`, unless it has lost its volume (data directory).
@@ -78,7 +77,6 @@ fn last_entry(node: &Node, status: &wire::NodeStatusResponse) -> Option<LogPosit
 impl Member {
     /// Rejects a candidate whose log, ending at `last`, may lack entries that this node has lost.
     pub(crate) fn check_candidate(&self, last: Option<wire::LogId>) -> Result<(), Status> {
-        let last = last.map(LogPosition::from);
         let is_up_to_date = || self.max_peer_position.lock().is_some_and(|end| last >= Some(end));
         if !self.log.has_unverified_tail() || is_up_to_date() {
             return Ok(());

@@ -25,21 +25,18 @@ use self::snapshot::ChunkStream;
 use crate::commit_log::format;
 use crate::network::is_term_reserved;
 use crate::node::Member;
-use crate::types;
-use crate::types::{NodeId, TypeConfig};
+use crate::types::{self, NodeId, TypeConfig};
 use raftmq_env::net;
+
+pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The peer service of a running node.
 #[derive(Clone)]
 pub struct PeerService {
-    member: Arc<Member>,
+    pub(super) member: Arc<Member>,
 }
 
 impl PeerService {
-    pub(crate) fn new(member: Arc<Member>) -> Self {
-        Self { member }
-    }
-
     /// Checks that a Raft message is addressed to this node and that the node is admitted.
     fn check_admitted<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.member.target_identity().check(request.metadata())?;
@@ -58,10 +55,9 @@ impl PeerService {
         self.member.target_identity().check_group(request.metadata())?;
         net::protect_connection(request);
         if self.member.is_admitted() {
-            Ok(())
-        } else {
-            Err(Status::unavailable("this node has no committed entries"))
+            return Ok(());
         }
+        Err(Status::unavailable("this node has no committed entries"))
     }
 
     /// Checks that an election message is addressed to this node and that the node may vote.
@@ -95,7 +91,7 @@ impl Peer for PeerService {
     async fn append(
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
-    ) -> Result<Response<Self::AppendStream>, Status> {
+    ) -> RpcResult<Self::AppendStream> {
         self.check_admitted(&request)?;
         let leader = ConnectedLeader { member: self.member.clone(), node_id: None };
         let state = (request.into_inner(), leader);
@@ -115,26 +111,22 @@ impl Peer for PeerService {
                 }
             }
         });
-        let responses = self.member.raft.stream_append(requests).map(|result| match result {
-            Ok(result) => Ok(append_response(result)),
-            Err(fatal) => Err(Status::internal(fatal.to_string())),
-        });
+        let results = self.member.raft.stream_append(requests);
+        let responses = results.map(|result| result.map(append_response).map_err(internal));
         Ok(Response::new(Box::pin(responses)))
     }
 
     async fn append_one(
         &self,
         request: Request<wire::AppendRequest>,
-    ) -> Result<Response<wire::AppendResponse>, Status> {
+    ) -> RpcResult<wire::AppendResponse> {
         self.check_admitted(&request)?;
         let (header, _, message) = request.into_parts();
         let request = append_from_wire(&self.member, message)?;
         self.member.record_leader_contact();
         self.member.address_book.read_heartbeat_headers(&header);
-        let (previous, last) = (
-            request.prev_log_id,
-            request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id),
-        );
+        let previous = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         let is_heartbeat = request.entries.is_empty();
         let vote = request.vote;
         // Raft responds only after all earlier entries are flushed. Heartbeats skip that wait,
@@ -149,15 +141,12 @@ impl Peer for PeerService {
         Ok(Response::new(append_response(result)))
     }
 
-    async fn vote(
-        &self,
-        request: Request<wire::VoteRequest>,
-    ) -> Result<Response<wire::VoteResponse>, Status> {
+    async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.member.check_candidate(request.get_ref().last_log_id)?;
         self.check_may_vote(&request)?;
         let message = verified(request.into_inner())?;
         let vote = validate_vote(&self.member, message.vote)?;
-        let last_log_id = message.last_log_id.map(types::log_id_from_wire);
+        let last_log_id = message.last_log_id.map(types::from_position);
         let mut request = VoteRequest::<TypeConfig>::new(vote, last_log_id);
         request.leadership_transfer = message.leadership_transfer;
         let response = if message.pre_vote {
@@ -173,7 +162,7 @@ impl Peer for PeerService {
         let wire_response = wire::VoteResponse {
             vote: Some(types::vote_to_wire(&response.vote)),
             granted: response.vote_granted,
-            last_log_id: response.last_log_id.as_ref().map(types::log_id_to_wire),
+            last_log_id: response.last_log_id.as_ref().map(types::position),
             ..Default::default()
         };
         Ok(Response::new(wire_response.with_checksum()))
@@ -182,7 +171,7 @@ impl Peer for PeerService {
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
-    ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
+    ) -> RpcResult<wire::TransferLeaderResponse> {
         self.check_may_vote(&request)?;
         if !self.member.may_lead() {
             return Err(Status::unavailable(
@@ -194,11 +183,8 @@ impl Peer for PeerService {
         // A leader usually transfers because it is about to stop, so approve no other stop now.
         let leader = types::vote_to_wire(&vote).node_id;
         *self.member.stopping.lock() = Some((leader, raftmq_env::time::Instant::now()));
-        let request = TransferLeaderRequest::<TypeConfig>::new(
-            vote,
-            message.to_node_id,
-            message.last_log_id.map(types::log_id_from_wire),
-        );
+        let last_log_id = message.last_log_id.map(types::from_position);
+        let request = TransferLeaderRequest::new(vote, message.to_node_id, last_log_id);
         let result = self.member.raft.handle_transfer_leader(request).await.map_err(internal)?;
         let refusal = result.err().map_or_else(String::new, |error| error.to_string());
         Ok(Response::new(wire::TransferLeaderResponse { refusal }))
@@ -207,12 +193,11 @@ impl Peer for PeerService {
     async fn install_snapshot(
         &self,
         request: Request<wire::SnapshotOffer>,
-    ) -> Result<Response<wire::SnapshotResponse>, Status> {
+    ) -> RpcResult<wire::SnapshotResponse> {
         self.check_admitted(&request)?;
         let offer = verified(request.into_inner())?;
         let vote = validate_vote(&self.member, offer.vote)?;
-        let last_log_id = offer.last_log_id.map(types::log_id_from_wire);
-        self.member.check_history(last_log_id.iter().map(types::position))?;
+        self.member.check_history(self.member.incoming.describe(&offer).last().into_iter())?;
         let own = self.member.log.vote().map(types::vote_from_wire);
         let vote = match own.filter(|own| *own > vote) {
             Some(higher) => types::vote_to_wire(&higher),
@@ -226,7 +211,7 @@ impl Peer for PeerService {
     async fn offer_snapshot(
         &self,
         request: Request<wire::OfferSnapshotRequest>,
-    ) -> Result<Response<Self::OfferSnapshotStream>, Status> {
+    ) -> RpcResult<Self::OfferSnapshotStream> {
         self.check_may_read(&request)?;
         self.member.offer_snapshot(request.into_inner().min_index).await.map(Response::new)
     }
@@ -236,29 +221,23 @@ impl Peer for PeerService {
     async fn read_snapshot_file(
         &self,
         request: Request<wire::ReadSnapshotFileRequest>,
-    ) -> Result<Response<Self::ReadSnapshotFileStream>, Status> {
+    ) -> RpcResult<Self::ReadSnapshotFileStream> {
         self.check_may_read(&request)?;
         self.member.read_snapshot_file(&request.into_inner()).map(Response::new)
     }
 
-    async fn read_log(
-        &self,
-        request: Request<wire::ReadLogRequest>,
-    ) -> Result<Response<wire::LogChunk>, Status> {
+    async fn read_log(&self, request: Request<wire::ReadLogRequest>) -> RpcResult<wire::LogChunk> {
         self.check_may_read(&request)?;
         // The state store is ahead of the log until the installation has reset the log.
         if self.member.is_installing() {
             return Err(Status::unavailable("this node is installing a snapshot"));
         }
-        let applied_next = self.member.shared.applied().next_index();
+        let applied_next = self.member.applied().next_index();
         let chunk = self.member.segments.serve(request.into_inner(), applied_next).await;
         chunk.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    async fn join(
-        &self,
-        request: Request<wire::JoinRequest>,
-    ) -> Result<Response<wire::JoinResponse>, Status> {
+    async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         let (join, config) = (request.get_ref(), &self.member.config);
         // Keep the connection: the response may wait until the node id's previous owner is gone.
         if (&join.cluster, &join.group) == (&config.cluster, &config.group) {
@@ -270,7 +249,7 @@ impl Peer for PeerService {
     async fn node_status(
         &self,
         _: Request<wire::NodeStatusRequest>,
-    ) -> Result<Response<wire::NodeStatusResponse>, Status> {
+    ) -> RpcResult<wire::NodeStatusResponse> {
         Ok(Response::new(self.member.status()))
     }
 }
@@ -313,13 +292,13 @@ fn append_from_wire(
 ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     let message = verified(message)?;
     let entries = decode_entries(message.frames)?;
-    let previous = message.prev_log_id.map(types::log_id_from_wire);
+    let previous = message.prev_log_id.map(types::from_position);
     let sent = previous.into_iter().chain(entries.iter().map(|entry| entry.log_id));
     member.check_history(sent.map(|id| types::position(&id)))?;
     Ok(AppendEntriesRequest {
         vote: validate_vote(member, message.vote)?,
         prev_log_id: previous,
-        leader_commit: message.leader_commit.map(types::log_id_from_wire),
+        leader_commit: message.leader_commit.map(types::from_position),
         entries,
     })
 }
@@ -332,11 +311,8 @@ fn decode_entries(frames: Bytes) -> Result<Vec<types::Entry>, Status> {
 
 fn append_response(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
     let outcome = match result {
-        Ok(log_id) => Outcome::Flushed(wire::Flushed {
-            log_id: log_id.as_ref().map(types::log_id_to_wire),
-            partial: false,
-        }),
-        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::log_id_to_wire(&id)),
+        Ok(id) => Outcome::Flushed(wire::Flushed { log_id: id.as_ref().map(types::position) }),
+        Err(StreamAppendError::Conflict(id)) => Outcome::Conflict(types::position(&id)),
         Err(StreamAppendError::HigherVote(vote)) => Outcome::HigherVote(types::vote_to_wire(&vote)),
     };
     wire::AppendResponse { result: Some(outcome), crc32c: 0 }.with_checksum()

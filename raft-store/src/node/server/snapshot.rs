@@ -62,8 +62,9 @@ pub(crate) fn guarded_stream<T: Send + 'static>(
 }
 
 impl Member {
-    /// Streams a file of a snapshot for which the reader holds a guard.
-    pub(crate) fn read_snapshot_file(
+    /// Streams a file of a snapshot for which the reader holds a guard. Returns `NotFound` if the
+    /// snapshot was released or has no such file.
+    pub fn read_snapshot_file(
         &self,
         request: &wire::ReadSnapshotFileRequest,
     ) -> Result<ChunkStream<wire::SnapshotFileChunk>, Status> {

@@ -59,24 +59,26 @@ impl PopAttempt<'_> {
         let mut messages = Vec::with_capacity(found.len());
         let (mut undelivered, mut postponed, mut unavailable) = (Vec::new(), Vec::new(), None);
         for ((grant, entry), message) in found.into_iter().zip(read) {
+            let receipt =
+                wire::Receipt::new(self.target.ids, grant.queue_id, grant.offset, grant.nonce);
             match self.check_message(message, grant, entry, filter_results).await {
                 Ok(Some(message)) => messages.push(Delivered {
                     placed: QueuedMessage::new(message, grant.queue_id, grant.offset, entry),
-                    receipt_handle: handle::encode(&self.receipt(grant), issuer),
+                    receipt_handle: handle::encode(&receipt, issuer),
                     attempt: grant.attempt,
                 }),
                 // The message does not match the filter, so it counts as consumed.
-                Ok(None) => self.ack(grant).await,
+                Ok(None) => self.submit(&Command::Ack(wire::Ack { receipt: Some(receipt) })).await,
                 Err(request_error) => {
-                    undelivered.push((self.receipt(grant), entry.message_group_hash));
+                    undelivered.push((receipt, entry.message_group_hash));
                     if matches!(request_error, RequestError::Unavailable(_)) {
-                        postponed.push(self.receipt(grant));
+                        postponed.push(receipt);
                         unavailable = Some(request_error);
                     } else {
                         // Count this as an attempt, so that a permanently unreadable message is
                         // eventually dead-lettered and stops blocking later ones. Changing the
                         // invisible time makes a retry with the same attempt id get other messages.
-                        self.change_invisible(self.receipt(grant), receive.invisible, false).await;
+                        self.change_invisible(receipt, receive.invisible, false).await;
                     }
                 }
             }
@@ -180,15 +182,6 @@ impl PopAttempt<'_> {
             }
         }
         bytes > LIMITED_MESSAGE_BYTES_MAX
-    }
-
-    fn receipt(&self, grant: &Popped) -> wire::Receipt {
-        let Popped { queue_id, offset, nonce, .. } = *grant;
-        wire::Receipt::new(self.target.ids, queue_id, offset, nonce)
-    }
-
-    async fn ack(&self, grant: &Popped) {
-        self.submit(&Command::Ack(wire::Ack { receipt: Some(self.receipt(grant)) })).await;
     }
 
     /// Postpones the deliveries in `postponed`, and removes and postpones each of `messages` that

@@ -30,8 +30,7 @@ use crate::dispatch::{Dispatcher, FilterResults, Selector, long_filter_bytes};
 use crate::node::Node;
 use crate::request::{BrokerRequest, HandleError, RequestContext, RequestError, Resources, handle};
 use raftmq_filter::Filter;
-use raftmq_state::command::Command;
-use raftmq_state::{CommandReply, command};
+use raftmq_state::command::{self, Command};
 
 /// The maximum interval between polls of a waiting receive request. New messages wake it earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -201,8 +200,6 @@ struct ReceiveTarget {
     is_retry: bool,
     /// Whether the response may contain messages of only one lite topic.
     one_lite_topic: bool,
-    /// Whether the response may contain only one message.
-    one_message: bool,
 }
 
 impl Receive {
@@ -233,46 +230,40 @@ impl Receive {
         let consumer = state.consumer_states.get(&ids);
         let starts_at_latest =
             group.start.is_some_and(|start| start.kind() == wire::start::Kind::Last);
-        let target = ReceiveTarget {
+        let is_lite = topic.is_lite();
+        let one_lite_topic = is_lite
+            && self.check_lite_consumer(node, caller)? != Some(ClientKind::LiteSimpleConsumer);
+        Ok(ReceiveTarget {
             ids,
             rate_max: group.receive_rate_max,
-            is_lite: false,
-            is_subscribed: consumer
-                .is_some_and(|consumer| consumer.subscriptions.contains(subscription)),
+            is_lite,
+            is_subscribed: is_lite
+                || consumer.is_some_and(|consumer| consumer.subscriptions.contains(subscription)),
             is_newer_topic: starts_at_latest && topic.record.created_ms >= group.created_ms,
             is_retry: consumer
                 .is_some_and(|consumer| consumer.by_attempt_id.contains_key(&self.attempt_hash)),
-            one_lite_topic: false,
-            one_message: false,
-        };
-        if topic.is_lite() { self.lite_target(node, caller, target) } else { Ok(target) }
+            one_lite_topic,
+        })
     }
 
-    /// Adapts `target` to a parent of lite topics. The caller must be a lite consumer and use no
-    /// filter, because lite consumers select messages by lite topic name.
-    fn lite_target(
+    /// Checks that the caller is a lite consumer and uses no filter, because lite consumers select
+    /// messages by lite topic name. Returns the caller's kind if it is registered.
+    fn check_lite_consumer(
         &self,
         node: &Node,
         caller: &RequestContext,
-        target: ReceiveTarget,
-    ) -> Result<ReceiveTarget, RequestError> {
+    ) -> Result<Option<ClientKind>, RequestError> {
         if self.filter != Filter::All {
             let text =
                 "lite topics do not support filters; subscribe to lite topics by name instead";
             return Err(RequestError::Filter(text.to_owned()));
         }
-        let kind = node.clients.kind(&caller.client_id);
-        if !kind.is_none_or(ClientKind::is_lite) {
-            return Err(RequestError::OnlyLiteConsumers(self.topic.clone()));
+        match node.clients.kind(&caller.client_id) {
+            Some(kind) if !kind.is_lite() => {
+                Err(RequestError::OnlyLiteConsumers(self.topic.clone()))
+            }
+            kind => Ok(kind),
         }
-        Ok(ReceiveTarget {
-            is_lite: true,
-            is_subscribed: true,
-            one_lite_topic: kind != Some(ClientKind::LiteSimpleConsumer),
-            // All messages of a lite topic form one message group.
-            one_message: self.one_per_message_group,
-            ..target
-        })
     }
 }
 
@@ -294,16 +285,10 @@ async fn subscribe(
     // The first subscription writes a cursor for each queue.
     let queue_count =
         node.state.read().topics.get(&ids.topic).map_or(1, |topic| topic.queues.len());
-    match node.proposer.propose_encoded(command::encode(&command).with_changes(queue_count)).await?
-    {
-        CommandReply::Rejected(rejection) => Err(rejection.into()),
-        _ => {
-            node.dispatchers
-                .filter_bytes
-                .fetch_add(long_filter_bytes(subscription), Ordering::Relaxed);
-            Ok(())
-        }
-    }
+    let command = command::encode(&command).with_changes(queue_count);
+    node.proposer.propose_encoded(command).await?.into_result()?;
+    node.dispatchers.filter_bytes.fetch_add(long_filter_bytes(subscription), Ordering::Relaxed);
+    Ok(())
 }
 
 /// One attempt to pop messages for a receive request.
@@ -382,8 +367,8 @@ pub(super) mod tests {
         occupy_blocking_thread, single_node_fixture, with_one_blocking_thread,
     };
     use crate::request::compression;
-    use raftmq_state::TailIndexCache;
     use raftmq_state::command::{NewMessage, Send};
+    use raftmq_state::{CommandReply, TailIndexCache};
 
     /// Creates consumer group `g`, and topic `t` with these messages in its only queue.
     pub async fn fill(node: &Node, fifo: bool, messages: Vec<NewMessage>) {

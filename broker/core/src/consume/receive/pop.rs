@@ -6,14 +6,14 @@
 use raftmq_raft_store::state::StateStore;
 
 use super::{Delivered, PopAttempt};
+use crate::consume::map_rejection;
 use crate::dispatch::{
-    CacheMiss, FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery,
-    is_quick,
+    FilterResults, IndexCache, PendingFilter, PendingPop, SelectOutcome, SelectQuery, is_quick,
 };
 use crate::log::clock;
 use crate::node::Node;
-use crate::request::{HandleError, RequestError};
-use raftmq_state::{ApplyError, CommandReply, IndexEntry, Topic};
+use crate::request::HandleError;
+use raftmq_state::{CommandReply, IndexEntry, Topic};
 
 impl PopAttempt<'_> {
     /// Pops up to `count` messages that are available now, without waiting for new ones.
@@ -22,8 +22,9 @@ impl PopAttempt<'_> {
         count: usize,
         filter_results: &mut FilterResults,
     ) -> Result<Vec<Delivered>, HandleError> {
-        let Self { caller, selector, .. } = *self;
-        let count = if self.target.one_message { 1 } else { count };
+        let Self { caller, receive, target, selector, .. } = *self;
+        // All messages of a lite topic form one message group.
+        let count = if target.is_lite && receive.one_per_message_group { 1 } else { count };
         let Some(pending) = self.select(count, filter_results).await? else {
             return Ok(Vec::new());
         };
@@ -36,7 +37,9 @@ impl PopAttempt<'_> {
         let (entries, outcome) = selector.wait_for_outcome(pending).await;
         let mut popped = match outcome? {
             CommandReply::Popped(popped) => popped,
-            CommandReply::Rejected(rejection) => return Err(self.map_rejection(rejection)),
+            CommandReply::Rejected(rejection) => {
+                return Err(map_rejection(rejection, &receive.topic, &receive.group).into());
+            }
             other => panic!("unexpected reply to a pop: {other:?}"),
         };
         if has_more || fifo {
@@ -88,9 +91,14 @@ impl PopAttempt<'_> {
                     read_permit =
                         read_permit.or_else(|| dispatcher.index_read_permit.try_acquire().ok());
                     if read_permit.is_some() {
-                        let read =
-                            self.read_index_entries(misses, count, index_cache.count()).await;
-                        index_cache.extend(read);
+                        let (ids, filter) = (self.target.ids, receive.filter.clone());
+                        // The read size grows with the number of entries already cached. One extra
+                        // entry is read, at which the next selection resumes.
+                        let matches_max = index_cache.count().max(count + 1);
+                        let read = move |store: &StateStore| {
+                            IndexCache::read(store, ids, misses, &filter, count, matches_max)
+                        };
+                        index_cache.extend(node.raft.query_state(read).await);
                     } else {
                         // Another request is reading, possibly the same entries. Wait for it and
                         // select again. Acquiring fails only if the semaphore is closed, which
@@ -136,23 +144,6 @@ impl PopAttempt<'_> {
         })
     }
 
-    /// Reads the cache misses of a selection of `count` messages. The read size grows with the
-    /// number of entries already cached.
-    async fn read_index_entries(
-        &self,
-        misses: Vec<CacheMiss>,
-        count: usize,
-        cached_count: usize,
-    ) -> IndexCache {
-        let (ids, filter) = (self.target.ids, self.receive.filter.clone());
-        // Read one extra entry, at which the next selection resumes.
-        let matches_max = cached_count.max(count + 1);
-        let read = move |store: &StateStore| {
-            IndexCache::read(store, ids, misses, &filter, count, matches_max)
-        };
-        self.node.raft.query_state(read).await
-    }
-
     /// Reads the pending messages and evaluates the filters on a blocking thread.
     async fn evaluate_filters(
         &self,
@@ -190,13 +181,5 @@ impl PopAttempt<'_> {
         });
         // Joining fails if the node is shutting down.
         *filter_results = task.await.unwrap_or_default();
-    }
-
-    fn map_rejection(&self, rejection: ApplyError) -> HandleError {
-        HandleError::Rejected(match rejection {
-            ApplyError::TopicNotFound => RequestError::TopicNotFound(self.receive.topic.clone()),
-            ApplyError::GroupNotFound => RequestError::GroupNotFound(self.receive.group.clone()),
-            other => other.into(),
-        })
     }
 }

@@ -90,11 +90,8 @@ impl SubscriptionFilters {
         for subscription in subscriptions {
             if !self.entries.iter().any(|entry| entry.subscription == subscription) {
                 let filter = Filter::from_subscription(&subscription);
-                self.entries.push(SubscriptionFilter {
-                    subscription,
-                    filter,
-                    last_used: Instant::now(),
-                });
+                let last_used = Instant::now();
+                self.entries.push(SubscriptionFilter { subscription, filter, last_used });
             }
         }
     }
@@ -132,11 +129,8 @@ impl QueueSelector {
         if selection.queues.is_empty() && !selection.pending_filter.is_empty() {
             // Leave the scan positions unchanged, so that the retry starts with the messages that
             // the caller evaluates now.
-            let entries = selection.pending_filter;
-            return SelectOutcome::NeedsFilterResults(
-                slot,
-                PendingFilter { entries, other_filters },
-            );
+            let pending = PendingFilter { entries: selection.pending_filter, other_filters };
+            return SelectOutcome::NeedsFilterResults(slot, pending);
         }
         reservations.advance(&selection, request);
         if selection.queues.is_empty() {
@@ -243,17 +237,13 @@ impl QueueSelector {
     /// reaches selection.
     pub(crate) fn refresh_filters(&self, state: &SharedState, ids: GroupTopic) {
         let mut filters = self.filters.lock();
-        let Some(changed_at) =
-            state.read().consumer_states.get(&ids).map(|consumer| consumer.subscriptions_revision)
-        else {
-            return;
-        };
+        let revision =
+            state.read().consumer_states.get(&ids).map(|consumer| consumer.subscriptions_revision);
+        let Some(changed_at) = revision else { return };
         filters.update(changed_at, || {
             let state = state.read();
-            state
-                .consumer_states
-                .get(&ids)
-                .map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
+            let consumer = state.consumer_states.get(&ids);
+            consumer.map_or_else(Vec::new, |consumer| consumer.subscriptions.clone())
         });
     }
 
@@ -316,7 +306,9 @@ impl QueueSelector {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use std::ops::Range;
+
     use futures::FutureExt;
     use raftmq_proto::ids::{GroupId, QueueId, QueueOffset, TopicId};
 
@@ -357,6 +349,22 @@ mod tests {
         let subscription = Some(filter.subscription());
         let (group_id, topic_id, from_first) = (1, 1, false);
         Command::Subscribe(wire::Subscribe { group_id, topic_id, subscription, from_first })
+    }
+
+    /// Returns the part of a pop that delivers these new messages of a queue.
+    pub(crate) fn take_new(queue_id: u32, offsets: Range<u64>) -> wire::QueuePop {
+        wire::QueuePop {
+            queue_id,
+            from_offset: offsets.start,
+            next_offset: offsets.end,
+            taken: offsets.collect(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns a pop of consumer group 1 in topic 1.
+    pub(crate) fn new_pop(queues: Vec<wire::QueuePop>, visible_at_ms: u64) -> wire::Pop {
+        wire::Pop { group_id: 1, topic_id: 1, queues, visible_at_ms, ..Default::default() }
     }
 
     fn new_selector() -> Arc<QueueSelector> {
@@ -476,21 +484,8 @@ mod tests {
             .unwrap();
         for (filter, offsets) in [(&other.0, 0..MANY), (&own.0, MANY..MANY + 1)] {
             node.proposer.propose(&subscribe(filter)).await.unwrap();
-            let part = wire::QueuePop {
-                queue_id: 2,
-                from_offset: offsets.start,
-                next_offset: offsets.end,
-                taken: offsets.collect(),
-                ..Default::default()
-            };
-            let pop = wire::Pop {
-                group_id: 1,
-                topic_id: 1,
-                queues: vec![part],
-                visible_at_ms: 1,
-                filter_hash: filter.hash(),
-                ..Default::default()
-            };
+            let pop = new_pop(vec![take_new(2, offsets)], 1);
+            let pop = wire::Pop { filter_hash: filter.hash(), ..pop };
             node.proposer.propose(&Command::Pop(pop)).await.unwrap();
         }
         let (selector, index_cache, filter_results) =
@@ -541,21 +536,11 @@ mod tests {
         // filter.
         let other = Filter::parse(wire::FilterType::Tag, "other").unwrap();
         node.proposer.propose(&subscribe(&other)).await.unwrap();
-        let part = |queue_id| wire::QueuePop {
-            queue_id,
-            next_offset: 3,
-            taken: vec![0, 1, 2],
-            ..Default::default()
-        };
         let pop = wire::Pop {
-            group_id: 1,
-            topic_id: 1,
-            queues: vec![part(0), part(1)],
-            // The invisible time expired long ago, as after a restart.
-            visible_at_ms: 1,
             renew_client_id: "owner".to_owned(),
             filter_hash: Filter::All.hash(),
-            ..Default::default()
+            // The invisible time expired long ago, as after a restart.
+            ..new_pop(vec![take_new(0, 0..3), take_new(1, 0..3)], 1)
         };
         node.proposer.propose(&Command::Pop(pop)).await.unwrap();
         let (selector, index_cache) = (new_selector(), IndexCache::default());
@@ -573,14 +558,7 @@ mod tests {
         let (node, raft, _directory) = single_node_fixture().await;
         fill(&node).await;
         // Create three expired deliveries.
-        let part = wire::QueuePop { next_offset: 3, taken: vec![0, 1, 2], ..Default::default() };
-        let pop = wire::Pop {
-            group_id: 1,
-            topic_id: 1,
-            queues: vec![part],
-            visible_at_ms: 1,
-            ..Default::default()
-        };
+        let pop = new_pop(vec![take_new(0, 0..3)], 1);
         node.proposer.propose(&Command::Pop(pop)).await.unwrap();
         let condition = Filter::parse(wire::FilterType::Sql, "a = 1").unwrap();
         let (selector, index_cache, mut filter_results) =
@@ -697,18 +675,11 @@ mod tests {
             .propose(&Command::Send(Send { topic_id: TopicId(1), messages }))
             .await
             .unwrap();
-        let pop = |part: wire::QueuePop, visible_at_ms| {
-            let (queues, (group_id, topic_id)) = (vec![part], (1, 1));
-            let pop = wire::Pop { group_id, topic_id, queues, visible_at_ms, ..Default::default() };
-            Command::Pop(pop)
-        };
+        let pop = |part, visible_at_ms| Command::Pop(new_pop(vec![part], visible_at_ms));
         // All deliveries expire, and then the first message is redelivered.
         let all = wire::QueuePop {
-            queue_id: 2,
-            next_offset: MANY + 1,
-            taken: (0..=MANY).collect(),
             taken_message_groups: (0..=MANY).map(hash).collect(),
-            ..Default::default()
+            ..take_new(2, 0..MANY + 1)
         };
         let first = wire::QueuePop { queue_id: 2, again: vec![0], ..Default::default() };
         let skip_all = |queue_id| wire::QueuePop { queue_id, next_offset: 3, ..Default::default() };

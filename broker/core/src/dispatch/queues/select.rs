@@ -106,26 +106,23 @@ impl SelectContext<'_> {
         entry: &IndexEntry,
     ) -> Option<FilterMatch> {
         let (own_filter, other_filters) = (self.request.filter, self.other_filters);
-        let by_tag = FilterMatch::classify(own_filter, other_filters, |filter| {
-            !filter.needs_properties() && filter.may_match(entry.tag_hash)
-        });
+        let matches_tag =
+            |filter: &Filter| !filter.needs_properties() && filter.may_match(entry.tag_hash);
         // Other members' SQL92 filters need no evaluation if the tag hash already decides.
-        let is_decided = match by_tag {
-            FilterMatch::Requester => true,
-            FilterMatch::OtherMember => !own_filter.needs_properties(),
-            FilterMatch::Unmatched => {
-                !own_filter.needs_properties()
-                    && !other_filters.iter().any(Filter::needs_properties)
-            }
-        };
-        if is_decided {
-            return Some(by_tag);
+        if matches_tag(own_filter) {
+            return Some(FilterMatch::Requester);
         }
-        let filter_results = self.request.filter_results;
-        let cached = filter_results
-            .matches
-            .get(&position)
-            .filter(|_| filter_results.other_filters == self.other_filters);
+        if !own_filter.needs_properties() {
+            if other_filters.iter().any(matches_tag) {
+                return Some(FilterMatch::OtherMember);
+            }
+            if !other_filters.iter().any(Filter::needs_properties) {
+                return Some(FilterMatch::Unmatched);
+            }
+        }
+        let results = self.request.filter_results;
+        let cached =
+            results.matches.get(&position).filter(|_| results.other_filters == other_filters);
         if cached.is_none() && !selection.is_filter_batch_full(self.request) {
             selection.pending_filter_bytes += u64::from(entry.length);
             selection.pending_filter.push((position, *entry));
@@ -166,10 +163,8 @@ impl InflightCounts {
         // Stop counting early: there may be many expired deliveries, and every poll repeats this
         // while the limit is reached.
         let count_limit = (filter_inflight + 1).saturating_sub(INFLIGHT_MAX);
-        let past = deadlines
-            .into_iter()
-            .flat_map(|positions| positions.range(..(now_ms + 1, QueueOffset(0))));
-        let expired = past.take(count_limit).count();
+        let past = deadlines.map(|deadlines| deadlines.range(..(now_ms + 1, QueueOffset(0))));
+        let expired = past.map_or(0, |past| past.take(count_limit).count());
         Self { total_inflight, deferred: cursor.deferred_count, filter_inflight, expired }
     }
 
@@ -287,19 +282,14 @@ impl Reservations {
 
     /// Returns the sequence number at which this filter's scan of ready deferred messages resumes.
     fn ready_from(&self, filter: &Filter) -> u64 {
-        self.ready_from
-            .iter()
-            .find(|(candidate, _)| candidate == filter)
-            .map_or(0, |(_, sequence)| *sequence)
+        let found = self.ready_from.iter().find(|(known, _)| known == filter);
+        found.map_or(0, |(_, sequence)| *sequence)
     }
 
-    /// Returns the ids of `count` queues in scan order.
-    fn queues(
-        &self,
-        count: usize,
-        request: &SelectQuery<'_>,
-    ) -> impl Iterator<Item = usize> + use<> {
-        let (first, by_priority) = (self.first_queue, request.by_priority);
+    /// Returns the queue ids in scan order.
+    fn scan_order(&self, request: &SelectQuery<'_>) -> impl Iterator<Item = usize> + use<> {
+        let (count, first, by_priority) =
+            (self.queues.len(), self.first_queue, request.by_priority);
         (0..count)
             .map(move |step| if by_priority { count - 1 - step } else { (first + step) % count })
     }
@@ -310,7 +300,7 @@ impl Reservations {
         let SelectContext { state, request, .. } = *view;
         let mut scanned = HashSet::new();
         if !view.other_filters.is_empty() {
-            let queue_ids = self.queues(self.queues.len(), request).map(|id| QueueId(id as u32));
+            let queue_ids = self.scan_order(request).map(|id| QueueId(id as u32));
             let expired = state.due_for_filter(request.filter_hash, queue_ids, EXPIRED_SCANNED_MAX);
             for candidate in state.candidates(expired) {
                 if selection.should_stop(request) {
@@ -361,8 +351,8 @@ impl Reservations {
         };
         match view.match_filters(selection, (queue_id, offset), &entry) {
             Some(FilterMatch::Requester) => {
-                selection.add_redelivery(queue_id, offset, entry);
-                self.select_successors(view, queue_id, offset, message_group_hash, selection);
+                selection.add_redelivery((queue_id, offset), entry);
+                self.select_successors(view, (queue_id, offset), message_group_hash, selection);
             }
             // The message was delivered with a filter that no longer exists.
             Some(FilterMatch::Unmatched) => selection.queue(queue_id).dropped.push(offset.get()),
@@ -384,8 +374,7 @@ impl Reservations {
     fn select_successors(
         &self,
         view: &SelectContext<'_>,
-        queue_id: QueueId,
-        offset: QueueOffset,
+        position: (QueueId, QueueOffset),
         message_group_hash: u64,
         selection: &mut Selection,
     ) {
@@ -393,7 +382,7 @@ impl Reservations {
         if message_group_hash == 0 || request.one_per_message_group || selection.is_full(request) {
             return;
         }
-        let position = (queue_id, offset);
+        let (queue_id, _) = position;
         let Some((successors, has_behind)) = state.successors(position, message_group_hash) else {
             return;
         };
@@ -426,12 +415,11 @@ impl Reservations {
                 continue;
             }
             let Some(entry) = entry.flatten() else { break };
-            match view.match_filters(selection, candidate.position(), &entry) {
-                Some(FilterMatch::Requester) => {
-                    selection.add_redelivery(queue_id, candidate.offset, entry)
-                }
-                _ => break,
+            let filter_match = view.match_filters(selection, candidate.position(), &entry);
+            if filter_match != Some(FilterMatch::Requester) {
+                break;
             }
+            selection.add_redelivery(candidate.position(), entry);
         }
     }
 
@@ -492,8 +480,8 @@ impl Reservations {
             {
                 let message_group_hash =
                     if view.request.fifo { entry.message_group_hash } else { 0 };
-                selection.add_redelivery(queue_id, offset, entry);
-                self.select_successors(view, queue_id, offset, message_group_hash, selection);
+                selection.add_redelivery((queue_id, offset), entry);
+                self.select_successors(view, (queue_id, offset), message_group_hash, selection);
             }
             // The message was deferred for a filter that no longer exists.
             Some(FilterMatch::Unmatched) if !reserved => {
@@ -507,7 +495,7 @@ impl Reservations {
     fn select_new(&self, view: &SelectContext<'_>, selection: &mut Selection) {
         let queues = &view.cursors.queues;
         let mut scanned = 0;
-        for queue_id in self.queues(queues.len(), view.request) {
+        for queue_id in self.scan_order(view.request) {
             let reservation = &self.queues[queue_id];
             let is_eligible =
                 !reservation.stale && !self.is_busy(view.request, QueueId(queue_id as u32));
@@ -641,7 +629,7 @@ impl QueueScan {
             if request.fifo {
                 self.pop.taken_message_groups.push(message_group_hash);
             }
-            selection.add(queue_id, offset, entry);
+            selection.add((queue_id, offset), entry);
             if request.one_per_message_group && message_group_hash != 0 {
                 selection.blocked.insert((queue_id, message_group_hash));
             }
@@ -663,18 +651,15 @@ fn select_reread(
     positions: Vec<(QueueId, QueueOffset)>,
     selection: &mut Selection,
 ) {
-    for candidate in view
-        .state
-        .candidates(positions)
-        .filter(|candidate| candidate.status != DeliveryStatus::None)
-    {
+    let candidates = view.state.candidates(positions);
+    for candidate in candidates.filter(|candidate| candidate.status != DeliveryStatus::None) {
         // Look up every entry, even for messages that wait for their message group, so that all
         // misses are read in one batch.
         let entry = view.request.index_cache.entry(&mut selection.misses, &candidate);
-        if let Some(entry) =
-            entry.flatten().filter(|_| view.is_next_in_order(selection, &candidate))
+        if let Some(Some(entry)) = entry
+            && view.is_next_in_order(selection, &candidate)
         {
-            selection.add_reread(candidate.queue_id, candidate.offset, entry);
+            selection.add_reread(candidate.position(), entry);
         }
     }
 }

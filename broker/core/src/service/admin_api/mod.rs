@@ -168,14 +168,13 @@ impl AdminService {
                 self.node.authenticate(name, from, signed).map_err(|error| auth_status(&error))?
             }
         };
-        self.node
-            .authorize(&access, (spec.resources)(request.get_ref()))
-            .map_err(|error| auth_status(&error))?;
+        let authorize = |resources| {
+            self.node.authorize(&access, resources).map_err(|error| auth_status(&error))
+        };
+        authorize((spec.resources)(request.get_ref()))?;
         let second_topic = (spec.second_topic)(request.get_ref());
         if !second_topic.is_empty() {
-            self.node
-                .authorize(&access, Resources::topic(second_topic))
-                .map_err(|error| auth_status(&error))?;
+            authorize(Resources::topic(second_topic))?;
         }
         Ok(Some(access))
     }
@@ -242,13 +241,11 @@ impl AdminService {
         let others = self.node.other_broker_groups(Default::default()).await;
         let others = others.map_err(Status::failed_precondition)?;
         let broker_group = others.iter().find(|group| group.name == name);
-        let leader = broker_group
-            .and_then(|group| self.node.peers.leader_channel(group))
-            .ok_or_else(|| {
-                Status::unavailable(format!(
-                    "no name server lists a leader for broker group {name}"
-                ))
-            })?;
+        let Some(leader) = broker_group.and_then(|group| self.node.peers.leader_channel(group))
+        else {
+            let text = format!("no name server lists a leader for broker group {name}");
+            return Err(Status::unavailable(text));
+        };
         Ok(AdminClient::new(leader).max_decoding_message_size(RESPONSE_BYTES_MAX))
     }
 
@@ -328,6 +325,8 @@ pub fn auth_status(error: &RequestError) -> Status {
         RequestError::NotAllowed { .. } | RequestError::NotSuper(_) => {
             Status::permission_denied(text)
         }
+        // This node cannot verify the signature. The status makes clients try another node.
+        RequestError::Unavailable(_) => Status::unavailable(text),
         _ => Status::unauthenticated(text),
     }
 }
@@ -355,6 +354,14 @@ mod tests {
 
     use super::*;
     use crate::node::test_util::single_node_fixture;
+
+    #[test]
+    fn node_that_cannot_authenticate_is_unavailable() {
+        let code = |error| auth_status(&error).code();
+        assert_eq!(code(RequestError::Unavailable("not a member".to_owned())), Code::Unavailable);
+        assert_eq!(code(RequestError::WrongSignature("u".to_owned())), Code::Unauthenticated);
+        assert_eq!(code(RequestError::NotSuper("u".to_owned())), Code::PermissionDenied);
+    }
 
     #[test]
     fn broken_connection_makes_the_outcome_of_a_change_unknown() {

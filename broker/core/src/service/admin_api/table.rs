@@ -11,7 +11,8 @@ use crate::request::Resources;
 use raftmq_proto::raftmq::admin_server::Admin;
 use raftmq_state::metadata::Kind;
 
-/// Invokes the macro `$each` with the table of admin requests.
+/// Generates, for each row of the table below, a method of [`AdminService`] and the method of the
+/// gRPC `Admin` trait that delegates to it.
 ///
 /// A row lists the method of `admin.proto` with its request and response types, its handler in
 /// `crate::admin`, and the node that executes it ([`Target`]). It may end with these clauses:
@@ -20,81 +21,6 @@ use raftmq_state::metadata::Kind;
 /// - `also`: a request field that names a second topic.
 /// - `syncs`: the resource to sync to other broker groups afterwards.
 macro_rules! admin_methods {
-    ($each:ident) => {
-        $each! {
-            create_topic(CreateTopicRequest) -> Topic
-                { topics::create, Leader, about topic(name), syncs Topic(name) }
-            update_topic(UpdateTopicRequest) -> Topic
-                { topics::update, Leader, about topic(name), syncs Topic(name) }
-            delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
-                { topics::delete, Leader, about topic(name), syncs Topic(name) }
-            undelete_topic(UndeleteTopicRequest) -> Topic
-                { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), syncs Topic(name) }
-            list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
-            describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
-                { topics::describe, HereIf(this_node), about topic(name) }
-            list_lite_topics(ListLiteTopicsRequest) -> ListLiteTopicsResponse
-                { lite::list, HereIf(this_node), about topic(topic) }
-
-            create_group(CreateGroupRequest) -> ConsumerGroup
-                { groups::create, Leader, about group(name), syncs ConsumerGroup(name) }
-            update_group(UpdateGroupRequest) -> ConsumerGroup
-                { groups::update, Leader, about group(name), syncs ConsumerGroup(name) }
-            delete_group(DeleteGroupRequest) -> DeleteGroupResponse
-                { groups::delete, Leader, about group(name), syncs ConsumerGroup(name) }
-            list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
-            describe_group(DescribeGroupRequest) -> DescribeGroupResponse
-                { groups::describe, HereIf(this_node), about group(name) }
-            reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
-                { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group) }
-
-            list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
-            redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-                { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group) }
-            purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
-                { dead_letters::purge, ConfirmedLeader, about group(group) }
-            // An empty topic name lists the transactions of all topics, which requires a policy
-            // that covers all topics.
-            list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
-                { transactions::list, ConfirmedLeader, about topic(topic) }
-            peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
-                { messages::peek, HereIf(this_node), about topic(topic) }
-            find_messages(FindMessagesRequest) -> FindMessagesResponse
-                { find::find, HereIf(this_node), about topic(topic) }
-            message_history(MessageHistoryRequest) -> MessageHistoryResponse
-                { history::history, HereIf(this_node), about topic(topic) }
-
-            cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
-            list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
-            change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
-            list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
-            drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
-            transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
-            add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
-            remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader }
-            trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
-            list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
-            accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
-
-            create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
-            update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
-            delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
-            list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
-            update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
-
-            note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }
-            // Server-streaming methods, which run on the node that receives the request.
-            [
-                begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
-                read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
-                read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log }
-            ]
-        }
-    };
-}
-
-/// Generates a service method for each row of the table.
-macro_rules! methods {
     (
         $($call:ident($request:ident) -> $response:ident {
             $file:ident::$function:ident, $at:ident $(($which:ident))?
@@ -124,17 +50,7 @@ macro_rules! methods {
                 self.call(MethodSpec { target: Target::Here, ..spec }, request)
             })*
         }
-    };
-}
 
-admin_methods!(methods);
-
-/// Implements the `Admin` trait by delegating each method to the inherent method of the same name.
-macro_rules! grpc_methods {
-    (
-        $($call:ident($request:ident) -> $response:ident $details:tt)*
-        [$($read:ident($read_request:ident) -> $stream:ident($part:ident) $reader:tt)*]
-    ) => {
         #[tonic::async_trait]
         impl Admin for AdminService {
             $(async fn $call(&self, request: Request<wire::$request>) -> AdminResult<wire::$response> {
@@ -150,4 +66,72 @@ macro_rules! grpc_methods {
     };
 }
 
-admin_methods!(grpc_methods);
+admin_methods! {
+    create_topic(CreateTopicRequest) -> Topic
+        { topics::create, Leader, about topic(name), syncs Topic(name) }
+    update_topic(UpdateTopicRequest) -> Topic
+        { topics::update, Leader, about topic(name), syncs Topic(name) }
+    delete_topic(DeleteTopicRequest) -> DeleteTopicResponse
+        { topics::delete, Leader, about topic(name), syncs Topic(name) }
+    undelete_topic(UndeleteTopicRequest) -> Topic
+        { topics::undelete, ConfirmedLeader, about topic(name), also (deleted_name), syncs Topic(name) }
+    list_topics(ListTopicsRequest) -> ListTopicsResponse { topics::list, HereIf(this_node) }
+    describe_topic(DescribeTopicRequest) -> DescribeTopicResponse
+        { topics::describe, HereIf(this_node), about topic(name) }
+    list_lite_topics(ListLiteTopicsRequest) -> ListLiteTopicsResponse
+        { lite::list, HereIf(this_node), about topic(topic) }
+
+    create_group(CreateGroupRequest) -> ConsumerGroup
+        { groups::create, Leader, about group(name), syncs ConsumerGroup(name) }
+    update_group(UpdateGroupRequest) -> ConsumerGroup
+        { groups::update, Leader, about group(name), syncs ConsumerGroup(name) }
+    delete_group(DeleteGroupRequest) -> DeleteGroupResponse
+        { groups::delete, Leader, about group(name), syncs ConsumerGroup(name) }
+    list_groups(ListGroupsRequest) -> ListGroupsResponse { groups::list, HereIf(this_node) }
+    describe_group(DescribeGroupRequest) -> DescribeGroupResponse
+        { groups::describe, HereIf(this_node), about group(name) }
+    reset_offset(ResetOffsetRequest) -> ResetOffsetResponse
+        { offsets::reset, ConfirmedLeader, about topic_and_group(topic, group) }
+
+    list_dead_letters(ListDeadLettersRequest) -> ListDeadLettersResponse { dead_letters::list, ConfirmedLeader }
+    redrive_dead_letters(DeadLettersRequest) -> DeadLettersResponse
+        { dead_letters::redrive, ConfirmedLeader, about topic_and_group(topic, group) }
+    purge_dead_letters(DeadLettersRequest) -> DeadLettersResponse
+        { dead_letters::purge, ConfirmedLeader, about group(group) }
+    // An empty topic name lists the transactions of all topics, which requires a policy
+    // that covers all topics.
+    list_transactions(ListTransactionsRequest) -> ListTransactionsResponse
+        { transactions::list, ConfirmedLeader, about topic(topic) }
+    peek_messages(PeekMessagesRequest) -> PeekMessagesResponse
+        { messages::peek, HereIf(this_node), about topic(topic) }
+    find_messages(FindMessagesRequest) -> FindMessagesResponse
+        { find::find, HereIf(this_node), about topic(topic) }
+    message_history(MessageHistoryRequest) -> MessageHistoryResponse
+        { history::history, HereIf(this_node), about topic(topic) }
+
+    cluster_status(ClusterStatusRequest) -> ClusterStatusResponse { cluster::status, AnyMember }
+    list_settings(ListSettingsRequest) -> ListSettingsResponse { cluster::settings, Member(node_id) }
+    change_setting(ChangeSettingRequest) -> Setting { cluster::change_setting, Member(node_id) }
+    list_broker_groups(ListBrokerGroupsRequest) -> ListClusterResponse { cluster::broker_groups, Anywhere }
+    drain_broker_group(DrainBrokerGroupRequest) -> DrainBrokerGroupResponse { drain::drain, ConfirmedLeader }
+    transfer_leader(TransferLeaderCommand) -> TransferLeaderResult { cluster::transfer_leader, Leader }
+    add_node(AddNodeRequest) -> AddNodeResponse { cluster::add_node, Leader }
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse { cluster::remove_node, Leader }
+    trigger_snapshot(TriggerSnapshotRequest) -> TriggerSnapshotResponse { cluster::snapshot, Here }
+    list_losses(ListLossesRequest) -> ListLossesResponse { losses::list, ConfirmedLeader }
+    accept_loss(AcceptLossRequest) -> ListLossesResponse { losses::accept, ConfirmedLeader }
+
+    create_user(CreateUserRequest) -> User { users::create, Leader, syncs User(name) }
+    update_user(UpdateUserRequest) -> User { users::update, Leader, syncs User(name) }
+    delete_user(DeleteUserRequest) -> DeleteUserResponse { users::delete, Leader, syncs User(name) }
+    list_users(ListUsersRequest) -> ListUsersResponse { users::list, HereIf(this_node) }
+    update_policies(UpdatePoliciesRequest) -> User { users::update_policies, Leader, syncs User(user) }
+
+    note_backup(NoteBackupRequest) -> NoteBackupResponse { backups::record, Leader }
+    // Server-streaming methods, which run on the node that receives the request.
+    [
+        begin_backup(BeginBackupRequest) -> BeginBackupStream(BackupSource) { backups::begin }
+        read_backup_file(ReadSnapshotFileRequest) -> ReadBackupFileStream(SnapshotFileChunk) { backups::read_file }
+        read_backup_log(ReadLogRequest) -> ReadBackupLogStream(LogChunk) { backups::read_log }
+    ]
+}
