@@ -45,8 +45,11 @@ struct Model {
     quorum: usize,
     /// The minimum age of a message that retention deletes. 0 if it also deletes by size.
     retention_ms: u64,
-    /// The highest index before which retention has deleted messages.
-    trimmed_before: u64,
+    /// The highest index before which retention has ever deleted messages, even in entries that a
+    /// recovery has since discarded.
+    ever_trimmed_before: u64,
+    /// The index before which each committed trim deletes messages, by the index of the trim.
+    trims: BTreeMap<u64, u64>,
     /// The node that gets an injected state divergence, and whether it has been injected yet.
     diverging: Option<(u64, bool)>,
     /// The last index that a diverged node has applied.
@@ -99,6 +102,9 @@ impl Model {
                 }
                 Command::Trim(wire::Trim { before_log_index, .. })
                 | Command::TrimQueues(wire::TrimQueues { before_log_index, .. }) => {
+                    self.ever_trimmed_before = self.ever_trimmed_before.max(before_log_index);
+                    let before = self.trims.entry(index).or_default();
+                    *before = before_log_index.max(*before);
                     self.check_age(before_log_index, entry.time_ms);
                 }
                 _ => (),
@@ -108,8 +114,7 @@ impl Model {
     }
 
     /// Checks that at `now_ms` the entries before `index` are old enough to be deleted.
-    fn check_age(&mut self, index: u64, now_ms: u64) {
-        self.trimmed_before = self.trimmed_before.max(index);
+    fn check_age(&self, index: u64, now_ms: u64) {
         let Some((last, entry)) = self.committed.range(..index).next_back() else { return };
         let age_ms = now_ms.saturating_sub(entry.time_ms);
         if age_ms < self.retention_ms {
@@ -124,6 +129,7 @@ impl Model {
     fn truncate(&mut self, index: u64) {
         self.committed.split_off(&index);
         self.records.split_off(&index);
+        self.trims.split_off(&index);
         self.stored.retain(|_, stored| *stored < index);
     }
 }
@@ -207,8 +213,14 @@ impl Checks {
     }
 
     /// Returns the highest index before which retention has ever deleted messages.
+    pub fn ever_trimmed_before(&self) -> u64 {
+        self.model.lock().ever_trimmed_before
+    }
+
+    /// Returns the index before which the committed log allows messages to be deleted. This
+    /// includes a trim that has so far reached only some of the queues.
     pub fn trimmed_before(&self) -> u64 {
-        self.model.lock().trimmed_before
+        self.model.lock().trims.values().copied().max().unwrap_or(0)
     }
 
     /// Makes the next entry that `node_id` applies write a spurious key. `None` clears the fault.

@@ -218,7 +218,7 @@ impl Operator {
         let checks = &self.cluster.checks;
         trace::record(format_args!("the operator accepts the loss of {entries:?}"));
         let is_intact =
-            |index: &u64| !log_file::was_flipped(*index) && *index >= checks.trimmed_before();
+            |index: &u64| !log_file::was_flipped(*index) && *index >= checks.ever_trimmed_before();
         if let Some(index) = entries.clone().find(is_intact) {
             trace::violation(format_args!(
                 "entry {index} of {entries:?} is reported as lost but is intact"

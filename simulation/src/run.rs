@@ -296,7 +296,8 @@ impl Scenario {
     /// Checks that a node holds every acknowledged message that was not deleted, replaced or
     /// accepted as lost.
     fn check_node(&self, node_id: u64, contents: &[StoredMessage]) {
-        let (checks, trimmed) = (&self.cluster.checks, self.trimmed_before());
+        let checks = &self.cluster.checks;
+        let trimmed = checks.trimmed_before();
         let history = self.load.history.lock();
         check_contents(node_id, contents, &history);
         let held: BTreeMap<&str, i64> =
