@@ -582,8 +582,8 @@ impl Cluster {
         Ok(stored)
     }
 
-    /// Returns the number of messages that a group has not acknowledged, across all queues from
-    /// which it has ever received.
+    /// Returns a group's backlog across all queues from which it has ever received. Except in lite
+    /// topics, every message from the commit offset on counts, even if it is already acknowledged.
     pub async fn unconsumed(&self, group: &str) -> anyhow::Result<u64> {
         let request = wire::DescribeGroupRequest { name: group.into(), ..Default::default() };
         let described = self.admin().await?.describe_group(request).await?.into_inner();
@@ -744,8 +744,8 @@ fn find_leader(statuses: &[wire::NodeStatusResponse]) -> Option<&wire::NodeStatu
     statuses.iter().filter(|status| status.role == "leader").max_by_key(|status| status.term)
 }
 
-/// Reads a range of offsets from a queue without consuming the messages. Fails if the range has a
-/// gap.
+/// Reads a range of offsets from a queue without consuming the messages. The last page may add
+/// messages beyond the end of the range. Fails if the offsets have a gap.
 pub(crate) async fn read_queue(
     node: &mut AdminClient<Channel>,
     mut request: wire::PeekMessagesRequest,

@@ -1,7 +1,7 @@
 //! Workloads that run an official client and convert its activity into history operations.
 //!
-//! Each producer and consumer runs in a separate process. A client error does not prove that a send
-//! had no effect, so every unacknowledged send has an unknown outcome.
+//! Each `Producer` and each `Consumer` runs in a separate process. A client error does not prove
+//! that a send had no effect, so every unacknowledged send has an unknown outcome.
 //!
 //! A push consumer polls and acknowledges internally. Its receives are therefore recorded as
 //! invoked when the consumer started, and its acknowledgements have an unknown outcome.

@@ -30,7 +30,7 @@ pub struct FaultStats {
 /// Returns the statistics for each fault name.
 ///
 /// `fault_starts` lists the name and start time of each fault in order, and `end_ns` is the end of
-/// the last fault, both on the monotonic clock. `received` is the result of `Consumer::operations`.
+/// the last fault, both on the monotonic clock. `received` holds the consumer's operations.
 pub fn by_fault(
     fault_starts: &[(&'static str, u64)],
     end_ns: u64,

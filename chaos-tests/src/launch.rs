@@ -7,7 +7,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Returns an address in 127.0.0.0/8 that no other server uses, in this or any other test process.
+/// Returns an address in 127.0.0.0/8 for one server. Addresses repeat only after 255 calls, or
+/// between processes whose IDs are equal modulo 16,384.
 pub fn unique_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // The process ID separates concurrent test processes. The last octet is never 255, which avoids

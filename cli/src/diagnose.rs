@@ -50,7 +50,8 @@ fn per_second(count: u64, interval: Duration) -> f64 {
     count as f64 / interval.as_secs_f64().max(0.001)
 }
 
-/// Returns whether a sampled `rate` is high enough to be throttled. A `limit` of 0 means unlimited.
+/// Returns whether a sampled `rate` has reached 80% of `limit`, which suggests throttling. A
+/// `limit` of 0 means unlimited.
 fn is_at_rate_limit(rate: f64, limit: u32) -> bool {
     limit > 0 && rate >= 0.8 * f64::from(limit)
 }

@@ -121,9 +121,9 @@ impl Command {
         matches!(self, Command::Dev(_) | Command::Namesrv(_) | Command::Broker(_))
     }
 
-    /// Returns whether the command connects to servers as an admin. Only such commands load the
-    /// certificates named in the environment, so that certificates can be generated and backups
-    /// restored while those files are missing.
+    /// Returns whether the command may connect to servers as a client or an admin. Only such
+    /// commands load the certificates named in the environment, so that certificates can be
+    /// generated and backups restored while those files are missing.
     fn connects(&self) -> bool {
         match self {
             Command::InitSecurity(_) | Command::Log(_) => false,

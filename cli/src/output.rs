@@ -141,7 +141,7 @@ impl<Row> fmt::Display for Table<'_, Row> {
     }
 }
 
-/// Formats a duration with about three significant digits, such as `1.5 ms` or `3.0 s`.
+/// Formats a duration in a unit that suits its length, such as `1.5 ms` or `3.0 s`.
 pub fn duration(duration: Duration) -> String {
     let us = duration.as_secs_f64() * 1e6;
     match us {

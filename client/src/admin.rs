@@ -63,7 +63,7 @@ pub struct Admin {
 /// The error of a failed admin request.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
-    /// No address responded. The request had no effect.
+    /// No address responded, or those that did do not implement the RPC. The request had no effect.
     ///
     /// Contains each address that was tried, with its error.
     #[error("no broker is reachable: {}", list_causes(.0))]
@@ -239,8 +239,8 @@ impl Admin {
         })
     }
 
-    /// Returns the broker groups of the cluster, or an empty list if the node knows no group other
-    /// than its own.
+    /// Returns the broker groups of the cluster, or an empty list if the request fails or the node
+    /// knows no group other than its own.
     pub async fn broker_groups(&self) -> Vec<BrokerGroup> {
         let request = ListBrokerGroupsRequest {};
         let listed = self.call(request, AdminClient::list_broker_groups).await;

@@ -258,7 +258,7 @@ impl Consumer {
     }
 
     /// Acknowledges deliveries from [`Consumer::receive`], and returns one result per delivery, in
-    /// the same order.
+    /// the same order. All of them are sent to the broker group of the first delivery.
     ///
     /// # Errors
     /// Returns an [`RpcError`] if no node of the delivering broker group responds. It is safe to

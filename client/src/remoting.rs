@@ -76,9 +76,9 @@ impl RemotingError {
 /// A queue of a topic, identified as in RocketMQ's `MessageQueue`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Queue {
-    /// The name of the broker group.
+    /// The broker name, as it appears in the route.
     pub broker: String,
-    /// The queue id within that broker group.
+    /// The queue id within that broker name.
     pub id: u32,
 }
 
@@ -345,8 +345,8 @@ impl Connection {
         self.pending.lock().is_none()
     }
 
-    /// Sends `request` and awaits its response. Returns `None` if nothing was sent because the
-    /// connection is unusable.
+    /// Sends `request` and awaits its response. Returns `None` if nothing was sent because an
+    /// earlier write failed or was cancelled. A connection that the server has closed is an error.
     async fn call(&self, mut request: Frame) -> io::Result<Option<Frame>> {
         request.opaque = self.next_opaque.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();

@@ -21,8 +21,8 @@ use crate::rpc::SharedTable;
 
 /// The maximum size of a request, which contains only a few names.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// The idle timeout of a connection. Clients poll every 30 s and close idle connections after the
-/// same timeout.
+/// The idle timeout of a connection. Clients poll every 30 s and close idle connections after
+/// 120 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for the first supported request, which clients send right after connecting.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -165,8 +165,8 @@ mod tests {
 
     use super::*;
 
-    /// The RocketMQ Dashboard displays system topics under a different name, with which its queries
-    /// for retry and dead-letter topics find nothing.
+    /// The RocketMQ Dashboard renames system topics for display. If retry and dead-letter topics
+    /// were among them, it would query them by the wrong name and find nothing.
     #[test]
     fn retry_and_dead_letter_topics_are_not_system_topics() {
         let (mut table, now) = (RouteTable::default(), Instant::now());

@@ -23,7 +23,8 @@ pub struct ChecksumMismatch {
 }
 
 /// A protobuf message that contains the CRC-32C of its encoding, computed with the checksum field
-/// set to zero.
+/// set to zero. The length of the separately checked payload (0 without one) is appended to the
+/// encoding as a little-endian `u64`.
 pub trait Checksummed: Message + Sized {
     /// Returns the checksum field.
     fn crc32c_mut(&mut self) -> &mut u32;

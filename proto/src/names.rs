@@ -38,8 +38,8 @@ pub const TOOLS_GROUP: &str = "TOOLS_CONSUMER";
 /// The property in which `raftmq migrate` and `raftmq mirror` record the origin of a copied
 /// message.
 ///
-/// It holds the broker name, queue and offset of the source message. If the source was itself a
-/// copy, its origins follow, separated by spaces.
+/// It holds the broker name, queue and offset of the source message, which a mirror prefixes with a
+/// topic id. If the source was itself a copy, its origins follow, separated by spaces.
 pub const COPY_OF: &str = "RAFTMQ_COPY_OF";
 
 /// The property that holds the born time of a copied message's source, as Unix time in

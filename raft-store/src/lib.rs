@@ -1,7 +1,7 @@
 //! The Raft-replicated commit log of one broker group, built on openraft.
 //!
 //! ```text
-//!   Member::propose --> openraft --> log_store --> commit_log (segments, group commit)
+//!       Member::propose --> openraft --> log_store --> commit_log (segments, group commit)
 //!                               |  \
 //!                               |   network --> the other nodes
 //!                               v

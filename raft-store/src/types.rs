@@ -83,7 +83,7 @@ pub(crate) fn is_same_endpoint(left: &Node, right: &Node) -> bool {
         && left.volume_id == right.volume_id
 }
 
-/// Returns whether the `recorded` member matches the node's `current` description.
+/// Returns whether `recorded` has the endpoint, feature level and at least the epoch of `current`.
 pub(crate) fn is_up_to_date(recorded: &Node, current: &Node) -> bool {
     is_same_endpoint(recorded, current)
         && recorded.feature_level == current.feature_level

@@ -68,6 +68,8 @@ struct Model {
     is_sync_flush: bool,
 }
 
+/// A committed entry. `body` is the hash of its body, and `state` is the state hash after it was
+/// applied, or 0 if that is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Committed {
     term: u64,
@@ -154,7 +156,7 @@ struct ObservedStatus {
 /// The number of consecutive status reports that may have log indexes out of order.
 const OUT_OF_ORDER_MAX: u64 = 40;
 /// A marker file that exists while a received snapshot is being installed. The state store is then
-/// ahead of the log until all segments have been moved.
+/// ahead of the log until the log has been reset to continue after the snapshot.
 const INSTALL_MARKER: &str = "incoming/COMPLETE";
 
 /// A key outside all of the broker's key ranges, written to inject a state divergence.

@@ -19,8 +19,7 @@ use crate::loss::Loss;
 use crate::plan::{Feature, Plan};
 use crate::{log_file, votes};
 
-/// Part of the error message for a full disk, on which a node exits (see
-/// `docs/operator-commands.md`).
+/// Part of the error message for a full disk. Raft stopping with this error is not a violation.
 const FULL_DISK: &str = "no storage space";
 
 /// The time within which a node that lost its disk must become a voter again, absent other faults.
@@ -344,7 +343,7 @@ impl Cluster {
         let exiting = process.clone();
         tokio::spawn(process.run(async move {
             let reason = broker.raft().failed().await.to_string();
-            // A real broker exits when its disk fails or is full.
+            // A real broker exits when Raft stops. Only a failed flush or a full disk may stop it.
             if reason.contains(FAILED_FLUSH) || reason.contains(FULL_DISK) {
                 exiting.kill(&format!("Raft stopped: {reason}"));
                 return;

@@ -104,8 +104,8 @@ struct ConnectionState {
 }
 
 impl ConnectionState {
-    /// Returns whether no request is in flight. Always returns `false` on ports that do not track
-    /// requests.
+    /// Returns whether at least one request has ended and none is in flight. It therefore always
+    /// returns `false` on ports that do not track requests.
     fn is_idle(&self) -> bool {
         let ended = self.ended.load(Ordering::Relaxed);
         ended > 0 && ended == self.started.load(Ordering::Relaxed)
@@ -297,8 +297,8 @@ impl Drop for UnreadChunk {
     }
 }
 
-/// Marks the request as complete when the end of the response body is reached. A client that does
-/// not read a chunk within the transfer timeout is disconnected.
+/// Marks a gRPC request as complete when its response body is empty or yields its trailers. A
+/// client that does not read a chunk within the transfer timeout is disconnected.
 pub fn track_response(
     response: http::Response<Body>,
     mut request_guard: RequestGuard,

@@ -4,7 +4,8 @@
 //! basic authentication, or sign each request as gRPC clients do.
 //!
 //! Without access control, local users have full access. If other hosts can reach the port,
-//! directly or through a proxy, it serves only statistics.
+//! directly or through a proxy, it serves only metadata and statistics: no message contents, no
+//! users and no changes.
 //!
 //! `raftmq-core` authorizes the authenticated requests.
 
@@ -94,8 +95,8 @@ impl Sessions {
 ///
 /// # Errors
 /// Returns an error if the credentials are missing or invalid, if the request modifies something
-/// from another site, or if access control is disabled and a non-local request needs more than
-/// statistics.
+/// from another site, or if access control is disabled and a non-local request needs more than read
+/// access to metadata and statistics.
 pub(super) fn authenticate(
     console: &Console,
     parts: &Parts,

@@ -1,7 +1,7 @@
 //! Renders time series of the last hour as SVG.
 //!
 //! Plots contain no translatable text, and `style.css` overrides their colors, so one plot works
-//! for both languages and for the light and dark themes.
+//! for every language of the console and for the light and dark themes.
 
 use plotters::prelude::{
     BLUE, ChartBuilder, DrawingAreaErrorKind, IntoDrawingArea, LineSeries, SVGBackend,

@@ -199,7 +199,7 @@ macro_rules! broker_settings {
         first_user("NAME:SECRET_KEY"): SecretString,
             "Super user to create if none exists; @FILE reads the value from a file";
 
-        // Tests may set `TEST_FEATURE_LEVEL`.
+        // Debug builds also accept the next level, which tests use to simulate a later release.
         feature_level("LEVEL"): u32,
             "Highest feature level that this node uses; set it to the level of an older version to \
              keep a downgrade to that version possible"

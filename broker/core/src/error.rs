@@ -166,7 +166,8 @@ pub enum RequestError {
     /// An ordinary consumer tried to consume the named parent of lite topics.
     #[error("topic {0} has type LITE; only lite consumers can receive from it")]
     OnlyLiteConsumers(String),
-    /// The named consumer group already has members that use the other protocol.
+    /// The named consumer group already has members that use the other consumption mode (pop or
+    /// client-side rebalancing).
     #[error(
         "consumer group {0} has both gRPC and remoting members, which cannot share queues; the \
          members that joined first keep the queues, so move the others to a separate group"
@@ -184,8 +185,8 @@ pub enum RequestError {
     /// The request does not fit into a log entry. The string gives the size and the limit.
     #[error("{0}")]
     TooLarge(String),
-    /// The request cannot be served now: there is no leader, a node runs too old a version, or the
-    /// object store is unreachable.
+    /// The request cannot be served now, for example because there is no leader, a node runs too
+    /// old a version, or the object store is unreachable.
     #[error("{0}")]
     Unavailable(String),
     /// The state machine rejected the command.

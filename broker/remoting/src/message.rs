@@ -1,8 +1,8 @@
 //! Converts between remoting messages and log records.
 //!
 //! RocketMQ stores message metadata in reserved properties (`MessageConst`). Metadata that also
-//! exists in the gRPC API becomes a typed field of the log record. All other properties are stored
-//! unchanged.
+//! exists in the gRPC API becomes a typed field of the log record. `WAIT` is dropped, as is
+//! `RETRY_TOPIC` outside a retry topic. All other properties are stored unchanged.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

@@ -29,7 +29,7 @@
 //! | 32 | 2 | message ID length |
 //! | 34 | 1 | visibility: 0 immediate, 1 delayed, 2 on commit, 3 compacted, 4 tombstone |
 //! | 35 | 1 | number of key hashes |
-//! | 36 | … | key hashes (8 each), message ID, record (an encoded `apache.rocketmq.v2.Message`) |
+//! | 36 | … | key hashes (8 each), message ID, record (an encoded `raftmq.v1.Message`) |
 //!
 //! A relocate body holds the number of timers (4), then for each timer: due time (8), log index
 //! (8), offset (4), record length (4) and the record.
@@ -231,7 +231,8 @@ pub fn second_key_hash(key: &str) -> u64 {
     (xxhash_rust::xxh3::xxh3_128(key.as_bytes()) >> 64) as u64
 }
 
-/// Returns a hash of the fields of a message that the application sets.
+/// Returns a hash of a message's body, tag, keys, message group, properties, type and delivery
+/// time. Other fields, including the lite topic, the priority and the flag, are not hashed.
 pub fn content_hash(message: &wire::Message) -> u64 {
     let properties: BTreeMap<_, _> = message.properties.iter().collect();
     // With a relative delay, each retry of the send has a different absolute delivery time.

@@ -312,6 +312,7 @@ impl ConsumerState {
     }
 
     /// Returns whether any message received with the given filter is still invisible at `time_ms`.
+    /// Lite topics are not checked.
     pub fn has_inflight_for_filter(&self, filter_hash: u64, time_ms: u64) -> bool {
         let last =
             |cursor: &QueueCursor| Some(cursor.deadlines_by_filter.get(&filter_hash)?.last()?.0);

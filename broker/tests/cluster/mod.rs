@@ -307,8 +307,9 @@ async fn connect(address: String) -> Channel {
     tonic::transport::Endpoint::from_shared(address).unwrap().connect().await.unwrap()
 }
 
-/// Returns an address in 127.0.0.0/8 that no other node uses, in this process or in another. The
-/// node's ports are therefore free, even after a restart.
+/// Returns a separate address in 127.0.0.0/8 for a node, so that its ports are free even after a
+/// restart. The address combines the low 13 bits of the process ID with a counter that wraps after
+/// 512 nodes, which makes a collision unlikely.
 fn new_host() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let host_bits =

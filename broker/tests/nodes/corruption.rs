@@ -568,8 +568,8 @@ async fn start_with_cold_cache(scrub_interval: Duration) -> Cluster {
     cluster
 }
 
-/// Otherwise every backup would fail until the next scrub (background check of all segments), which
-/// can take a week.
+/// The backup reads the corrupt entry from a peer, and the file is repaired without waiting for the
+/// next scrub (background check of all segments), which can take a week.
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_found_by_a_backup_is_repaired() {
     let cluster = start_with_cold_cache(Duration::from_secs(7 * 86_400)).await;

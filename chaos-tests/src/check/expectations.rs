@@ -141,7 +141,8 @@ pub struct Expectations {
     /// Whether the latency limits apply: `write_gap_max_ms`, `latency_recovery_max_ms` and
     /// `late_max_ms`.
     pub benchmark: bool,
-    /// The maximum time without an acknowledged send around a fault, in milliseconds.
+    /// The maximum time without an acknowledged send around a fault, in milliseconds. It is ignored
+    /// if `failover_max_ms` is set.
     pub write_gap_max_ms: Option<u64>,
     /// The maximum time after a fault ends until the send latency is back to its baseline, in
     /// milliseconds.

@@ -1,7 +1,8 @@
 //! Checks that every acknowledged message is stored on every replica and consumed by every group.
 //!
-//! Two exceptions apply:
+//! These exceptions apply:
 //!
+//! - Topics and consumer groups that may have been deleted are not checked.
 //! - Retention may delete messages below the `min_offset` of their queue. A message that a group
 //!   has received but not acknowledged must still be retained until it is acknowledged.
 //! - A group need not acknowledge a message that is in its dead-letter topic.

@@ -4,7 +4,8 @@
 //! history lacks the evidence that it needs. It never contacts the cluster. Each checker has unit
 //! tests with invalid histories.
 //!
-//! - Basic message guarantees: [`lost`], [`phantom`], [`duplicate`], [`order`], [`one_value`].
+//! - Basic message guarantees: [`lost`], [`phantom`], [`duplicate`], [`order`], and
+//!   [`one_value`] (each queue offset holds one message).
 //! - Messaging features: [`fifo_order`], [`lite`], [`delays`], [`transactions`], [`pull`],
 //!   [`dead_letters`].
 //! - Raft safety: [`leaders`], [`replicas`].
@@ -19,7 +20,7 @@
 //!
 //! - Time and memory are roughly linear in the length of the history.
 //! - The findings are deterministic for a given history.
-//! - A malformed history leads to an unknown verdict, never to a panic.
+//! - A malformed history never causes a panic.
 
 pub mod availability;
 mod chain;

@@ -7,8 +7,8 @@ use super::view::HistoryView;
 use super::{Checker, Expectations, Finding};
 
 /// Checks that there were enough faults; that each fault ended, had an effect and overlapped enough
-/// acknowledged sends; that the drain (the final consumption of the backlog) completed undisturbed;
-/// and that every end event has a matching start.
+/// acknowledged sends; that the drain (the final consumption of the backlog) completed after the
+/// last fault ended and the last send began; and that every end event has a matching start.
 ///
 /// This checker never fails. An unmet condition makes its verdict unknown.
 pub fn check(view: &HistoryView<'_>, expect: &Expectations) -> Finding {

@@ -75,6 +75,7 @@ pub(super) struct AdminOp<'a> {
     pub operation: Operation<'a>,
 }
 
+/// A message that was read directly from the replica on `node`.
 pub(super) struct Stored<'a> {
     pub node: &'a str,
     pub position: MessagePosition<'a>,
@@ -83,6 +84,7 @@ pub(super) struct Stored<'a> {
     pub event: &'a Event,
 }
 
+/// The Raft status and state hash that a node reported at one point in time.
 pub(super) struct Status<'a> {
     pub node: &'a str,
     pub term: u64,

@@ -47,7 +47,7 @@ pub fn find(name: &str) -> Option<Drill> {
 ///
 /// - `smoke` takes a minute and is part of `make test`.
 /// - `messages` runs every fault under the `messages` load.
-/// - `ci` runs most plans under their default loads, and a few under each other load.
+/// - `ci` runs most plans under their default loads, and a few under most other loads.
 pub fn suite(name: &str) -> Option<Vec<Drill>> {
     let named = |names: &'static [&str]| names.iter().filter_map(|name| find(name));
     let cross_product = |loads: &'static [Load], plans: &'static [&'static str]| {

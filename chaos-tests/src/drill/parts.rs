@@ -77,7 +77,7 @@ pub(super) fn no_failed_remoting_sends() -> Expectations {
     Expectations { benchmark_requires_all_sends: true, ..silent_failure() }
 }
 
-/// Returns the expectations for faults during which no send can be acknowledged.
+/// Returns the expectations for faults that may prevent all sends from being acknowledged.
 pub(super) fn outage_allowed() -> Expectations {
     Expectations { faults_min: 1, ok_sends_per_fault_min: 0, ..Expectations::default() }
 }

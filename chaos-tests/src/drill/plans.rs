@@ -40,8 +40,8 @@ const BASELINE: Drill = Drill {
     benchmark: false,
 };
 
-/// The drill (chaos test) of the `upgrade` shard. It is in no suite, because it needs an older
-/// binary.
+/// The drill (chaos test) that the `upgrade` shard of `make extended` runs. It is in no suite,
+/// because it needs an older binary.
 const UPGRADE: Drill = Drill {
     name: "upgrade",
     description: "Downgrades each server to RAFTMQ_OLD, upgrades it again, then raises the feature \

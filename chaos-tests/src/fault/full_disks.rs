@@ -13,7 +13,7 @@ use crate::{eventually, must};
 /// The timeout for consumers to drain the backlog, and for brokers to detect free space.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the sum of a counter over all brokers.
+/// Returns the sum of a counter over all brokers and name servers.
 async fn cluster_counter(testbed: &Testbed, name: &str) -> anyhow::Result<f64> {
     let mut sum = 0.0;
     for address in testbed.cluster.http_addresses() {

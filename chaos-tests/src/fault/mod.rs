@@ -144,7 +144,8 @@ impl Fault {
         name.to_owned()
     }
 
-    /// Injects the fault, and undoes it after `duration`.
+    /// Runs the function that implements the fault. Most faults last for `duration` and are then
+    /// undone. `RestartStorm` ignores `duration`, and `TightDisks` leaves the disks nearly full.
     async fn inject(self, testbed: &mut Testbed, duration: Duration) -> anyhow::Result<Effect> {
         match self {
             Self::Kill(target) => process::kill(testbed, target, duration).await,

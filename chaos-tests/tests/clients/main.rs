@@ -52,7 +52,7 @@ const CONCURRENT_SCENARIOS: usize = 8;
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The scenarios that measure how long clients wait when a consumer or a broker joins or leaves.
-/// Only the shard `client-failover` runs them, one at a time.
+/// They are ignored by default. `make extended SHARD=client-failover` runs them, one at a time.
 const MEASURED: [&str; 4] = [
     "queues_are_rebalanced_within_a_second",
     "fifo_sends_survive_a_leader_kill",

@@ -124,8 +124,8 @@ impl BackupStore {
         )))
     }
 
-    /// Checks that this store, a broker group's `tier_to`, has every object in `segments` with the
-    /// expected size.
+    /// Checks that this store, which must be a broker group's tiered storage, has every object in
+    /// `segments` with the expected size.
     pub async fn check_tiered(&self, segments: &[StoredObject]) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for batch in segments.chunks(CHECK_CONCURRENCY) {

@@ -122,6 +122,7 @@ pub async fn run(
     })
 }
 
+/// The state shared by the workers that drain the topic.
 struct Drain {
     started: Instant,
     end: Instant,

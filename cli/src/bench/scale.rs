@@ -185,6 +185,7 @@ struct MemoryCost {
     count: usize,
 }
 
+/// One run of the benchmark: its options, the two brokers and the background runtime.
 struct Scale {
     args: ScaleArgs,
     /// The broker with the background load.

@@ -280,7 +280,7 @@ fn is_voter(broker_group: &ClusterStatusResponse, node_id: u64) -> bool {
 }
 
 /// Returns the reasons why a node cannot stop safely: one for each other member that is unreachable
-/// or not ready.
+/// or not ready. A node that is not a voter can always stop.
 fn stop_blockers(broker_group: &ClusterStatusResponse, node_id: u64) -> Vec<String> {
     if !is_voter(broker_group, node_id) {
         return Vec::new();
@@ -399,7 +399,8 @@ async fn cluster_view(admin: &Admin) -> Result<Vec<BrokerGroupView>, Failure> {
 }
 
 /// Records, for each reachable broker group, the topics and consumer groups that it lacks but other
-/// broker groups have.
+/// broker groups have. Ignores topics whose names users cannot create, and FIFO-only and compacted
+/// topics, which exist in only one broker group.
 async fn record_missing_metadata(admin: &Admin, broker_groups: &mut [BrokerGroupView]) {
     let topics = admin.query_all(ListTopicsRequest::default(), AdminClient::list_topics).await;
     let consumers = admin.query_all(ListGroupsRequest::default(), AdminClient::list_groups).await;

@@ -117,7 +117,7 @@ fn write_pair(directory: &Path, name: &str, issued: &IssuedCertificate) -> io::R
     fs::write(directory.join(format!("{name}.crt")), &issued.certificate)
 }
 
-/// Writes a file that only its owner can read.
+/// Writes a file. Only its owner can read a new file; an existing file keeps its permissions.
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     let mut file =
         OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;

@@ -128,7 +128,8 @@ pub async fn copy_topic(
 }
 
 /// Returns a topic's queues according to its brokers, or no queues if it does not exist. Routes are
-/// not used, because name servers also return routes for topics that would be auto-created.
+/// not used, because name servers also return routes for topics that would be auto-created. Fails
+/// for compacted topics and topics of type lite, which cannot be mirrored.
 pub async fn queues(cluster: &Cluster, topic: &str) -> Result<Vec<Queue>, RemotingError> {
     let mut queues = Vec::new();
     for broker in cluster.brokers().await? {
@@ -170,7 +171,8 @@ pub async fn message_group_queue_counts(
     Ok(counts)
 }
 
-/// Like [`queues`], but for all topics, with one request per broker.
+/// Returns the queues of all topics, by topic name, with one request per broker. Unlike [`queues`],
+/// it accepts topics of every type.
 pub async fn queues_of_all(
     cluster: &Cluster,
 ) -> Result<HashMap<String, Vec<Queue>>, RemotingError> {

@@ -16,7 +16,8 @@ use raftmq_proto::remoting::{Frame, codes, properties, record};
 
 use super::remote_queue::RemoteQueue;
 
-/// The maximum number of messages that servers return for one pull.
+/// The number of messages requested per pull, except by mirrors. RocketMQ returns no more by
+/// default.
 pub const PULL_MAX: i64 = 32;
 const PULL_WAIT: Duration = Duration::from_secs(10);
 /// RaftMQ's limit on messages per pull. Mirrors use it because one of the clusters may be far away.
@@ -52,7 +53,7 @@ pub enum PullMode<'a> {
     /// Returns at once, even if there are no messages.
     Immediate,
     LongPoll,
-    /// Long-polls, and commits the pulled offset for the named consumer group.
+    /// Long-polls, and commits the offset at which the pull starts for the named consumer group.
     Commit(&'a str),
 }
 

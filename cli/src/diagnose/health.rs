@@ -124,7 +124,7 @@ fn check_members(broker_group: &ClusterStatusResponse) -> Vec<Finding> {
     findings
 }
 
-/// Returns the reason why a voter is not ready to become the leader, if there is one.
+/// Returns the reason that a voter reports for not being ready, if there is one.
 fn not_ready_reason(member: &MemberStatus) -> Option<&str> {
     let status = member.status.as_ref().filter(|status| status.membership == "voter")?;
     Some(&*status.not_ready).filter(|reason| !reason.is_empty())
@@ -359,8 +359,9 @@ fn check_endpoints(topology: &Topology) -> Vec<Finding> {
     findings
 }
 
-/// Reports ordered topics that exist in several broker groups. This happens if a topic is created
-/// again while its broker group is down and the name servers have restarted.
+/// Reports ordered (FIFO-only or compacted) topics that exist in several broker groups. This
+/// happens if a topic is created again while its broker group is down and the name servers have
+/// restarted.
 fn check_ordered_topics(topology: &Topology) -> Vec<Finding> {
     let mut broker_groups: BTreeMap<(&str, &str), BTreeSet<&str>> = BTreeMap::new();
     // Topics move off a draining broker group (one being emptied for removal), so a temporary

@@ -64,7 +64,8 @@ impl From<Result<DescribeTopicResponse, AdminError>> for TopicSample {
 }
 
 impl TopicSample {
-    /// Returns whether the topic is ordered, and therefore lives in a single broker group.
+    /// Returns whether the topic is ordered (FIFO-only or compacted), and therefore lives in a
+    /// single broker group.
     pub fn is_in_one_broker_group(&self) -> bool {
         let Self::Topic(DescribeTopicResponse { topic: Some(topic), .. }) = self else {
             return false;

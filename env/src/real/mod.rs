@@ -345,8 +345,8 @@ pub mod net {
     }
 }
 
-/// A value that exists once per node. In production, a process runs one node, so this is a plain
-/// wrapper.
+/// A value that exists once per node. Outside the simulation this is a plain wrapper, so nodes in
+/// one process, as in `raftmq dev`, share the value.
 #[derive(Debug, Default)]
 pub struct PerNode<T>(T);
 

@@ -9,7 +9,7 @@ use super::CommitLog;
 
 /// The lifetime of the typical latency estimate.
 const TYPICAL_LATENCY_TTL: Duration = Duration::from_secs(5);
-/// Outlives the typical estimate, so a leader's own slow samples expire before its peers' do.
+/// The maximum is kept longer, because a leader compares its typical latency with peers' maxima.
 const MAX_LATENCY_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]

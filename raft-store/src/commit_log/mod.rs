@@ -10,10 +10,10 @@
 //! [`CommitLog`] queues writes for a single writer thread and serves reads on the calling thread.
 //! `log_store` adapts it to openraft. Entry bodies are opaque here. Invariants:
 //!
-//! - Entries are consecutive, readable once `append` returns, and durable once its callback runs.
-//! - A file ends after an entry that is flagged to seal it, so all replicas roll segments at the
-//!   same indexes.
-//! - Open files, memory use and startup time do not grow with the number of segments.
+//! - Entries are consecutive, readable once `append` returns and, with [`FlushMode::Sync`], durable
+//!   once its callback runs.
+//! - A file ends after an entry flagged to seal it, so replicas roll segments at the same indexes.
+//! - The number of open segments is bounded, and startup scans only the active segment.
 //!
 //! The files can have gaps, for example after a snapshot is installed. The replicated segment
 //! manifest lists the segments that should exist, and `segments` fetches the missing ones.
@@ -405,7 +405,7 @@ impl CommitLog {
     }
 
     /// Appends encoded frames, waiting while too many bytes are unflushed. The frames are readable
-    /// on return, and `done` runs once they are durable.
+    /// on return, and `done` runs once the append completes; see [`FlushMode`].
     ///
     /// # Errors
     /// Returns an error if the frames do not follow the last entry.

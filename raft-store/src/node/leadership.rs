@@ -126,7 +126,7 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
 
 /// See [`Member::transfer_leader`].
 pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), String> {
-    // Prepare before choosing the target: a follower that has those entries takes over sooner.
+    // Choose the target after the subscriber's writes: a follower that has them takes over sooner.
     prepare(member).await;
     let metrics = member.metrics();
     let own_id = member.config.node_id;

@@ -24,7 +24,7 @@ pub enum ProposeError {
     /// The body exceeds the entry size limit. Nothing was appended; do not retry.
     #[error("proposal of {bytes} bytes exceeds the log entry limit of {BODY_BYTES_MAX} bytes")]
     TooLarge { bytes: usize },
-    /// A member could not read the entry. Nothing was appended.
+    /// A member is too old to decode the entry. Nothing was appended.
     #[error(
         "this operation requires feature level {needed}, but the group has level {level}; upgrade \
          all its nodes first (see `raftmq cluster status`)"

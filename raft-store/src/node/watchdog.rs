@@ -70,7 +70,7 @@ async fn find_successor(member: &Member, latency: Duration) -> Option<NodeId> {
 }
 
 /// Deletes the ballast (a file that reserves disk space) when a write blocks on a full disk, and
-/// reports that in the node status.
+/// reports the full disk in the node status.
 pub(super) async fn watch_free_space(member: Arc<Member>) {
     loop {
         tokio::time::sleep(FREE_SPACE_INTERVAL).await;

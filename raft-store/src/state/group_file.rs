@@ -35,7 +35,7 @@ pub(crate) fn check(state_dir: &Path, group_id: u64) -> io::Result<()> {
     Err(io::Error::other(text))
 }
 
-/// Durably writes the group id into the state store of a new snapshot.
+/// Durably writes the group id into the state store in `state_dir`, replacing any previous id.
 pub(crate) fn write(state_dir: &Path, group_id: u64) -> io::Result<()> {
     files::write_durably(&state_dir.join(NAME), format_id(group_id).as_bytes())
 }

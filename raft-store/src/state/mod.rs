@@ -171,7 +171,7 @@ impl StateStore {
         Ok(Self { unflushed_entries, unflushed_bytes, is_waiting_for_space, db })
     }
 
-    /// Moves the database at `from` into `directory` and switches to it without blocking readers.
+    /// Moves the database at `from` into `directory` and opens it. Only the switch blocks readers.
     pub(crate) fn replace(&self, directory: &Path, from: &Path) -> io::Result<()> {
         let older = generations(directory)?;
         let newest = generation_path(directory, older.last().map_or(1, |older| older + 1));

@@ -281,8 +281,8 @@ pub(crate) async fn undelete(
         )));
     }
     let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: deleted.id, name });
-    // A topic created since the deletion may have inherited the UID. Reusing it would make other
-    // broker groups treat the restore as a rename of that topic.
+    // The UID identifies a topic across broker groups. If a live topic has this UID now, reusing it
+    // would make other broker groups treat the restore as a rename of that topic.
     let same_uid =
         node.state.filter_map_topics(|topic| (topic.record.uid == deleted.uid).then_some(()));
     let id = if same_uid.is_empty() { deleted.uid } else { new_id() };

@@ -95,7 +95,7 @@ pub async fn update_policies(
     put(node, user).await
 }
 
-/// Returns the access control list from the state, which includes all applied changes. `node.rules`
+/// Returns the access control list from the state, which includes all applied changes. `node.acl`
 /// may lag behind briefly.
 fn current_acl(node: &Node) -> Arc<AccessControl> {
     node.state.read().acl.clone()

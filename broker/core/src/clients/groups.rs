@@ -45,7 +45,8 @@ impl ClientRegistry {
         self.member_ids(group).into_iter().filter_map(copy).collect()
     }
 
-    /// Returns the consumer groups whose registered remoting members subscribe to `topic`.
+    /// Returns the consumer groups whose registered remoting members subscribe to `topic`. Omits
+    /// groups in which no member uses client-side rebalancing.
     pub(crate) fn groups_of_topic(&self, topic: &str) -> Vec<String> {
         let mut groups: Vec<_> = self.index.lock().rebalancing_by_group.0.keys().cloned().collect();
         // Lock once per group to limit contention. All members of a group have the same

@@ -387,8 +387,9 @@ impl ClientRegistry {
         }
     }
 
-    /// Extends the liveness of all clients after this process stalled for `pause`. Heartbeats
-    /// missed during the stall must not count against the clients.
+    /// Advances the last-seen time of all clients after this process stalled for `pause`, so that
+    /// heartbeats missed during the stall do not count against them. The reports of other nodes,
+    /// which keep their remoting clients alive, are not extended.
     pub(crate) fn compensate_stall(&self, pause: Duration) {
         let (mut index, now) = (self.index.lock(), Instant::now());
         for (_, client) in index.by_id.iter_mut() {

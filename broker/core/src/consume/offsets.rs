@@ -139,8 +139,9 @@ impl GetOffset {
     }
 
     /// Returns the initial offsets for the queues in which the group has none. Returns `None` if
-    /// the requested queue already has an offset, or if the group starts at a timestamp that only
-    /// the client knows.
+    /// the requested queue already has an offset, if the group, topic or queue does not exist, if
+    /// the topic is a parent of lite topics, or if the group starts at a timestamp that only the
+    /// client knows.
     fn initial_offsets(&self, node: &Node, start: ConsumeFrom) -> Option<wire::SetOffsets> {
         let state = node.state.read();
         let (group, topic) = (state.group(&self.group)?, state.topic(&self.topic)?);

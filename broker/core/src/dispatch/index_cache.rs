@@ -3,8 +3,8 @@
 //! Selection must not read from disk, because it blocks the dispatcher's other receive requests.
 //! The index entries of the newest messages are always in memory. For any other entry, selection
 //! records a cache miss; the caller reads the entry on a blocking thread and selects again. For new
-//! messages the caller reads more entries than it needs, and the dispatcher keeps the rest as
-//! read-ahead for later requests.
+//! messages, which are those at or after the consumer group's cursor, the caller reads more entries
+//! than it needs, and the dispatcher keeps the rest as read-ahead for later requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

@@ -23,7 +23,8 @@ const SLEW_DIVISOR: i64 = 200;
 
 static CLOCK: PerNode<Mutex<Option<Clock>>> = PerNode::new(Mutex::new(None));
 
-/// Returns the current Unix time in milliseconds. Only leaders base decisions on it.
+/// Returns the current Unix time in milliseconds. Only the leader's clock sets the timestamps of
+/// log entries.
 pub fn now_ms() -> u64 {
     not_before(0)
 }

@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //!
-//! - The small commands of one client enter the log in submission order, and so do all pops.
+//! - All pops enter the log in submission order, and so do the other small commands of one client.
 //! - An entry has at most `ENTRY_BYTES_MAX` bytes and makes at most `ENTRY_CHANGES_MAX` changes,
 //!   unless a single command exceeds these limits.
 //! - Entry timestamps never decrease within a term.
@@ -42,8 +42,9 @@ const QUEUE_LENGTH: usize = 65_536;
 /// The capacity of each queue, in bytes. Commands submitted through a [`Slot`] are small and are
 /// not counted.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// The cost at which a command counts as large. An entry counts as large at this size, or when it
-/// has half the maximum number of changes (messages, deliveries or names that it modifies).
+/// The cost at which a command counts as large. A command's cost is its size or a fixed number of
+/// bytes per change, whichever is greater. An entry counts as large at this size, or when it has
+/// half the maximum number of changes (messages, deliveries or names that it modifies).
 const LARGE_BYTES: usize = 64 << 10;
 /// The head start, in bytes, that each client gets over commands that are not assigned to a client.
 const CLIENT_HEAD_START_BYTES: u64 = 16 << 10;
@@ -197,7 +198,8 @@ impl Proposer {
     /// Reserves a slot in the queue for small commands, waiting if the queue is full.
     ///
     /// # Errors
-    /// Returns [`ProposeError::Stopped`] if the node is shutting down.
+    /// Fails only if the semaphore of the queue is closed, which never happens. If the proposer has
+    /// stopped, [`Submitted::outcome`] reports that.
     pub async fn slot(&self) -> Result<Slot, ProposeError> {
         self.small.slot().await
     }

@@ -2,7 +2,7 @@
 //!
 //! [`BrokerRequest`] describes a request that the leader executes, [`RequestContext`] carries the
 //! client's identity and deadline, and [`RequestError`] is the error returned to the client. Each
-//! request type is defined next to its handler, in the `produce` or `consume` module.
+//! request type is defined next to its handler, in the `produce`, `consume` or `service` module.
 //!
 //! The `service` module authorizes requests and routes them to the leader.
 

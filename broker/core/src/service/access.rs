@@ -25,7 +25,9 @@ impl Node {
     /// access control is disabled.
     ///
     /// # Errors
-    /// Fails if the request is unsigned, the signature is invalid or the user is disabled.
+    /// Fails if the request is unsigned, the signature is invalid or the user is disabled. A node
+    /// that is not a member of its broker group may lack users, so it reports an unknown user or a
+    /// wrong key as [`RequestError::Unavailable`].
     pub fn authenticate<'a>(
         &self,
         request: RequestName,

@@ -1,8 +1,9 @@
 //! Automatic creation of topics and consumer groups on first use, if the configuration enables it.
 //!
 //! The leader performs the creation. When two creations race, the later one succeeds because the
-//! resource exists. Clients cannot create resources with reserved names, such as dead-letter
-//! topics, this way.
+//! resource exists. Topics that the broker manages (the trace topic, the cluster's reply topic, and
+//! the retry and dead-letter topics of existing groups) and the consumer group of RocketMQ's admin
+//! tools are created regardless of the configuration. Other reserved names are rejected.
 //!
 //! Name servers synthesize the routes of topics that do not exist yet (see `raftmq-namesrv`).
 

@@ -229,7 +229,8 @@ async fn send_client_lists(service: &Service, stop: &CancellationToken) {
     }
 }
 
-/// Sends the locally connected remoting clients and their recent deliveries to the leader.
+/// Sends the locally connected remoting clients to the leader, followed by the deliveries that this
+/// node recently passed to any client and that await their first renewal.
 async fn send_client_list(service: &Service) {
     let node = &service.node;
     let report_client = |client_id: String| async move {

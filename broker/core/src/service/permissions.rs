@@ -114,8 +114,9 @@ impl RequestName {
         self.lookup_permission().unwrap_or(SUPER_USER)
     }
 
-    /// Returns whether the request only reads names and statistics, without exposing messages or
-    /// changing anything.
+    /// Returns whether the request's permission lists no action other than `Get` or `List`, and is
+    /// not restricted to super users. Without authentication, the console allows only such requests
+    /// from other machines.
     pub fn reads_metadata_only(self) -> bool {
         let RequiredPermission { topic, group, cluster, super_user } = self.required_permission();
         let mut actions = [topic, group, cluster].into_iter().flatten();

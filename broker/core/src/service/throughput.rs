@@ -46,7 +46,8 @@ impl BrokerRequest for GetThroughput {
     }
 }
 
-/// A request for the leader's average send latency. See `Throughput::send_latency_ms`.
+/// A request for the leader's average send latency over the last minute, in milliseconds. The
+/// response is 0 if there were no sends.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GetSendLatency;
 

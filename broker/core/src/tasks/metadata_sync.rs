@@ -227,8 +227,8 @@ async fn join(node: &Node, known_id: u64, has_others: bool) -> Result<(), String
     Ok(())
 }
 
-/// Pulls each metadata version that differs from the local one, from the first broker group with
-/// that version that responds. Succeeds if any pull succeeds.
+/// Pulls up to `CONCURRENT_PULLS_MAX` metadata versions that differ from the local one, each from
+/// the first broker group with that version that responds. Fails only if all these pulls fail.
 async fn pull_all(node: &Node, mut groups: Vec<wire::BrokerGroup>) -> Result<(), String> {
     // Do not wait for broker groups that this node cannot trust.
     groups.retain(|group| group.name != node.config.broker_group && node.trusts_broker_groups());

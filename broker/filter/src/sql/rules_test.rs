@@ -483,7 +483,7 @@ fn depth_is_bounded() {
 }
 
 /// A manual benchmark. Run it with
-/// `cargo test --release -p raftmq-broker evaluations -- --ignored --nocapture`.
+/// `cargo test --release -p raftmq-filter evaluations -- --ignored --nocapture`.
 #[test]
 #[ignore = "manual benchmark"]
 fn evaluations_per_second() {

@@ -92,7 +92,8 @@ pub(super) async fn runtime(
         ("brokerActive", "true".to_owned()),
         ("brokerVersion", Frame::request(0).version.to_string()),
         ("bootTimestamp", started_ms.to_string()),
-        // This is a lower bound: no message is older.
+        // This is an estimate: compacted topics and segments that await deletion may hold older
+        // messages.
         ("earliestMessageTimeStamp", oldest_ms.to_string()),
         ("runtime", uptime(clock::now_ms().saturating_sub(started_ms) / 1000)),
         ("putTps", rates(incoming)),

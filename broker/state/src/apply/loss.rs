@@ -143,8 +143,8 @@ impl ApplyContext<'_> {
             found.len() < limit
         });
         for (&topic_id, topic) in self.state.topics.iter().chain(&self.state.deleted_topics) {
-            // The recorded head may differ between replicas, but it is never later than the first
-            // message.
+            // `queue.head` may differ between replicas, but it is always a lower bound on the log
+            // index that enqueued the queue's first message.
             let may_be_affected = |queue: &crate::Queue| {
                 queue.min < queue.max && queue.head.enqueued_index < entries.end
             };

@@ -125,7 +125,7 @@ pub enum ApplyError {
     /// The consumer group does not exist.
     #[error("the consumer group does not exist")]
     GroupNotFound,
-    /// The name is already in use.
+    /// The name is already in use, or a metadata change lost to a newer change or deletion.
     #[error("{0} already exists")]
     Exists(String),
     /// The receipt is no longer valid, because its invisible time ended or the delivery has

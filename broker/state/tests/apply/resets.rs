@@ -1,5 +1,5 @@
-//! Offset resets. A reset is the only command that moves a cursor backward, and it discards the
-//! queue's in-flight state.
+//! Offset resets. Unlike an offset commit, a reset can move a cursor backward, and it always
+//! discards the queue's in-flight state.
 
 use raftmq_proto::ids::{GroupId, GroupTopic, QueueOffset, TopicId};
 use raftmq_proto::raftmq as wire;

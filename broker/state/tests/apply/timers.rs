@@ -55,8 +55,7 @@ fn timer_does_not_fire_before_log_time_reaches_due_time() {
     let mut replica = new_replica();
     send_delayed(&mut replica, 10, "a", 1_000);
     assert_eq!(next_due_ms(&replica), 1_000);
-    // A timer is not due before the entry's timestamp, even if the leader passes a later
-    // `until_ms`.
+    // A timer fires only if both the entry's timestamp and `until_ms` have reached its due time.
     let fired =
         setup::expect_fired(setup::apply_one(&mut replica, 999, commands::fire_timers(5_000)));
     assert_eq!(fired.late_ms.len(), 0);

@@ -63,7 +63,7 @@ async fn was_deleted(from: &Cluster, group: &str, error: &RemotingError) -> bool
 ///
 /// A group with members in the target cluster has moved. Its offsets are left unchanged, and its
 /// retry messages are moved once it has no members at the source. Even if its members disconnect
-/// later, its offsets are never rewound.
+/// later, the progress that it has made in the target is never rewound.
 async fn copy_group(group: &str, queues: &[Arc<MigratedQueue>]) -> Result<(), RemotingError> {
     let QueueCopier { source, target, .. } = &queues[0].copier;
     if has_members(target, group).await? {

@@ -34,6 +34,7 @@ struct Stats {
     offset_table: Vec<Entry>,
 }
 
+/// A key (the first three fields) or a value (the two offsets) of RocketMQ's offset table.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Entry {
@@ -46,7 +47,8 @@ struct Entry {
 
 /// Copies each group's offsets from the cluster where it recently received messages to the cluster
 /// where it did not. A group that is active in both keeps its offsets, because it is either moving
-/// or runs in both.
+/// or runs in both. Regardless of activity, an offset that the other cluster lacks is copied once
+/// all messages below it are mirrored.
 pub async fn copy_all(
     clusters: &[Arc<Cluster>; 2],
     groups: &BTreeSet<String>,

@@ -334,9 +334,10 @@ impl Cursor for MirrorCursor<'_> {
 /// Returns the name of the consumer group that stores the mirror's progress between two broker
 /// groups.
 ///
-/// The name survives the recovery of a site, and the group's offsets there roll back together with
-/// the queues, so the mirror resumes from them. It does not trust the markers of older copies,
-/// because the recovered site may have reused their offsets for new messages.
+/// The name is built from the two `site` ids, which do not change when a broker group is recovered.
+/// The consumer group's offsets there roll back together with the queues, so the mirror resumes
+/// from them. It does not trust the source offsets recorded in older copies, because the recovered
+/// broker group may have reused those offsets for new messages.
 fn group_name(one: &TopicIds, other: &TopicIds) -> Result<String, RemotingError> {
     if one.topic.split('.').next() == other.topic.split('.').next() {
         return Err(RemotingError::Permanent("both addresses lead to the same cluster".to_owned()));

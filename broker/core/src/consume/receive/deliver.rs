@@ -43,7 +43,8 @@ impl PopAttempt<'_> {
     ///
     /// # Errors
     /// Returns `RequestError::Unavailable` if nothing can be delivered because the read timed out
-    /// or the object store is unavailable, now or during filter evaluation.
+    /// or the object store is unavailable, now or during filter evaluation. A local read that only
+    /// the end of the long poll cut short yields an empty response instead.
     pub(super) async fn deliver(
         &self,
         popped: &[Popped],

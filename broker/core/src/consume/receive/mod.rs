@@ -310,8 +310,8 @@ enum Polled {
 }
 
 impl PopAttempt<'_> {
-    /// Pops as many available messages as the group's rate limit and the memory budget allow. Only
-    /// checks those limits unless `should_poll` is set.
+    /// Pops as many available messages as the group's rate limit and the memory budget allow. If
+    /// `should_poll` is `false`, it checks those limits but pops nothing.
     async fn poll(
         &self,
         should_poll: bool,

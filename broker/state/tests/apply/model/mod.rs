@@ -1,7 +1,8 @@
 //! Model-based test: applies random commands to the state machine and to a reference model.
 //!
-//! After each log entry, the test compares replies, readable messages, cursors, in-flight, deferred
-//! (skipped for now, to be delivered later) and due messages, timers and pending transactions.
+//! After each batch of commands, the test compares replies, readable messages, cursors, in-flight,
+//! deferred (skipped for now, to be delivered later) and due messages, timers and pending
+//! transactions.
 //!
 //! Log indexes, nonces (which identify deliveries) and timers depend on how commands are batched
 //! into log entries. The model therefore numbers them independently, and `Harness` translates
