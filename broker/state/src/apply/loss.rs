@@ -14,9 +14,10 @@ use raftmq_raft_store::LogIndex;
 use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::StateStore;
 
+use super::gaps::Gaps;
 use super::{Applier, ApplyContext, CommandReply, IndexEntry, State, keys, table};
 use crate::command;
-use crate::command::{Command, Visibility};
+use crate::command::Command;
 
 /// The messages that one command has removed.
 #[derive(Default)]
@@ -171,80 +172,6 @@ impl ApplyContext<'_> {
         found.truncate(limit);
         found
     }
-
-    /// Adapts a command that follows entries skipped by offline recovery (the rebuild of a broker
-    /// group from a backup or from stopped nodes). The skipped entries may have assigned offsets
-    /// and IDs, so the numbers in `command` may now mean something else. Returns `None` if the
-    /// command must be ignored.
-    pub(super) fn adapt_after_gap(&mut self, command: Command) -> Option<Command> {
-        match command {
-            Command::Send(send) => Some(Command::Send(self.resolve_by_name(send))),
-            // Ignoring these commands can cause redeliveries but never skips a message.
-            Command::Pop(_)
-            | Command::Ack(_)
-            | Command::ChangeInvisible(_)
-            | Command::DeadLetter(_)
-            | Command::Renew(_)
-            | Command::SetOffsets(_)
-            | Command::CommitOffsets(_)
-            | Command::Redrive(_)
-            | Command::Discard(_)
-            // The recovered broker group reevaluates retention itself.
-            | Command::Trim(_)
-            | Command::TrimQueues(_)
-            | Command::ExpireLiteTopics(_) => None,
-            command => Some(command),
-        }
-    }
-
-    /// Redirects `send` to the topic and lite topics that its records name, creating any whose
-    /// creation was skipped.
-    fn resolve_by_name(&mut self, mut send: command::Send) -> command::Send {
-        let record = |message: &command::NewMessage| {
-            wire::Message::decode(message.record.clone()).unwrap_or_default()
-        };
-        let Some(first) = send.messages.first() else { return send };
-        let wire::Message { topic: name, message_type, .. } = record(first);
-        // Records in retry and dead-letter topics name their original topic instead.
-        let is_target =
-            |topic: &crate::Topic| topic.record.name == name || topic.record.name.starts_with('%');
-        if !name.is_empty()
-            && !self.state.topic_including_deleted(send.topic_id).is_some_and(is_target)
-        {
-            let create = wire::CreateTopic {
-                name: name.clone(),
-                queue_count: 1,
-                message_types: vec![message_type],
-                compacted: matches!(first.visibility, Visibility::Compacted { .. }),
-                ..Default::default()
-            };
-            if self.state.topic(&name).is_none() {
-                let version = wire::MetadataVersion {
-                    id: command::key_hash(&name) | 1,
-                    ..Default::default()
-                };
-                let create = Command::Versioned(Box::new(Command::CreateTopic(create)), version);
-                let created = self.apply_versioned(create);
-                tracing::warn!(
-                    topic = name,
-                    is_created = created.is_ok(),
-                    "recreating a topic that a missing log entry had created"
-                );
-            }
-            send.topic_id = self.state.topic(&name).map_or(send.topic_id, |topic| topic.id());
-        }
-        for message in send.messages.iter_mut().filter(|message| crate::is_lite(message.queue_id)) {
-            let Some(name) = record(message).lite_topic else { continue };
-            let create =
-                wire::CreateLiteTopics { topic_id: send.topic_id.get(), names: vec![name.clone()] };
-            if self.create_lite(&create).is_ok()
-                && let Some(topic) = self.state.topics.get(&send.topic_id)
-            {
-                message.queue_id = topic.lite.id(&name).unwrap_or(message.queue_id);
-            }
-        }
-        send
-    }
 }
 
 impl Applier {
@@ -256,7 +183,8 @@ impl Applier {
 
 impl Recover for Applier {
     fn skip_entries(&mut self) {
-        self.has_skipped = true;
+        let state = self.state.read();
+        self.gaps.get_or_insert_with(|| Gaps::new(&state)).add(&state);
     }
 
     fn accept_loss(&self, entries: &[Range<u64>]) -> Bytes {

@@ -16,6 +16,7 @@ mod dead_letters;
 mod deferred;
 mod deleted;
 mod deliveries;
+mod gaps;
 mod groups;
 mod lite;
 mod locks;
@@ -73,9 +74,9 @@ pub struct Applier {
     queues_to_wake: Vec<TopicQueue>,
     lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
-    /// Whether offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
+    /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
     /// has skipped entries that were missing from all sources. Never set on a running node.
-    has_skipped: bool,
+    gaps: Option<gaps::Gaps>,
 }
 
 impl Applier {
@@ -90,7 +91,7 @@ impl Applier {
             queues_to_wake: Vec::new(),
             lite_topics_to_wake: Vec::new(),
             is_metadata_changed: false,
-            has_skipped: false,
+            gaps: None,
         }
     }
 
@@ -153,8 +154,10 @@ impl Apply for Applier {
         let mut replies = Vec::with_capacity(commands.len());
         for (ordinal, command) in commands.into_iter().enumerate() {
             context.ordinal = ordinal as u64;
-            let command =
-                if self.has_skipped { context.adapt_after_gap(command) } else { Some(command) };
+            let command = match &mut self.gaps {
+                Some(gaps) => context.adapt_after_gap(gaps, command),
+                None => Some(command),
+            };
             let Some(command) = command else { continue };
             replies.push(context.apply_versioned(command).unwrap_or_else(CommandReply::Rejected));
         }

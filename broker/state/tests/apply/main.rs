@@ -17,6 +17,7 @@ mod determinism;
 mod every_kind;
 mod fifo;
 mod filters;
+mod gaps;
 mod lite;
 mod locks;
 mod metadata;

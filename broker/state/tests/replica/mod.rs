@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmq_raft_store::commit_log::LogPosition;
+use raftmq_raft_store::offline::Recover;
 use raftmq_raft_store::state::{Applied, StateStore};
 use raftmq_raft_store::state_machine::Apply;
 use raftmq_state::command::Command;
@@ -59,6 +60,11 @@ impl Replica {
     /// Reloads the state store into the existing in-memory state, as installing a snapshot does.
     pub fn install(&mut self) {
         self.applier.load(&self.store);
+    }
+
+    /// Continues as offline recovery does after entries that no source has.
+    pub fn skip_entries(&mut self) {
+        self.applier.skip_entries();
     }
 
     /// Returns the keys of a table without the table's prefix byte.

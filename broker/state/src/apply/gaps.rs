@@ -1,0 +1,175 @@
+//! Adapts the commands that follow a gap in the log.
+//!
+//! Offline recovery rebuilds a broker group from a backup or from stopped nodes, and skips the
+//! entries that no source has. Those entries may have assigned offsets and topic IDs, so the numbers
+//! in later commands may now mean something else. A running node never skips an entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use raftmq_proto::ids::TopicId;
+use raftmq_proto::raftmq as wire;
+
+use super::{ApplyContext, State};
+use crate::command::{self, Command, NewMessage, Visibility};
+
+/// What recovery knows about the topics after it has skipped entries.
+pub(super) struct Gaps {
+    /// The first topic ID that was unassigned at the first gap. Lower IDs keep their meaning.
+    first_uncertain_id: TopicId,
+    /// The current ID of each topic by its ID in the log, as learned from the names in its records.
+    current_ids: BTreeMap<TopicId, TopicId>,
+    /// The topics that were deleted or moved at a gap. A skipped entry may have reversed that.
+    closed_topics: BTreeSet<TopicId>,
+}
+
+impl Gaps {
+    pub(super) fn new(state: &State) -> Self {
+        Self {
+            first_uncertain_id: state.next_topic_id,
+            current_ids: BTreeMap::new(),
+            closed_topics: BTreeSet::new(),
+        }
+    }
+
+    /// Records a gap after the entries that `state` has applied.
+    pub(super) fn add(&mut self, state: &State) {
+        let moved = state.topics.iter().filter(|(_, topic)| topic.moved_to != 0);
+        self.closed_topics.extend(moved.chain(&state.deleted_topics).map(|(id, _)| *id));
+    }
+
+    /// Returns the current ID of the topic that has the ID `logged` in the log, if it is known.
+    fn current_id(&self, logged: TopicId) -> Option<TopicId> {
+        let unchanged = (logged < self.first_uncertain_id).then_some(logged);
+        self.current_ids.get(&logged).copied().or(unchanged)
+    }
+}
+
+fn decode_record(message: &NewMessage) -> wire::Message {
+    wire::Message::decode(message.record.clone()).unwrap_or_default()
+}
+
+impl ApplyContext<'_> {
+    /// Returns `command` with current topic IDs, or `None` if it must be ignored.
+    pub(super) fn adapt_after_gap(
+        &mut self,
+        gaps: &mut Gaps,
+        mut command: Command,
+    ) -> Option<Command> {
+        match &mut command {
+            Command::Versioned(inner, _) => {
+                **inner = self.adapt_after_gap(gaps, (**inner).clone())?;
+            }
+            Command::Send(send) => {
+                self.resolve_topic(gaps, send);
+                self.resolve_lite_topics(send);
+            }
+            // A topic whose current ID is unknown has no messages that these commands could affect.
+            Command::EndTransaction(wire::EndTransaction { topic_id, .. })
+            | Command::Recall(wire::Recall { topic_id, .. })
+            | Command::SplitQueues(wire::SplitQueues { topic_id, .. })
+            | Command::CreateLiteTopics(wire::CreateLiteTopics { topic_id, .. })
+            | Command::UndeleteTopic(wire::UndeleteTopic { topic_id, .. })
+            | Command::PurgeTopic(wire::PurgeTopic { topic_id })
+            | Command::Drain(wire::Drain { topic_id, .. }) => {
+                *topic_id = gaps.current_id(TopicId(*topic_id))?.get();
+            }
+            // Ignoring these commands can cause redeliveries but never skips a message.
+            Command::Pop(_)
+            | Command::Ack(_)
+            | Command::ChangeInvisible(_)
+            | Command::DeadLetter(_)
+            | Command::Renew(_)
+            | Command::SetOffsets(_)
+            | Command::CommitOffsets(_)
+            | Command::Redrive(_)
+            | Command::Discard(_)
+            // The recovered broker group reevaluates retention itself.
+            | Command::Trim(_)
+            | Command::TrimQueues(_)
+            | Command::ExpireLiteTopics(_) => return None,
+            _ => (),
+        }
+        Some(command)
+    }
+
+    /// Directs `send` to the topic that its records name. Creates or reopens that topic if the
+    /// command that did so was skipped.
+    fn resolve_topic(&mut self, gaps: &mut Gaps, send: &mut command::Send) {
+        let Some(first) = send.messages.first() else { return };
+        let (record, logged_id) = (decode_record(first), send.topic_id);
+        let known_id = gaps.current_id(logged_id);
+        let candidate_id = known_id.unwrap_or(logged_id);
+        // A record that a consumer sent back to a retry or dead-letter topic names its original
+        // topic.
+        let may_be_retry = known_id.is_some() || record.retries > 0;
+        let name = self.state.topic_including_deleted(candidate_id).map(|topic| &topic.record.name);
+        if record.topic.is_empty() || may_be_retry && name.is_some_and(|name| name.starts_with('%'))
+        {
+            return;
+        }
+        let is_target = name == Some(&record.topic);
+        if gaps.closed_topics.remove(&candidate_id) {
+            self.reopen_topic(candidate_id, &record.topic);
+        } else if is_target {
+            // The topic may have been deleted since the gap. The leader then rejected the send too.
+            gaps.current_ids.insert(logged_id, candidate_id);
+            send.topic_id = candidate_id;
+            return;
+        }
+        if self.state.topic(&record.topic).is_none() {
+            self.recreate_topic(&record, first);
+        }
+        send.topic_id = self.state.topic(&record.topic).map_or(logged_id, |topic| topic.id());
+        if record.retries == 0 {
+            gaps.current_ids.insert(logged_id, send.topic_id);
+        }
+    }
+
+    /// Restores a deleted topic under `name`, or moves a topic back to this broker group.
+    fn reopen_topic(&mut self, id: TopicId, name: &str) {
+        tracing::warn!(topic = name, "reopening a topic that a missing log entry had reopened");
+        if let Some(deleted) = self.state.deleted_topics.get(&id) {
+            let version = wire::MetadataVersion { id: deleted.record.uid, ..Default::default() };
+            let undelete = wire::UndeleteTopic { topic_id: id.get(), name: name.to_owned() };
+            let undelete = Command::Versioned(Box::new(Command::UndeleteTopic(undelete)), version);
+            // If the name is taken, the messages go to the topic that has it.
+            let _ = self.apply_versioned(undelete);
+        }
+        let draining = self.state.is_draining;
+        self.drain(&wire::Drain { draining, topic_id: id.get(), to_broker_group_id: 0 });
+    }
+
+    /// Creates the topic that `record` names, with one queue and the type of `message`.
+    fn recreate_topic(&mut self, record: &wire::Message, message: &NewMessage) {
+        let create = Command::CreateTopic(wire::CreateTopic {
+            name: record.topic.clone(),
+            queue_count: 1,
+            message_types: vec![record.message_type],
+            compacted: matches!(message.visibility, Visibility::Compacted { .. }),
+            ..Default::default()
+        });
+        let id = command::key_hash(&record.topic) | 1;
+        let version = wire::MetadataVersion { id, ..Default::default() };
+        let created = self.apply_versioned(Command::Versioned(Box::new(create), version));
+        tracing::warn!(
+            topic = record.topic,
+            is_created = created.is_ok(),
+            "recreating a topic that a missing log entry had created"
+        );
+    }
+
+    /// Directs each message to the lite topic that its record names, which is created if necessary.
+    fn resolve_lite_topics(&mut self, send: &mut command::Send) {
+        for message in send.messages.iter_mut().filter(|message| crate::is_lite(message.queue_id)) {
+            let Some(name) = decode_record(message).lite_topic else { continue };
+            let create =
+                wire::CreateLiteTopics { topic_id: send.topic_id.get(), names: vec![name.clone()] };
+            if self.create_lite(&create).is_ok()
+                && let Some(topic) = self.state.topics.get(&send.topic_id)
+            {
+                message.queue_id = topic.lite.id(&name).unwrap_or(message.queue_id);
+            }
+        }
+    }
+}

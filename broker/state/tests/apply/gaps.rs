@@ -1,0 +1,81 @@
+//! After offline recovery has skipped missing entries, every later message reaches its topic.
+
+use prost::Message;
+use raftmq_proto::ids::TopicId;
+use raftmq_proto::raftmq as wire;
+use raftmq_proto::v2::TransactionResolution;
+use raftmq_state::command::{Command, NewMessage, Send, Visibility};
+
+use crate::replica::{Replica, commands};
+use crate::setup;
+
+/// Sends a message to the topic that had `topic_id` when the entry was written.
+fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command {
+    let record = wire::Message { topic: topic.to_owned(), ..Default::default() };
+    let record = record.encode_to_vec().into();
+    let messages = vec![NewMessage { record, visibility, ..commands::message(id) }];
+    Command::Send(Send { topic_id: TopicId(topic_id), messages })
+}
+
+fn message_count(replica: &Replica, topic: &str) -> u64 {
+    let id = replica.state.read().topic(topic).unwrap().id();
+    setup::bounds(replica, id.get()).1
+}
+
+/// Returns a replica whose skipped entry had assigned topic ID 1. The log then calls `orders` 2 and
+/// `%RETRY%g` 3, but they get the IDs 1 and 2.
+fn replica_with_shifted_ids() -> Replica {
+    let mut replica = Replica::new();
+    replica.skip_entries();
+    replica.apply(1, &[commands::topic("orders", 1), commands::topic("%RETRY%g", 1)]);
+    replica
+}
+
+#[test]
+fn message_does_not_go_to_the_retry_topic_that_has_its_old_topic_id() {
+    let mut replica = replica_with_shifted_ids();
+    replica.apply(2, &[send(2, "orders", "a", Visibility::Immediate)]);
+    replica.apply(3, &[send(2, "orders", "b", Visibility::Immediate)]);
+    assert_eq!(["orders", "%RETRY%g"].map(|topic| message_count(&replica, topic)), [2, 0]);
+}
+
+#[test]
+fn transaction_commits_although_its_topic_id_has_changed() {
+    let mut replica = replica_with_shifted_ids();
+    replica.apply(2, &[send(2, "orders", "a", Visibility::OnCommit(1000))]);
+    let commit = wire::EndTransaction {
+        topic_id: 2,
+        transaction_id: "a".into(),
+        resolution: TransactionResolution::Commit.into(),
+    };
+    replica.apply(3, &[Command::EndTransaction(commit)]);
+    assert_eq!(message_count(&replica, "orders"), 1);
+}
+
+#[test]
+fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
+    let delete = Command::DeleteTopic(wire::DeleteTopic { name: "orders".to_owned() });
+    let move_away =
+        Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 9 });
+    for close in [delete, move_away] {
+        let mut replica = Replica::new();
+        let version = wire::MetadataVersion { id: 7, ..Default::default() };
+        replica.apply(1, &[Command::Versioned(Box::new(commands::topic("orders", 1)), version)]);
+        replica.apply(2, std::slice::from_ref(&close));
+        replica.skip_entries();
+        setup::expect_sent(setup::apply_one(
+            &mut replica,
+            3,
+            send(1, "orders", "a", Visibility::Immediate),
+        ));
+        assert_eq!(setup::bounds(&replica, 1), (0, 1), "{close:?}");
+    }
+
+    let mut replica = replica_with_shifted_ids();
+    let version = wire::MetadataVersion { id: 7, ..Default::default() };
+    replica.apply(3, &[Command::Versioned(Box::new(commands::topic("late", 1)), version)]);
+    replica.apply(4, &[send(4, "late", "b", Visibility::Immediate)]);
+    replica.apply(5, &[Command::DeleteTopic(wire::DeleteTopic { name: "late".to_owned() })]);
+    replica.apply(6, &[send(4, "late", "rejected", Visibility::Immediate)]);
+    assert!(replica.state.read().topic("late").is_none());
+}
