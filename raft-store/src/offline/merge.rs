@@ -59,22 +59,22 @@ pub(super) struct Source {
     parts: VecDeque<Part>,
     /// The remaining entries of the most recently read part.
     frames: VecDeque<(Frame, Bytes)>,
-    /// Whether all entries are committed. A node's log may end with uncommitted entries.
-    is_committed: bool,
+    /// The entries before this index are committed. A node's log may end with uncommitted ones.
+    pub(super) committed_before: u64,
     /// The last intact entry, set by [`Merge::new`].
     last: Option<LogPosition>,
 }
 
 impl Source {
     pub(super) fn committed(parts: VecDeque<Part>) -> Self {
-        Self { parts, frames: VecDeque::new(), is_committed: true, last: None }
+        Self { parts, frames: VecDeque::new(), committed_before: u64::MAX, last: None }
     }
 
     /// Creates a source from the log `directory`, ignoring segments of another node or group.
     pub(super) fn from_directory(directory: &Path) -> io::Result<Self> {
         let files = inspect::own_files(directory)?;
         let parts = files.into_iter().map(|(first, path)| Part::Segment(first, path));
-        Ok(Self { is_committed: false, ..Self::committed(parts.collect()) })
+        Ok(Self { committed_before: 0, ..Self::committed(parts.collect()) })
     }
 
     pub(super) fn first_index(&self) -> Option<u64> {
@@ -95,8 +95,7 @@ impl Source {
     /// entry of `next_term`. Two logs with entries of the same term are identical up to the earlier
     /// of those entries (Log Matching Property, Raft thesis, section 3.5).
     fn agrees_with(&self, next_term: u64, end_term: u64) -> bool {
-        self.is_committed
-            || self.last.is_some_and(|last| last.term == end_term)
+        self.last.is_some_and(|last| last.term == end_term)
             || self.frames.binary_search_by_key(&next_term, |(frame, _)| frame.term).is_ok()
     }
 
@@ -143,7 +142,8 @@ impl Merge {
         Ok(Self { sources, next_index, throttle, bytes_read })
     }
 
-    pub(super) async fn next(&mut self) -> io::Result<Option<(Frame, Bytes)>> {
+    /// A log that ends before `applied_term` is stale, so only its committed entries count.
+    pub(super) async fn next(&mut self, applied_term: u64) -> io::Result<Option<(Frame, Bytes)>> {
         loop {
             for source in &mut self.sources {
                 let bytes = source.seek(self.next_index).await?;
@@ -160,7 +160,8 @@ impl Merge {
             let index = heads.clone().map(|(_, (frame, _))| frame.index).fold(next.index, u64::min);
             self.next_index = index + 1;
             for (source, entry) in heads {
-                if entry.0.index == index && source.agrees_with(next.term, end.term) {
+                let agrees = end.term >= applied_term && source.agrees_with(next.term, end.term);
+                if entry.0.index == index && (index < source.committed_before || agrees) {
                     return Ok(Some(entry.clone()));
                 }
             }
@@ -218,6 +219,16 @@ mod tests {
 
     /// Merges logs given as the terms of their entries, where 0 is a corrupt or missing entry.
     async fn merged(logs: &[&[u64]]) -> Vec<u64> {
+        merged_with_states(logs, 0, 0).await
+    }
+
+    /// Like [`merged`], but each node has applied the entries before `committed_before`, and the
+    /// newest state ends in `applied_term`.
+    async fn merged_with_states(
+        logs: &[&[u64]],
+        committed_before: u64,
+        applied_term: u64,
+    ) -> Vec<u64> {
         let directory = tempfile::tempdir().unwrap();
         let store = Arc::new(ObjectStore::open(directory.path().to_str().unwrap()).unwrap());
         let mut sources = Vec::new();
@@ -231,12 +242,12 @@ mod tests {
             });
             store.write(&number.to_string(), &frames.collect::<Vec<_>>().concat()).await.unwrap();
             let parts = [Part::Object(0, store.clone(), number.to_string())].into();
-            sources.push(Source { is_committed: false, ..Source::committed(parts) });
+            sources.push(Source { committed_before, ..Source::committed(parts) });
         }
         let mut merge =
             Merge::new(sources, 0, Throttle::new(Arc::default()), Arc::default()).await.unwrap();
         let mut terms = Vec::new();
-        while let Some((frame, _)) = merge.next().await.unwrap() {
+        while let Some((frame, _)) = merge.next(applied_term).await.unwrap() {
             terms.resize(frame.index as usize, 0);
             terms.push(frame.term);
         }
@@ -256,6 +267,16 @@ mod tests {
     #[tokio::test]
     async fn possibly_uncommitted_entry_is_not_used_to_fill_a_gap() {
         assert_eq!(merged(&[&[1, 1, 1], &[1, 0, 2]]).await, [1, 0, 2]);
+    }
+
+    #[tokio::test]
+    async fn applied_entries_of_a_stale_log_fill_a_gap() {
+        assert_eq!(merged_with_states(&[&[1, 1, 1], &[0, 0, 0, 2]], 2, 1).await, [1, 1, 0, 2]);
+    }
+
+    #[tokio::test]
+    async fn unapplied_entries_are_discarded_if_the_state_has_a_later_term() {
+        assert_eq!(merged_with_states(&[&[1, 1, 1, 1]], 2, 2).await, [1, 1]);
     }
 
     #[tokio::test]

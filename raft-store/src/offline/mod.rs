@@ -61,8 +61,8 @@ pub trait Recover: Apply {
 #[derive(Default)]
 pub struct Recovery {
     sources: Vec<Source>,
-    /// RocksDB directories of state stores and snapshots.
-    states: Vec<PathBuf>,
+    /// RocksDB directories of state stores and snapshots, each with the source that it has applied.
+    states: Vec<(PathBuf, Option<usize>)>,
     /// The object store, and the id of the group whose objects are read.
     tier: Option<(Arc<ObjectStore>, u64)>,
     /// The index after the last entry that the sources should have.
@@ -212,11 +212,14 @@ impl Recovery {
     /// # Errors
     /// Returns an error if its log directory cannot be read or has an unsupported format version.
     pub fn add_survivor(&mut self, survivor: &Survivor) -> io::Result<()> {
+        // While a node installs a snapshot, its state may conflict with its old log.
+        let is_installing = fs::exists(survivor.directory.join("incoming").join(COMPLETE))?;
+        let source = (!is_installing).then_some(self.sources.len());
         self.sources.push(Source::from_directory(&survivor.directory.join("log"))?);
         let mut states = group_file::live_state_dirs(&survivor.directory.join("state"));
         states.extend(snapshot::state_directories(&survivor.directory.join("snapshots")));
         states.retain(|path| group_file::check(path, survivor.group_id).is_ok());
-        self.states.extend(states);
+        self.states.extend(states.into_iter().map(|path| (path, source)));
         Ok(())
     }
 
@@ -242,8 +245,9 @@ impl Recovery {
     /// unreachable, or if disk I/O fails.
     pub async fn run(mut self, target: &Target, machine: Box<dyn Recover>) -> io::Result<Report> {
         let work = target.work_directory();
-        self.states.extend(snapshot::state_directories(&work.join("snapshots")));
-        let shared = Arc::new(newest_state(&self.states, &work)?);
+        let backups = snapshot::state_directories(&work.join("snapshots"));
+        self.states.extend(backups.into_iter().map(|path| (path, None)));
+        let shared = Arc::new(newest_state(&self.states, &mut self.sources, &work)?);
         let mut replica = Replica::new(shared.clone(), machine)?;
         let manifest = shared.store.manifest();
         // From this index on, every copy of an entry is among the sources.
@@ -316,7 +320,8 @@ impl Recovery {
         let (mut next, mut segment) = (manifest.first_index(), 0..0);
         let sources = std::mem::take(&mut self.sources);
         let mut merge = Merge::new(sources, next, throttle, self.bytes_read.clone()).await?;
-        while let Some(entry) = merge.next().await? {
+        let applied_term = shared.applied().position.map_or(0, |applied| applied.term);
+        while let Some(entry) = merge.next(applied_term).await? {
             let (frame, applied_next) = (&entry.0, shared.applied().next_index());
             let is_late = |until_ms| {
                 frame.kind == FrameKind::Normal && replica.machine.time_ms(&frame.body) > until_ms
@@ -416,18 +421,27 @@ fn subtract(ranges: Vec<Range<u64>>, other: &Range<u64>) -> Vec<Range<u64>> {
 }
 
 /// Opens a copy in `work` of the most up-to-date fully readable state store among `states`, or an
-/// empty store if there is none.
-fn newest_state(states: &[PathBuf], work: &Path) -> io::Result<SharedState> {
+/// empty store if there is none. Marks the entries that each state has applied as committed.
+fn newest_state(
+    states: &[(PathBuf, Option<usize>)],
+    sources: &mut [Source],
+    work: &Path,
+) -> io::Result<SharedState> {
     let (best, candidate) = (work.join("state"), work.join("candidate"));
     let mut newest = None;
-    for path in states {
+    for (path, source) in states {
         let open = || {
             // Work on a copy, because RocksDB writes to any directory that it opens.
             snapshot::clone_state_files(path, &candidate.join("1"))?;
             KvStore::check(&candidate.join("1"))?;
             io::Result::Ok(SharedState::open(&candidate)?.applied().position)
         };
-        match open() {
+        let opened = open();
+        if let (Ok(Some(applied)), Some(source)) = (&opened, source) {
+            let committed_before = &mut sources[*source].committed_before;
+            *committed_before = (applied.index + 1).max(*committed_before);
+        }
+        match opened {
             Ok(position) if position > newest => {
                 files::remove_if_exists(&best)?;
                 fs::rename(&candidate, &best)?;
