@@ -122,7 +122,7 @@ pub(crate) enum Change {
 
 /// Turns the `changes` of one entry into writes. A later change sees the rows of an earlier one.
 pub(crate) fn write(manifest: Manifest<'_>, changes: Vec<Change>, batch: &mut Batch) {
-    let mut editor = Editor { manifest, rows: BTreeMap::new() };
+    let mut editor = Editor { manifest, rows: BTreeMap::new(), lost: Vec::new() };
     for change in changes {
         match change {
             Change::Put(segment) => editor.put(segment),
@@ -145,6 +145,8 @@ struct Editor<'a> {
     manifest: Manifest<'a>,
     /// The rows that this entry changes, by the index after their last entry. `None` deletes a row.
     rows: BTreeMap<u64, Option<SegmentRecord>>,
+    /// The lost ranges that this entry has written, which the store does not have yet.
+    lost: Vec<Range<u64>>,
 }
 
 impl Editor<'_> {
@@ -199,14 +201,15 @@ impl Editor<'_> {
 
     fn mark_lost(&mut self, mut range: Range<u64>, batch: &mut Batch) {
         // Ranges that overlap or touch are merged, so that a lookup finds the only candidate.
-        let mut from = range.start.saturating_sub(1);
-        while let Some(existing) =
-            self.manifest.next_lost(from).filter(|lost| lost.start <= range.end)
-        {
+        let Range { start, end } = range;
+        let first = self.manifest.next_lost(start.saturating_sub(1));
+        let stored = std::iter::successors(first, |lost| self.manifest.next_lost(lost.end));
+        let written = self.lost.extract_if(.., |lost| lost.start <= end && start <= lost.end);
+        for existing in stored.take_while(|lost| lost.start <= end).chain(written) {
             batch.delete(&key(LOST, existing.end));
-            (from, range) =
-                (existing.end, range.start.min(existing.start)..range.end.max(existing.end));
+            range = range.start.min(existing.start)..range.end.max(existing.end);
         }
+        self.lost.push(range.clone());
         batch.put(&key(LOST, range.end), &range.start.to_be_bytes());
         for segment in self.within(range) {
             if segment.state() != State::Expired {
@@ -279,5 +282,17 @@ mod tests {
         assert_eq!(store.manifest().next_lost(9), Some(8..21));
         assert_eq!(store.manifest().next_lost(21), None);
         assert_eq!(store.manifest().segment_range(41), 40..u64::MAX);
+    }
+
+    #[test]
+    fn losses_on_both_sides_of_an_earlier_loss_are_merged() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = open(&directory);
+        change(&store, |batch| batch.mark_entries_lost(10..12));
+        change(&store, |batch| {
+            batch.mark_entries_lost(8..10);
+            batch.mark_entries_lost(12..14);
+        });
+        assert_eq!(store.manifest().next_lost(0), Some(8..14));
     }
 }
