@@ -57,7 +57,7 @@ impl Worker for Writer {
 
     /// Wakes the idle thread only while an asynchronous flush is pending.
     fn idle_timeout(&self) -> Option<Duration> {
-        self.unsynced.then_some(ASYNC_FLUSH_INTERVAL)
+        self.unsynced.then(|| ASYNC_FLUSH_INTERVAL.saturating_sub(self.last_sync.elapsed()))
     }
 
     fn work(&mut self, batch: Vec<Operation>) -> bool {
