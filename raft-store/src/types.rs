@@ -140,11 +140,8 @@ pub(crate) fn entry_from_frame((frame, raw): (Frame, Bytes)) -> io::Result<Entry
 }
 
 pub(crate) fn membership_to_wire(membership: &Membership) -> wire::Membership {
-    let configs = membership
-        .get_joint_config()
-        .iter()
-        .map(|voters| wire::VoterSet { node_ids: voters.iter().copied().collect() })
-        .collect();
+    let to_wire = |ids: &BTreeSet<_>| wire::VoterSet { node_ids: ids.iter().copied().collect() };
+    let configs = membership.get_joint_config().iter().map(to_wire).collect();
     let nodes =
         membership.nodes().map(|(id, node)| Node { node_id: *id, ..node.clone() }).collect();
     wire::Membership { configs, nodes }

@@ -124,43 +124,47 @@ async fn current(member: &Member, published: &Leadership) -> Leadership {
     }
 }
 
-/// See [`Member::transfer_leader`].
-pub(super) async fn transfer(member: &Member, to: Option<NodeId>) -> Result<(), String> {
-    // Choose the target after the subscriber's writes: a follower that has them takes over sooner.
-    prepare(member).await;
-    let metrics = member.metrics();
-    let own_id = member.config.node_id;
-    if metrics.state != ServerState::Leader || to == Some(own_id) {
-        return Ok(());
-    }
-    let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
-    let target = match to {
-        Some(target) if !voters.contains(&target) => {
-            return Err(format!("node {target} is not a voter of this broker group"));
-        }
-        Some(target) => {
-            // Probe the target: a live node may not have responded to a new leader yet.
-            let node = member.address_book.get(target).unwrap_or_default();
-            let status = Box::pin(fetch_verified_status(&node)).await;
-            status.map_err(|_| format!("node {target} is unreachable"))?;
-            target
-        }
-        // The unreachable set includes this node, so it is never chosen.
-        None => choose_successor(&voters, &member.address_book.unreachable(), |id| {
-            match_index(&metrics, id)
-        })
-        .ok_or("no other voter is reachable")?,
-    };
-    member.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
-    let wait = member.raft.wait(Some(TRANSFER_TIMEOUT));
-    let has_moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|id| id != own_id);
-    let transferred = wait.metrics(has_moved, "another node is the leader").await;
-    transferred.map(drop).map_err(|_| {
-        format!("node {target} did not take over within {} s", TRANSFER_TIMEOUT.as_secs())
-    })
-}
-
 impl Member {
+    /// Transfers leadership to `to`, or to the most up-to-date follower, and waits until another
+    /// node leads (Raft thesis §3.10). Does nothing if this node is not the leader.
+    ///
+    /// # Errors
+    /// Fails if no reachable voter can take over, or if the transfer times out.
+    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
+        // Choose the target after the subscriber's writes: a follower that has them takes over sooner.
+        prepare(self).await;
+        let metrics = self.metrics();
+        let own_id = self.config.node_id;
+        if metrics.state != ServerState::Leader || to == Some(own_id) {
+            return Ok(());
+        }
+        let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
+        let target = match to {
+            Some(target) if !voters.contains(&target) => {
+                return Err(format!("node {target} is not a voter of this broker group"));
+            }
+            Some(target) => {
+                // Probe the target: a live node may not have responded to a new leader yet.
+                let node = self.address_book.get(target).unwrap_or_default();
+                let status = Box::pin(fetch_verified_status(&node)).await;
+                status.map_err(|_| format!("node {target} is unreachable"))?;
+                target
+            }
+            // The unreachable set includes this node, so it is never chosen.
+            None => choose_successor(&voters, &self.address_book.unreachable(), |id| {
+                match_index(&metrics, id)
+            })
+            .ok_or("no other voter is reachable")?,
+        };
+        self.raft.trigger().transfer_leader(target).await.map_err(|error| error.to_string())?;
+        let wait = self.raft.wait(Some(TRANSFER_TIMEOUT));
+        let has_moved = |metrics: &Metrics| metrics.current_leader.is_some_and(|id| id != own_id);
+        let transferred = wait.metrics(has_moved, "another node is the leader").await;
+        transferred.map(drop).map_err(|_| {
+            format!("node {target} did not take over within {} s", TRANSFER_TIMEOUT.as_secs())
+        })
+    }
+
     /// Approves the stop of a node. Call this only on the leader. For 15 s, routes omit the node
     /// and no other node may stop; by then the node must have exited or renewed the approval.
     ///

@@ -20,7 +20,7 @@ use raftmq_proto::raftmq as wire;
 use raftmq_proto::raftmq::join_response::Reason;
 use tokio::sync::MutexGuard;
 
-use super::{Member, Metrics, leadership, match_index};
+use super::{Member, Metrics, match_index};
 use crate::commit_log::Identity;
 use crate::network::probe::{
     STATUS_TIMEOUT, accepts_connections, fetch_status, fetch_verified_status, is_empty_node,
@@ -519,7 +519,7 @@ pub(super) async fn reconcile(member: Arc<Member>) {
                 }
             }
             Some(Step::TransferLeadership) => {
-                if let Err(error) = leadership::transfer(&member, None).await {
+                if let Err(error) = member.transfer_leader(None).await {
                     tracing::warn!(error, "failed to transfer leadership before leaving the group");
                 }
             }

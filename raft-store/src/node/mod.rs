@@ -291,7 +291,7 @@ impl RaftGroup {
             shared,
             incoming,
             snapshots,
-            segments,
+            segments: segments.clone(),
             replica,
             segment_bytes,
             unsealed_bytes: AtomicU64::new(0),
@@ -321,10 +321,9 @@ impl RaftGroup {
         runtime.spawn(bootstrap::maintain_membership(member.clone()));
         runtime.spawn(unverified_tail::verify_tail(member.clone()));
         runtime.spawn(membership::reconcile(member.clone()));
-        member.segments.request_scan();
-        runtime.spawn(segments::repair_forever(member.segments.clone()));
-        runtime
-            .spawn(segments::scrub_forever(member.segments.clone(), member.config.scrub_interval));
+        segments.request_scan();
+        runtime.spawn(segments::repair_forever(segments.clone()));
+        runtime.spawn(segments::scrub_forever(segments, member.config.scrub_interval));
         runtime.spawn(watchdog::watch_disk(member.clone()));
         runtime.spawn(watchdog::watch_free_space(member.clone()));
         runtime.spawn(install::remove_obsolete_snapshots(member.clone()));
@@ -492,15 +491,6 @@ impl Member {
     /// Returns the commit log, for use by retention.
     pub fn log(&self) -> &CommitLog {
         &self.log
-    }
-
-    /// Transfers leadership to `to`, or to the most up-to-date follower, and waits until another
-    /// node leads (Raft thesis §3.10). Does nothing if this node is not the leader.
-    ///
-    /// # Errors
-    /// Fails if no reachable voter can take over, or if the transfer times out.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), String> {
-        leadership::transfer(self, to).await
     }
 
     /// Subscribes to leadership transfers, replacing any previous subscriber. Before each transfer,

@@ -36,13 +36,12 @@ impl Member {
     /// Starts the repairs of [`Self::retry_repairs`]. Returns the number of entry ranges that will
     /// remain unavailable, or `None` if there is nothing to repair.
     async fn start_repairs(&self) -> Option<usize> {
-        let segments = &self.segments;
         let remaining = self.unavailable_entries().await.len();
-        if remaining >= segments.unavailable().len() {
+        if remaining >= self.segments.unavailable().len() {
             return None;
         }
-        segments.objects.clear_read_failure();
-        segments.request_scan();
+        self.segments.objects.clear_read_failure();
+        self.segments.request_scan();
         Some(remaining)
     }
 
@@ -63,9 +62,8 @@ impl Member {
         self.snapshot().await?;
         let snapshots = self.snapshots.clone();
         let newest = task::spawn_blocking(move || snapshots.pin_newest()).await;
-        newest
-            .map_err(|error| error.to_string())?
-            .ok_or_else(|| "the group has no entries yet".to_owned())
+        let newest = newest.map_err(|error| error.to_string())?;
+        newest.ok_or_else(|| "the group has no entries yet".to_owned())
     }
 
     /// Waits up to `timeout` for a snapshot that covers `index`, starting a build if necessary.
@@ -164,9 +162,8 @@ impl Member {
         let Member { log, snapshots, config, .. } = self;
         if log.closed_segments().first().is_some_and(|oldest| oldest.end <= index) {
             self.purge_before(index, is_low_on_space).await?;
-            log.delete_before(index.min(log.first_unpurged_index()))
-                .await
-                .map_err(|error| error.to_string())?;
+            let end = index.min(log.first_unpurged_index());
+            log.delete_before(end).await.map_err(|error| error.to_string())?;
         }
         let (directory, snapshots) = (config.directory.clone(), snapshots.clone());
         let cleanup = task::spawn_blocking(move || {

@@ -38,7 +38,6 @@ impl Member {
     pub fn members(&self) -> Vec<MemberInfo> {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
-        let voters: Vec<u64> = membership.voter_ids().collect();
         let unreachable = match metrics.state {
             ServerState::Leader => self.address_book.unreachable(),
             _ => self.address_book.reported_unreachable(),
@@ -55,7 +54,7 @@ impl Member {
                 peer_address: node.peer_address.clone(),
                 client_address: node.client_address.clone(),
                 remoting_port: node.remoting_port,
-                voter: voters.contains(node_id),
+                voter: membership.voter_ids().any(|id| id == *node_id),
                 unreachable: is_unreachable(*node_id),
                 draining: draining == Some(*node_id) && draining != metrics.current_leader,
                 leaving: node.leaving,
@@ -129,6 +128,7 @@ impl Member {
                 reported.values().cloned().chain(found).collect::<Vec<_>>().join("; ")
             }
         };
+        let matched = metrics.replication.iter().flatten();
         wire::NodeStatusResponse {
             node_id,
             volume_id: self.log.identity().volume(),
@@ -153,12 +153,7 @@ impl Member {
             fetched_bytes,
             fetch_total_bytes,
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
-            matched_index: metrics
-                .replication
-                .iter()
-                .flatten()
-                .map(|(node_id, matched)| (*node_id, matched.map_or(0, |id| id.index)))
-                .collect(),
+            matched_index: matched.map(|(node, id)| (*node, id.map_or(0, |id| id.index))).collect(),
             membership: match (voter, membership.get_node(&node_id).is_some()) {
                 // The stored membership predates the loss of this node's volume (data directory).
                 _ if !self.is_admitted() => "none",

@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use raftmq_env::{fs, task};
 
-use super::{Member, leadership};
+use super::Member;
 use crate::ballast;
 use crate::network::probe::request_status;
 use crate::types::NodeId;
@@ -44,7 +44,7 @@ pub(super) async fn watch_disk(member: Arc<Member>) {
         let wait_ms = latency.as_millis();
         tracing::error!(wait_ms, successor, "disk is slow or full; transferring leadership");
         metrics::counter!("raftmq_disk_stalls_total").increment(1);
-        if let Err(error) = leadership::transfer(&member, Some(successor)).await {
+        if let Err(error) = member.transfer_leader(Some(successor)).await {
             tracing::error!(error, "failed to transfer leadership");
         }
     }

@@ -18,7 +18,7 @@ use tonic::{Status, Streaming};
 
 use crate::network::probe::STATUS_TIMEOUT;
 use crate::node::server::snapshot::{ChunkStream, guarded_stream};
-use crate::node::{Member, install, leadership};
+use crate::node::{Member, install};
 use crate::segments::{CHUNK_BYTES, Peers, Sources};
 use crate::snapshot::Incoming;
 use crate::types::{self, NodeId};
@@ -108,7 +108,7 @@ async fn quarantine(member: &Arc<Member>, reason: &str, sources: &[String]) {
     member.set_quarantined(true);
     for attempt in 0.. {
         // This is a no-op unless the node is the leader.
-        if let Err(error) = leadership::transfer(member, None).await {
+        if let Err(error) = member.transfer_leader(None).await {
             tracing::warn!(error, "failed to transfer leadership from a quarantined node");
         }
         // The membership may have changed since the comparison, so try the current members too.
