@@ -231,8 +231,8 @@ pub fn second_key_hash(key: &str) -> u64 {
     (xxhash_rust::xxh3::xxh3_128(key.as_bytes()) >> 64) as u64
 }
 
-/// Returns a hash of a message's body, tag, keys, message group, properties, type and delivery
-/// time. Other fields, including the lite topic, the priority and the flag, are not hashed.
+/// Returns a hash of the fields that the application sets. It excludes the fields that may differ
+/// between the attempts of one send, such as the hosts and the creation time.
 pub fn content_hash(message: &wire::Message) -> u64 {
     let properties: BTreeMap<_, _> = message.properties.iter().collect();
     // With a relative delay, each retry of the send has a different absolute delivery time.
@@ -241,6 +241,7 @@ pub fn content_hash(message: &wire::Message) -> u64 {
     let mut hasher = xxhash_rust::xxh3::Xxh3::new();
     (&message.body[..], &message.tag, &message.keys, &message.message_group, properties, kind)
         .hash(&mut hasher);
+    (&message.lite_topic, message.priority, message.flag).hash(&mut hasher);
     hasher.finish()
 }
 
