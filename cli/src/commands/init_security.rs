@@ -4,7 +4,7 @@
 use std::fmt::Display;
 use std::fs::OpenOptions;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -117,10 +117,12 @@ fn write_pair(directory: &Path, name: &str, issued: &IssuedCertificate) -> io::R
     fs::write(directory.join(format!("{name}.crt")), &issued.certificate)
 }
 
-/// Writes a file. Only its owner can read a new file; an existing file keeps its permissions.
+/// Writes a file that only its owner can read.
 fn write_secret(path: &Path, text: &str) -> io::Result<()> {
     let mut file =
         OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path)?;
+    // The mode above applies only to a new file.
+    file.set_permissions(fs::Permissions::from_mode(0o600))?;
     file.write_all(text.as_bytes())
 }
 
@@ -165,8 +167,6 @@ Python and Node.js find the CA with GRPC_DEFAULT_SSL_ROOTS_FILE_PATH=ca.crt, Rus
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
     use crate::output::Format;
 
