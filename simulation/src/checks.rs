@@ -303,7 +303,7 @@ impl Checks {
         if !model.is_sync_flush
             && model.committed.get(&index).is_some_and(|committed| committed.term < entry.term)
         {
-            model.committed.split_off(&index);
+            model.truncate(index);
         }
         if let Some(before) = model.committed.get(&index) {
             let state = if before.state == 0 || has_diverged { before.state } else { state };

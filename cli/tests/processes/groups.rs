@@ -336,7 +336,13 @@ fn acknowledged_messages_survive_topic_deletions_and_group_outages() {
         broker_groups.a.ok(&format!("group delete {name}"));
     }
 
-    // A draining group is not empty until all its messages are consumed.
+    // A draining group is not empty until all its messages are consumed, even after a crash.
+    eventually("the drain has started", || {
+        let output = broker_groups.a.cli("cluster drain-group b --no-wait");
+        serde_json::from_slice::<Value>(&output.stdout).ok()
+    });
+    broker_groups.b.nodes[0].kill();
+    broker_groups.run_b();
     let remaining = || -> Value {
         eventually("the group is being drained", || {
             let output = broker_groups.a.cli("cluster drain-group b --no-wait");

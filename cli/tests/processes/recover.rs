@@ -43,7 +43,8 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
     let applied = cluster.status_of(0).unwrap()["applied_index"].as_u64();
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.options = [options, SMALL_LOG.map(str::to_owned).to_vec()].concat();
-    (0..3).for_each(|node| cluster.run(node));
+    let nodes = 0..cluster.nodes.len();
+    nodes.clone().for_each(|node| cluster.run(node));
     eventually("the log shrinks on every node", || {
         fill(cluster, "filler");
         let has_shrunk = |node| {
@@ -51,7 +52,7 @@ pub fn check_recovered(cluster: &mut Cluster, topics: &[&str]) {
                 .status_of(node)
                 .is_some_and(|status| status["message_first_index"].as_u64() > applied)
         };
-        (0..3).all(has_shrunk).then_some(())
+        nodes.clone().all(has_shrunk).then_some(())
     });
 }
 
@@ -300,6 +301,7 @@ fn node_with_a_diverged_state_store_rebuilds_it() {
     assert_eq!(cluster.nodes[diverged].counter("raftmq_state_rebuilds_total"), 1);
     make_leader(&cluster, cluster.nodes[diverged].id);
     assert_eq!(messages(&cluster, "orders"), sent);
+    check_recovered(&mut cluster, &["orders"]);
 }
 
 #[test]
@@ -333,5 +335,6 @@ fn an_older_copy_of_a_data_directory_rejoins_as_a_learner() {
         || cluster.nodes.iter().any(|node| node.log().contains("came back with another disk"));
     eventually("the node has a new identity", || is_replaced().then_some(()));
     cluster.wait_for_voters(&[1, 2, 3]);
-    wait_for_equal_states(&cluster);
+    assert!(bodies(&messages(&cluster, "orders")).contains("order-5"));
+    check_recovered(&mut cluster, &["orders"]);
 }
