@@ -483,7 +483,7 @@ where
 fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
     let bytes = request.entries.iter().map(|entry| match &entry.payload {
         EntryPayload::Normal(body) => body.commands.len(),
-        // Never delay the commit of a new leader's blank entry or a membership change.
+        // Count these entries as large, so that their append carries the current commit index.
         EntryPayload::Blank | EntryPayload::Membership(_) => LARGE_APPEND_BYTES,
     });
     bytes.sum::<usize>() < LARGE_APPEND_BYTES
@@ -493,8 +493,8 @@ fn is_small(request: &AppendEntriesRequest<TypeConfig>) -> bool {
 ///
 /// A vote must be persisted before it is granted (Raft thesis §3.8), but a slow vote makes Raft
 /// time out and retry with the next term. A pre-vote (§9.6) is retried with the same term, so it is
-/// granted only once the reservation is durable. Waiting for the disk instead would respond to all
-/// candidates at the same moment and split the vote.
+/// rejected until the reservation is durable; the vote then needs no flush. Without the timeout,
+/// this node would respond to all candidates at the same moment and split the vote.
 pub async fn is_term_reserved(log: &CommitLog, term: u64) -> bool {
     matches!(tokio::time::timeout(RESERVATION_TIMEOUT, log.reserve_term(term)).await, Ok(Ok(())))
 }

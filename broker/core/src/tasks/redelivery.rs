@@ -244,7 +244,7 @@ fn sweep_dispatchers(node: &Node, term: u64) -> Vec<wire::Unsubscribe> {
 /// Runs one scan and executes the resulting actions. Returns whether urgent work remains, in which
 /// case the caller must not sleep: live clients must not lose their messages.
 async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
-    // Start this term's collection of client lists, which `ClientRegistry::is_alive` depends on.
+    // Start collecting each node's list of connected clients for `ClientRegistry::is_alive`.
     node.clients.begin_client_lists(term);
     let now_ms = clock::not_before(node.state.read().time_ms);
     let mut due = DueActions::default();
@@ -281,7 +281,7 @@ async fn process_due(node: &Node, term: u64, next: &mut ScanSchedule) -> bool {
     let is_done = renew(node, &due.renew, now_ms + RENEWAL_MS, &due.abandoned).await;
     let is_full = has_more_confirmed || due.renew.len().max(due.abandoned.len()) >= DUE_MAX;
     let mut more = is_done && is_full;
-    // Each applied entry collects some garbage, so propose an empty renewal while any remains.
+    // Each applied entry deletes some obsolete state, so propose a no-op while any remains.
     if node.state.read().has_garbage() {
         more |= node.proposer.propose(&Command::Renew(wire::Renew::default())).await.is_ok();
     }

@@ -1,8 +1,8 @@
 //! Adapts the commands that follow a gap in the log.
 //!
 //! Offline recovery rebuilds a broker group from a backup or from stopped nodes, and skips the
-//! entries that no source has. Those entries may have assigned offsets and topic IDs, so the numbers
-//! in later commands may now mean something else. A running node never skips an entry.
+//! entries that none of them has intact. Those entries may have assigned offsets and topic IDs, so
+//! the numbers in later commands may now mean something else. A running node never skips an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -75,7 +75,7 @@ pub struct Applier {
     lite_topics_to_wake: Vec<TopicQueue>,
     is_metadata_changed: bool,
     /// Set once offline recovery, which rebuilds a broker group from a backup or from stopped nodes,
-    /// has skipped entries that were missing from all sources. Never set on a running node.
+    /// has skipped entries of which no intact copy exists. Never set on a running node.
     gaps: Option<gaps::Gaps>,
 }
 

@@ -62,7 +62,8 @@ impl Replica {
         self.applier.load(&self.store);
     }
 
-    /// Continues as offline recovery does after entries that no source has.
+    /// Tells the state machine that entries before the next one are lost, so that it no longer
+    /// trusts the topic IDs and offsets in later commands.
     pub fn skip_entries(&mut self) {
         self.applier.skip_entries();
     }
