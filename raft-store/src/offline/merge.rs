@@ -71,10 +71,10 @@ impl Source {
     }
 
     /// Creates a source from the log `directory`, ignoring segments of another node or group.
-    pub(super) fn from_directory(directory: &Path) -> io::Result<Self> {
+    pub(super) fn from_directory(directory: &Path, committed_before: u64) -> io::Result<Self> {
         let files = inspect::own_files(directory)?;
         let parts = files.into_iter().map(|(first, path)| Part::Segment(first, path));
-        Ok(Self { committed_before: 0, ..Self::committed(parts.collect()) })
+        Ok(Self { committed_before, ..Self::committed(parts.collect()) })
     }
 
     pub(super) fn first_index(&self) -> Option<u64> {
@@ -123,7 +123,8 @@ impl Source {
 pub(super) struct Merge {
     /// The sources, most up-to-date first.
     sources: Vec<Source>,
-    next_index: u64,
+    /// The index of the next entry, and its minimum term.
+    next: LogPosition,
     throttle: Throttle,
     bytes_read: Arc<AtomicU64>,
 }
@@ -131,7 +132,7 @@ pub(super) struct Merge {
 impl Merge {
     pub(super) async fn new(
         mut sources: Vec<Source>,
-        next_index: u64,
+        index: u64,
         throttle: Throttle,
         bytes_read: Arc<AtomicU64>,
     ) -> io::Result<Self> {
@@ -139,14 +140,14 @@ impl Merge {
             source.last = source.last().await?;
         }
         sources.sort_by_key(|source| std::cmp::Reverse(source.last));
-        Ok(Self { sources, next_index, throttle, bytes_read })
+        Ok(Self { sources, next: LogPosition { term: 0, index }, throttle, bytes_read })
     }
 
     /// A log that ends before `applied_term` is stale, so only its committed entries count.
     pub(super) async fn next(&mut self, applied_term: u64) -> io::Result<Option<(Frame, Bytes)>> {
         loop {
             for source in &mut self.sources {
-                let bytes = source.seek(self.next_index).await?;
+                let bytes = source.seek(self.next.index).await?;
                 if bytes > 0 {
                     self.bytes_read.fetch_add(bytes, Ordering::Relaxed);
                     self.throttle.acquire(bytes).await;
@@ -158,10 +159,12 @@ impl Merge {
             let heads =
                 self.sources.iter().filter_map(|source| Some((source, source.frames.front()?)));
             let index = heads.clone().map(|(_, (frame, _))| frame.index).fold(next.index, u64::min);
-            self.next_index = index + 1;
-            for (source, entry) in heads {
+            self.next.index = index + 1;
+            for (source, entry @ (frame, _)) in heads.filter(|(_, head)| head.0.index == index) {
                 let agrees = end.term >= applied_term && source.agrees_with(next.term, end.term);
-                if entry.0.index == index && (index < source.committed_before || agrees) {
+                // With asynchronous flushing, a later term can replace even an applied entry.
+                if frame.term >= self.next.term && (index < source.committed_before || agrees) {
+                    self.next.term = frame.term;
                     return Ok(Some(entry.clone()));
                 }
             }
@@ -277,6 +280,11 @@ mod tests {
     #[tokio::test]
     async fn unapplied_entries_are_discarded_if_the_state_has_a_later_term() {
         assert_eq!(merged_with_states(&[&[1, 1, 1, 1]], 2, 2).await, [1, 1]);
+    }
+
+    #[tokio::test]
+    async fn applied_entry_that_a_later_term_replaced_does_not_fill_a_gap() {
+        assert_eq!(merged_with_states(&[&[1, 1, 1, 1], &[1, 2, 0, 2]], 4, 2).await, [1, 2, 0, 2]);
     }
 
     #[tokio::test]

@@ -31,7 +31,7 @@ use crate::commit_log::{LogPosition, format};
 use crate::group_id::new_group_id;
 use crate::objects::{ObjectStore, object_name};
 use crate::segments::Throttle;
-use crate::snapshot::SnapshotDirectory;
+use crate::snapshot::{Incoming, SnapshotDirectory};
 use crate::state::group_file;
 use crate::state::manifest::{Change, SegmentRecord, State};
 use crate::state_machine::{Apply, Replica, SharedState};
@@ -212,10 +212,11 @@ impl Recovery {
     /// # Errors
     /// Returns an error if its log directory cannot be read or has an unsupported format version.
     pub fn add_survivor(&mut self, survivor: &Survivor) -> io::Result<()> {
-        // While a node installs a snapshot, its state may conflict with its old log.
-        let is_installing = fs::exists(survivor.directory.join("incoming").join(COMPLETE))?;
-        let source = (!is_installing).then_some(self.sources.len());
-        self.sources.push(Source::from_directory(&survivor.directory.join("log"))?);
+        // While a node installs a snapshot, its state may conflict with the end of its old log.
+        let received = Incoming::new(survivor.directory.join("incoming")).received()?;
+        let source = received.is_none().then_some(self.sources.len());
+        let verified = received.map_or(0, |received| received.keep_before);
+        self.sources.push(Source::from_directory(&survivor.directory.join("log"), verified)?);
         let mut states = group_file::live_state_dirs(&survivor.directory.join("state"));
         states.extend(snapshot::state_directories(&survivor.directory.join("snapshots")));
         states.retain(|path| group_file::check(path, survivor.group_id).is_ok());
@@ -437,9 +438,8 @@ fn newest_state(
             io::Result::Ok(SharedState::open(&candidate)?.applied().position)
         };
         let opened = open();
-        if let (Ok(Some(applied)), Some(source)) = (&opened, source) {
-            let committed_before = &mut sources[*source].committed_before;
-            *committed_before = (applied.index + 1).max(*committed_before);
+        if let (Ok(Some(applied)), Some(source)) = (&opened, source.map(|at| &mut sources[at])) {
+            source.committed_before = source.committed_before.max(applied.index + 1);
         }
         match opened {
             Ok(position) if position > newest => {

@@ -64,7 +64,6 @@ impl ApplyContext<'_> {
                 self.resolve_topic(gaps, send);
                 self.resolve_lite_topics(send);
             }
-            // A topic whose current ID is unknown has no messages that these commands could affect.
             Command::EndTransaction(wire::EndTransaction { topic_id, .. })
             | Command::Recall(wire::Recall { topic_id, .. })
             | Command::SplitQueues(wire::SplitQueues { topic_id, .. })
@@ -72,7 +71,16 @@ impl ApplyContext<'_> {
             | Command::UndeleteTopic(wire::UndeleteTopic { topic_id, .. })
             | Command::PurgeTopic(wire::PurgeTopic { topic_id })
             | Command::Drain(wire::Drain { topic_id, .. }) => {
-                *topic_id = gaps.current_id(TopicId(*topic_id))?.get();
+                if let Some(id) = gaps.current_id(TopicId(*topic_id)) {
+                    *topic_id = id.get();
+                } else {
+                    // The topic has no messages yet, so ignoring the command or applying it to
+                    // another empty topic loses none. The next send reopens the topic if necessary.
+                    gaps.add(self.state);
+                    if gaps.current_ids.iter().any(|(logged, current)| logged != current) {
+                        return None;
+                    }
+                }
             }
             // Ignoring these commands can cause redeliveries but never skips a message.
             Command::Pop(_)
@@ -106,10 +114,11 @@ impl ApplyContext<'_> {
         let name = self.state.topic_including_deleted(candidate_id).map(|topic| &topic.record.name);
         if record.topic.is_empty() || may_be_retry && name.is_some_and(|name| name.starts_with('%'))
         {
+            send.topic_id = candidate_id;
             return;
         }
         let is_target = name == Some(&record.topic);
-        if gaps.closed_topics.remove(&candidate_id) {
+        if (is_target || known_id.is_some()) && gaps.closed_topics.remove(&candidate_id) {
             self.reopen_topic(candidate_id, &record.topic);
         } else if is_target {
             // The topic may have been deleted since the gap. The leader then rejected the send too.

@@ -17,6 +17,11 @@ fn send(topic_id: u32, topic: &str, id: &str, visibility: Visibility) -> Command
     Command::Send(Send { topic_id: TopicId(topic_id), messages })
 }
 
+/// Attaches a cluster-wide topic ID, without which a deleted topic cannot be restored.
+fn with_uid(command: Command) -> Command {
+    Command::Versioned(Box::new(command), wire::MetadataVersion { id: 7, ..Default::default() })
+}
+
 fn message_count(replica: &Replica, topic: &str) -> u64 {
     let id = replica.state.read().topic(topic).unwrap().id();
     setup::bounds(replica, id.get()).1
@@ -40,6 +45,28 @@ fn message_does_not_go_to_the_retry_topic_that_has_its_old_topic_id() {
 }
 
 #[test]
+fn direct_sends_follow_a_retry_topic_to_its_new_id() {
+    let mut replica = replica_with_shifted_ids();
+    for id in ["a", "b"] {
+        replica.apply(2, &[send(3, "%RETRY%g", id, Visibility::Immediate)]);
+    }
+    assert_eq!(message_count(&replica, "%RETRY%g"), 2);
+}
+
+#[test]
+fn empty_topic_is_undeleted_although_its_id_has_changed() {
+    let mut replica = Replica::new();
+    replica.skip_entries();
+    let name = || "orders".to_owned();
+    let undelete = Command::UndeleteTopic(wire::UndeleteTopic { topic_id: 2, name: name() });
+    replica.apply(1, &[with_uid(commands::topic("orders", 1))]);
+    replica.apply(2, &[Command::DeleteTopic(wire::DeleteTopic { name: name() })]);
+    replica.apply(3, &[with_uid(undelete)]);
+    replica.apply(4, &[send(2, "orders", "a", Visibility::Immediate)]);
+    assert_eq!(message_count(&replica, "orders"), 1);
+}
+
+#[test]
 fn transaction_commits_although_its_topic_id_has_changed() {
     let mut replica = replica_with_shifted_ids();
     replica.apply(2, &[send(2, "orders", "a", Visibility::OnCommit(1000))]);
@@ -59,8 +86,7 @@ fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
         Command::Drain(wire::Drain { draining: true, topic_id: 1, to_broker_group_id: 9 });
     for close in [delete, move_away] {
         let mut replica = Replica::new();
-        let version = wire::MetadataVersion { id: 7, ..Default::default() };
-        replica.apply(1, &[Command::Versioned(Box::new(commands::topic("orders", 1)), version)]);
+        replica.apply(1, &[with_uid(commands::topic("orders", 1))]);
         replica.apply(2, std::slice::from_ref(&close));
         replica.skip_entries();
         setup::expect_sent(setup::apply_one(
@@ -72,8 +98,7 @@ fn send_reopens_a_topic_only_if_it_was_closed_before_the_gap() {
     }
 
     let mut replica = replica_with_shifted_ids();
-    let version = wire::MetadataVersion { id: 7, ..Default::default() };
-    replica.apply(3, &[Command::Versioned(Box::new(commands::topic("late", 1)), version)]);
+    replica.apply(3, &[with_uid(commands::topic("late", 1))]);
     replica.apply(4, &[send(4, "late", "b", Visibility::Immediate)]);
     replica.apply(5, &[Command::DeleteTopic(wire::DeleteTopic { name: "late".to_owned() })]);
     replica.apply(6, &[send(4, "late", "rejected", Visibility::Immediate)]);
