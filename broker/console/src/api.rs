@@ -358,7 +358,7 @@ impl Decoder for PassthroughCodec {
     }
 }
 
-/// See `raftmq_broker::fuzzing::console_request`.
+/// Decodes `query` and `body` as a request for every route, for the fuzzer.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz(query: &str, body: &Bytes) {
     for (_, _, name, permission) in ROUTES {

@@ -20,7 +20,7 @@ pub enum Delivery {
     /// The message has not been delivered yet. A queue may have hundreds of thousands of such
     /// deferred messages.
     Deferred {
-        /// See [`IndexEntry::message_group_hash`](crate::IndexEntry::message_group_hash).
+        /// The hash of the message's message group, or 0 if it has none.
         message_group_hash: u64,
     },
     /// The message has been delivered but not acknowledged.

@@ -177,7 +177,7 @@ impl Segment {
         Ok(frames)
     }
 
-    /// See [`super::CommitLog::read_batch`].
+    /// Returns the intact frames for as many of the ascending `indexes` as one file read covers.
     pub(super) fn read_batch(&self, indexes: &[u64]) -> Vec<Bytes> {
         let Some(&first) = indexes.first() else { return Vec::new() };
         let _guard = self.truncate_lock.read();

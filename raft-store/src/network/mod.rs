@@ -77,7 +77,7 @@ pub(crate) struct Network {
     pub(crate) local_address: String,
     /// Reports corruption of the local state store. The value is empty until corruption is found.
     pub(crate) corruption: Arc<watch::Sender<String>>,
-    /// See [`crate::log_store::LogStore::unreadable_index`].
+    /// The index of an entry that the leader could not read for a follower, or `u64::MAX`.
     pub(crate) unreadable_index: Arc<AtomicU64>,
 }
 
@@ -393,11 +393,10 @@ impl Connection {
                 let open = item.is_ok().then_some(open);
                 Some((item, (responses, open, sent, received + 1)))
             });
+        #[expect(clippy::result_large_err, reason = "openraft's error type contains a `Node`")]
         let results = results.inspect(self.response_recorder()).map(move |result| {
-            if is_stuck.load(Ordering::Relaxed) {
-                return Err(unreachable("the leader cannot read the next entry"));
-            }
-            result
+            let stuck = || Err(unreachable("the leader cannot read the next entry"));
+            if is_stuck.load(Ordering::Relaxed) { stuck() } else { result }
         });
         Ok(Box::pin(results))
     }

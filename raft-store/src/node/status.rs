@@ -91,7 +91,10 @@ impl Member {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
         let node_id = self.config.node_id;
-        let voter = membership.voter_ids().any(|id| id == node_id);
+        // Until this node is admitted, the stored membership predates the loss of its disk.
+        let is_listed = self.is_admitted() && membership.get_node(&node_id).is_some();
+        let is_voter = membership.voter_ids().any(|id| id == node_id);
+        let listed_as = if is_voter { "voter" } else { "learner" };
         let applied = self.applied();
         let last = self.log.last();
         // Raft's metrics start at term 0 and lag behind the persisted vote. Until they reach its
@@ -154,14 +157,7 @@ impl Member {
             fetch_total_bytes,
             snapshot_index: metrics.snapshot.map_or(0, |id| id.index),
             matched_index: matched.map(|(node, id)| (*node, id.map_or(0, |id| id.index))).collect(),
-            membership: match (voter, membership.get_node(&node_id).is_some()) {
-                // The stored membership predates the loss of this node's volume (data directory).
-                _ if !self.is_admitted() => "none",
-                (true, _) => "voter",
-                (false, true) => "learner",
-                (false, false) => "none",
-            }
-            .to_owned(),
+            membership: if is_listed { listed_as } else { "none" }.to_owned(),
             disk_wait_ms: self.effective_flush_latency(self.log.max_flush_latency()).as_millis()
                 as u64,
             group_id: self.broker_group_id(),

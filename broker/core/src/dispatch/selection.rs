@@ -1,5 +1,8 @@
-//! The types that both selection algorithms share: the query, the selected messages, and the pop
-//! that is submitted for them.
+//! The types that selection from regular queues and from lite topics share: the query, the selected
+//! messages, and the pop that is submitted for them.
+//!
+//! A delivery is *expired* when its invisible time has run out. A message is *deferred* when the
+//! consumer group's cursor has passed it without delivering it, because of FIFO order or a filter.
 
 use std::collections::{HashMap, HashSet};
 
@@ -94,7 +97,7 @@ pub(super) struct Reservation {
     pub(super) attempt_hash: u64,
 }
 
-/// The result of one selection.
+/// The messages that a selection has chosen so far, and the state of its scans.
 #[derive(Default)]
 pub(super) struct Selection {
     pub(super) queues: HashMap<QueueId, wire::QueuePop>,
@@ -110,9 +113,11 @@ pub(super) struct Selection {
     pub(super) pending_filter: Vec<((QueueId, QueueOffset), IndexEntry)>,
     pub(super) pending_filter_bytes: u64,
     pub(super) misses: Vec<CacheMiss>,
-    /// The new value for `Reservations::expired_from`.
+    /// The (expiry time, queue id, offset) at which the next scan of expired deliveries resumes, or
+    /// `None` to leave that position unchanged.
     pub(super) expired_from: Option<(u64, QueueId, QueueOffset)>,
-    /// The new value of the request's filter in `Reservations::ready_from`.
+    /// The sequence number at which the next scan of deliverable deferred messages with this
+    /// request's filter resumes, or `None` to leave that position unchanged.
     pub(super) ready_from: Option<u64>,
 }
 

@@ -75,7 +75,7 @@ pub trait BrokerRequest: Serialize + DeserializeOwned + Send + Sync + 'static {
     }
 
     /// Returns the receipt handles of the deliveries to confirm once the response has been sent.
-    /// See [`crate::consume::confirm_deliveries`].
+    /// The broker renews only confirmed deliveries while their client is alive.
     fn receipt_handles(&self, _response: &Self::Response) -> Vec<String> {
         Vec::new()
     }
