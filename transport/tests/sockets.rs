@@ -125,8 +125,7 @@ async fn protected_connections_survive_when_the_port_is_full() {
 #[tokio::test]
 async fn http_responds_when_idle_connections_fill_the_port() {
     let listener = Listener::bind("127.0.0.1:0", None).await.unwrap();
-    let limits =
-        Limits { connections_max: 2, handshake_timeout: HANDSHAKE_TIMEOUT, ..Limits::default() };
+    let limits = Limits { connections_max: 2, handshake_timeout: HANDSHAKE_TIMEOUT };
     let port = listener.local_addr().unwrap();
     let router = axum::Router::new().route("/", axum::routing::get("here"));
     let stop = CancellationToken::new();
